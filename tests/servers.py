@@ -394,7 +394,7 @@ _NO_AUTOVACUUM = ("-c", "autovacuum=off")
 
 @contextlib.contextmanager
 def run_postgresql(folder: Path, *flags: str, port: int = 0, server: str = "") -> Iterator[str]:
-    """Yields its URL without a database. The user postgres has no password, and the users locked and renewed need one.
+    """Yields its URL without a database. The user postgres has no password; locked, renewed and listed need one.
 
     The server refuses to run as root, so `folder` must be one that the user postgres can reach. `server`: the path
     of the program, if it is not that of the distribution.
@@ -419,7 +419,7 @@ def run_postgresql(folder: Path, *flags: str, port: int = 0, server: str = "") -
             cwd=folder,
         )
         rules = data / "pg_hba.conf"
-        rules.write_text(f"host all locked,renewed 127.0.0.1/32 scram-sha-256\n{rules.read_text()}")
+        rules.write_text(f"host all locked,renewed,listed 127.0.0.1/32 scram-sha-256\n{rules.read_text()}")
     command = [*user, server, "-D", str(data), "-p", str(port), "-k", str(folder), "-c", "fsync=off", *flags]
     ready = [str(Path(server).with_name("pg_isready")), "-h", "127.0.0.1", "-p", str(port)]
     with run_server(command, folder, lambda: subprocess.run(ready, check=True, capture_output=True)):

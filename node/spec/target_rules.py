@@ -18,7 +18,6 @@ from node.spec.problems import SpecProblems, escape_pointer
 from node.spec.target_templates import MARK, PLACES, SourceRenderer, TemplateError, list_used_fields, match_names
 from node.spec.targets import build_list_spec, build_targets, explain_loose_secret, has_variable_connection
 from node.systems import find_table_option
-from plugins.tables.names import ALL_SCHEMAS
 from plugins.traits import get_traits
 
 _LIST = "/targets/source"
@@ -176,7 +175,5 @@ def check_target_sink(table: PluginTable, pointer: str, problems: SpecProblems) 
     if not (traits.has_dialect or traits.is_file):
         remedy = "write into PostgreSQL, MySQL, SQLite, DuckDB, or a folder of CSV, JSON Lines or Parquet"
         problems.add(f"{pointer}/plugin", "cannot be used with targets", value=table["plugin"], remedy=remedy)
-    elif table.get("schema") == ALL_SCHEMAS:
-        problems.add(f"{pointer}/schema", "cannot be * with targets", remedy="name one schema, or remove it")
     elif table.get("replace_by"):
         problems.add(f"{pointer}/replace_by", "cannot be used with targets", remedy="remove it, or upsert by a key")

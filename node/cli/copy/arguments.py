@@ -208,7 +208,7 @@ def build_task(
         if (connection := _name_connection(role, table, address, connections[role]))
     ]
     stem = _name_source(connections["source"].url)
-    name = to_task_name(stem)
+    name = "targets" if MARK in arguments.source else to_task_name(stem)  # a table of targets belongs to one name
     task: Table = {"name": name, "source": source, "sink": sink}
     named += _add_targets(task, arguments.targets)
     reads_offsets = issubclass(registry.find_source(source["plugin"]) or Source, ReadsOffsets)
@@ -259,9 +259,16 @@ def build_task(
     draft = DraftTask(table=task, connections=connections, named=named, served=add_functions(task, arguments.functions))
     draft.has_default_name = not any(setting.startswith("name=") for setting in arguments.settings)
     apply_limit(task, arguments.limit)
-    for role, end in (("source", task["source"]), ("sink", task["sink"]), ("source", get_list_source(task))):
-        extract_secrets(draft, role, end, registry, prefix=f"{task['name']!s:.20}")
+    _extract_all_secrets(draft, registry)
     return draft
+
+
+def _extract_all_secrets(draft: DraftTask, registry: Registry) -> None:
+    task = draft.table
+    prefix = f"{task['name']!s:.20}"
+    for role in ("source", "sink"):
+        extract_secrets(draft, role, task[role], registry, prefix=prefix)
+    extract_secrets(draft, "source", get_list_source(task), registry, prefix=f"{prefix}_targets")
 
 
 def _add_targets(task: Table, address: str) -> list[Connection]:
@@ -325,7 +332,7 @@ def _make_name_unique(task: Table, name: str, arguments: CopyArguments, registry
     else:
         is_shared = arguments.write_mode in ("append", "upsert") or bool(arguments.replace_by)
         selection = [arguments.schema, arguments.sink_table and arguments.tables, arguments.query, arguments.where]
-    if not is_shared or task["name"] != name or "targets" in task:  # the table of targets belongs to one name
+    if not is_shared or task["name"] != name or "targets" in task:
         return
     source = task["source"]
     place = re.sub(r"(?<=://)[^/]*@|\?.*", "", str(source.get("url") or source.get("path") or source.get("function")))

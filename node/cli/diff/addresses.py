@@ -58,6 +58,8 @@ def compare_addresses(arguments: CopyArguments, comparison: Comparison, rate: fl
     }
     with tempfile.TemporaryDirectory() as scratch:
         (job,) = prepare_jobs(build_task(arguments, connections, registry), registry, Path(scratch))
+    if job.task.spec.targets:
+        raise UsageError("targets can be compared only through a task, with `collect diff TASK --target ID`")
     source = registry.get_source(plugin := job.task.spec.source["plugin"])
     if source.captures_changes:  # the comparison would wait for a task that tells how far it has read the log
         raise UsageError(

@@ -1,0 +1,111 @@
+"""`collect copy --targets` copies each entry of a list by itself, and trusts none of them."""
+
+import shutil
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pytest
+
+from collect_node import copy
+from tests.node.cli.copy.conftest import locate_state, read_error, read_result, run_copy
+from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.plugins.databases import query_file
+
+pytestmark = pytest.mark.slow
+SHOPS = "shops/{target.id}.db"
+LIST = ("--table", "t", "--targets", "list.csv")
+
+
+def add_row(shop: str, number: int) -> None:
+    Path("shops").mkdir(exist_ok=True)
+    table = "CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY)"
+    query_file(Path(f"shops/{shop}.db"), f"{table}; INSERT INTO t VALUES ({number})")
+
+
+def read_rows(sink: str = "all.db") -> list[Any]:
+    query = "SELECT _target || id FROM {} ORDER BY 1"
+    if sink == "lake/":
+        return [row for (row,) in duckdb.execute(query.format("'lake/t/*/*.parquet'")).fetchall()]
+    return [row for (row,) in query_file(Path(sink), query.format("t"))]
+
+
+@pytest.fixture(autouse=True)
+def _shops(_home: None) -> None:
+    add_row("a", 5)
+    add_row("b", 1)
+    Path("list.csv").write_text("id\na\nb\n")
+
+
+@pytest.mark.parametrize("sink", [pytest.param("all.db", marks=pytest.mark.core), "lake/"])
+def test_each_target_continues_in_a_new_container(sink: str) -> None:
+    arguments = (SHOPS, sink, *LIST, "--incremental", "id", "--write-mode", "append")
+    assert "Copied 2 rows of 2 targets" in run_copy(*arguments).stderr
+    shutil.rmtree(locate_state())
+    add_row("b", 2)
+    add_row("c", 1)
+    Path("list.csv").write_text("id\nb\nc\n../shops/a\n")
+    result = read_result(*arguments, code=3)
+    assert (result.rows, result.targets, [*result.failed_targets], result.warnings) == (2, 2, ["../shops/a"], [])
+    assert read_rows(sink) == ["a5", "b1", "b2", "c1"]
+
+
+@pytest.mark.parametrize("sink", ["all.db", "lake/"])
+def test_rows_are_replaced_only_as_stated(sink: str) -> None:
+    arguments = (SHOPS, sink, *LIST)
+    read_result(*arguments)
+    assert read_result(*arguments).warnings == []
+    assert "another filter" in read_error(*arguments, "--where", "id > 1", code=2)[1]
+    assert "--write-mode" in read_error("old/{target.id}.db", sink, *LIST, code=2)[1]
+    read_result(*arguments, "--write-mode", "append")
+    assert "--write-mode" in read_error(*arguments, code=2)[1]
+    assert read_rows(sink) == ["a5", "a5", "b1", "b1"]
+    copy(SHOPS, sink, table="t", targets=[{"id": "a"}], write_mode="replace")
+    assert read_rows(sink) == ["a5", "b1", "b1"]
+
+
+def test_a_refresh_asks_and_applies_once() -> None:
+    arguments = (SHOPS, "all.db", "--targets", "list.csv", "--incremental", "id")
+    read_result(*arguments)
+    query_file(Path("shops/a.db"), "UPDATE t SET id = 6")
+    read_error(*arguments, "--full-refresh", code=2)
+    read_result(*arguments, "--full-refresh", "--yes")
+    query_file(Path("shops/a.db"), "UPDATE t SET id = 7")
+    Path("list.csv").write_text("id\n")
+    assert "previous list" in read_error(*arguments, code=3)[1]
+    assert read_rows() == ["a6", "a7", "b1"]
+
+
+def test_a_host_from_the_list_gets_only_its_own_password(postgresql: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop = create_database(postgresql, "CREATE TABLE t AS SELECT 1 AS id; GRANT SELECT ON t TO PUBLIC")
+    run_psql(shop, "CREATE USER listed PASSWORD 'hunter2'")
+    port, database = shop.rpartition(":")[2].split("/")
+    hosts = {"a": "127.0.0.1", "b": "localhost", "cloud": "169.254.169.254"}
+    Path("list.csv").write_text(
+        "id,host,port,db\n" + "".join(f"{name},{host},{port},{database}\n" for name, host in hosts.items())
+    )
+    url = "postgresql://listed@{target.host}:{target.port}/{target.db}"
+    arguments = (url, "all.db", *LIST, "--set", "retry.attempts=1")
+    monkeypatch.setenv("PGPASSWORD", "hunter2")
+    monkeypatch.setenv("PGPASSFILE", "pgpass")
+    Path("pgpass").touch(0o600)
+    Path("pgpass").write_text("*:*:*:*:hunter2\n")
+    result = read_result(*arguments, code=1)
+    assert "tied to it" in str(result.error)
+    assert "metadata" in result.failed_targets["cloud"]
+    Path("pgpass").write_text("*:*:*:*:hunter2\n127.0.0.1:*:*:listed:hunter2\n")
+    assert [*read_result(*arguments, code=3).failed_targets] == ["b", "cloud"]
+    monkeypatch.setenv("COLLECT_SECRET_DB", "hunter2")
+    assert "COLLECT_SECRET_DB__HOSTS" in run_copy(*arguments, "--set", "source.password.secret=DB").stderr
+    monkeypatch.setenv("COLLECT_SECRET_DB__HOSTS", "localhost")
+    assert [*read_result(*arguments, "--set", "source.password.secret=DB", code=3).failed_targets] == ["a", "cloud"]
+    assert read_rows() == ["a1", "b1"]
+
+
+def test_a_saved_task_takes_its_list_from_a_query() -> None:
+    query = "targets.source.query=SELECT 'b' AS id"
+    run_copy(SHOPS, "all.db", "-t", "t", "--targets", "shops/a.db", "--set", query, "--save", "shops.toml")
+    assert tomllib.loads(Path("shops.toml").read_text())["source"]["path"] == SHOPS
+    read_result("shops.toml")
+    assert read_rows() == ["b1"]

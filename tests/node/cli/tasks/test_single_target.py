@@ -1,0 +1,121 @@
+"""One target can be tried and compared. A list gets no further than its task may."""
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+
+from collect_node.client import AsyncClient, ProblemError
+from node.cli.app import run_command
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.plugins.databases import query_file
+from tests.plugins.http_server import respond_with, serve_api
+
+
+@pytest.fixture(scope="module")
+def own_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
+    with closing(RunningNode(tmp_path_factory.mktemp("node"), settings={"network.allow": "127.0.0.1/32"})) as node:
+        node.run(wait_until_ready(node.app))
+        yield node
+
+
+def create_shops(folder: Path, name: str, table: str = "t") -> dict[str, Any]:
+    """Return a task that collects two databases."""
+    for shop, last in (("a", 9), ("b", 2)):
+        rows = f"INSERT INTO t VALUES (1, '{shop}'), ({last}, '{shop}')"
+        query_file(folder / f"{name}-{shop}.db", f"CREATE TABLE t (id INTEGER PRIMARY KEY, v TEXT); {rows}")
+    (folder / "list.csv").write_text("id\n../a\na\nb\n")
+    return {
+        "name": name,
+        "mode": "incremental",
+        "incremental": {"field": "id"},
+        "targets": {"source": {"plugin": "csv", "path": "list.csv"}},
+        "source": {"plugin": "sql", "path": name + "-{target.id}.db"} | ({"table": table} if table else {}),
+        "sink": {"plugin": "sql", "path": f"{name}.db", "table": table or "{stream}"},
+    }
+
+
+def test_a_target_is_tried(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    Path("task.json").write_text(json.dumps(create_shops(tmp_path, "tried")))
+    assert run_command(["try", "task.json"]) == 0
+    shown = capsys.readouterr()
+    assert "the target a, of 3" in shown.out
+    assert "the target ../a would fail" in shown.err
+    assert run_command(["try", "task.json", "--target", "b", "-o", "json"]) == 0
+    assert json.loads(capsys.readouterr().out)["records"] == [{"id": 1, "v": "b"}, {"id": 2, "v": "b"}]
+    assert run_command(["try", "task.json", "--target", "bb"]) == 1
+    assert "did you mean 'b'?" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("table", [pytest.param("t", marks=pytest.mark.core), ""])
+async def test_a_target_is_compared_and_repaired_alone(own_node: RunningNode, table: str) -> None:
+    name = f"compared{table}"
+    sink = own_node.root / f"{name}.db"
+    async with AsyncClient(own_node.url) as client:
+        await client.submit(create_shops(own_node.root, name, table))
+        assert (await wait_for_task(client, name)).state == "partial"
+        query_file(own_node.root / f"{name}-b.db", "INSERT INTO t VALUES (3, 'newer')")
+        result = await client.diff(name, target="b")
+        assert (result.state, result.streams[0].newer) == ("equal", 1), result
+        query_file(sink, "UPDATE t SET v = 'wrong' WHERE id = 1; DELETE FROM t WHERE id = 2")
+        result = await client.diff(name, target="b", repair=True)
+        assert result.streams[0].repaired == 2, result
+        rows = query_file(sink, "SELECT _target, id, v FROM t ORDER BY 1, 2")
+        assert rows == [("a", 1, "wrong"), ("a", 9, "a"), ("b", 1, "b"), ("b", 2, "b")]
+        with pytest.raises(ProblemError, match="name one with --target"):
+            await client.diff(name)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("table", ["t", ""])
+async def test_an_edit_of_the_list_keeps_all_rows(own_node: RunningNode, table: str) -> None:
+    name = f"edited{table}"
+    task = create_shops(own_node.root, name, table)
+    async with AsyncClient(own_node.url) as client:
+        await client.submit(task)
+        await wait_for_task(client, name)
+        plan = await client.plan_edit(name, task | {"targets": {"values": [{"id": "c"}], "rate": "5/s"}})
+        assert (plan.starts_over, plan.losses) == (False, [])
+        assert (await client.plan_edit(name, task | {"source": task["source"] | {"path": "{target.id}.db"}})).losses
+        assert (await client.plan_edit(name, task | {"transform": [{"plugin": "fields", "drop": ["v"]}]})).losses
+        with pytest.raises(ProblemError, match="its key cannot change"):
+            await client.apply(task | {"targets": task["targets"] | {"key": "db"}}, yes=True)
+
+
+@pytest.mark.slow
+@pytest.mark.core
+async def test_a_list_has_only_the_rights_of_its_task(own_node: RunningNode) -> None:
+    async def list_errors(name: str, values: dict[str, str], tenant: str = "default", **source: Any) -> dict[str, str]:
+        targets = (
+            {"values": [{"id": key, "url": url} for key, url in values.items()]} if values else {"source": listing}
+        )
+        (task,) = await client.submit(
+            {
+                "name": name, "tenant": tenant, "targets": targets, "retry": {"attempts": 1},
+                "source": {"plugin": "http", "url": "{target.url}", **source},
+                "sink": {"plugin": "jsonl", "path": name},
+            }
+        )  # fmt: skip
+        ended = await wait_for_task(client, task.id)
+        return ended.targets.errors if ended.targets and values else {"": str(ended.last_error)}
+
+    async with AsyncClient(own_node.url) as client, serve_api() as api:
+        api.handler = respond_with(lambda: web.json_response([{"id": 1}]))
+        listing = {"plugin": "http", "url": (url := api.build_url())}
+        for name, hosts in (("a", ["127.0.0.1"]), ("b", ["b.example.org"]), ("c", None), ("d", ["127.0.0.2"])):
+            await client.store_secret(f"KEY_{name}", f"hunter-{name}", hosts=hosts)
+        headers = {"X-Key": {"secret": "KEY_{target.id}"}}
+        values = {"a": url, "b": url, "c": url, "d": api.build_url(host="127.0.0.2"), "e": "file:///etc/passwd"}
+        errors = await list_errors("secrets", values, headers=headers)
+        for name, error in zip("bcde", ("may go only to", "exactly one host", "loopback", "https URL"), strict=True):
+            assert error in errors[name]
+        await client.create_tenant("guest", {})
+        assert "may not use" in (await list_errors("foreign", {"a": url}, "guest", headers=headers))["a"]
+        assert "loopback" in (await list_errors("private", {"a": url}, "guest"))["a"]
+        assert "loopback" in (await list_errors("listing", {}, "guest"))[""]
+        assert {request.headers.get("X-Key") for request in api.requests} == {"hunter-a"}
