@@ -99,6 +99,12 @@ def query_file(file: Path, script: str) -> list[tuple[Any, ...]]:
     raise AssertionError(f"{file} stays locked")
 
 
+def query_sqlite(file: Path, script: str) -> list[tuple[Any, ...]]:
+    """Run the statements between semicolons, and return the rows of the last one."""
+    with contextlib.closing(sqlite3.connect(file, isolation_level=None, timeout=60)) as db:
+        return [db.execute(statement).fetchall() for statement in script.split(";")][-1]
+
+
 def name_state_table(url: str, name: str) -> str:
     """Name a state table of the sink `sql`, such as "positions", for the default schema of a database."""
     return f"{'_collect.' * url.startswith(('postgresql', 'duckdb'))}_collect_{name}"

@@ -202,15 +202,14 @@ def build_task(
     source_format = arguments.source_format or detect_member_format(connections["source"].url)
     source = _build_endpoint("source", connections["source"], source_format)
     sink = _build_endpoint("sink", connections["sink"], arguments.sink_format)
-    named = [
+    stem = _name_source(connections["source"].url)
+    name = "targets" if MARK in arguments.source else to_task_name(stem)  # a table of targets belongs to one name
+    task: Table = {"name": name, "source": source, "sink": sink}
+    named = _add_targets(task, arguments.targets) + [
         connection
         for role, table, address in (("source", source, arguments.source), ("sink", sink, arguments.sink))
         if (connection := _name_connection(role, table, address, connections[role]))
     ]
-    stem = _name_source(connections["source"].url)
-    name = "targets" if MARK in arguments.source else to_task_name(stem)  # a table of targets belongs to one name
-    task: Table = {"name": name, "source": source, "sink": sink}
-    named += _add_targets(task, arguments.targets)
     reads_offsets = issubclass(registry.find_source(source["plugin"]) or Source, ReadsOffsets)
     if reads_offsets:
         _choose_offset_mode(task, arguments, address=connections["sink"].url)

@@ -11,7 +11,7 @@ import pytest
 from collect_node import copy
 from tests.node.cli.copy.conftest import locate_state, read_error, read_result, run_copy
 from tests.node.cli.copy.test_servers import create_database, run_psql
-from tests.plugins.databases import query_file
+from tests.plugins.databases import query_sqlite
 
 pytestmark = pytest.mark.slow
 SHOPS = "shops/{target.id}.db"
@@ -21,14 +21,14 @@ LIST = ("--table", "t", "--targets", "list.csv")
 def add_row(shop: str, number: int) -> None:
     Path("shops").mkdir(exist_ok=True)
     table = "CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY)"
-    query_file(Path(f"shops/{shop}.db"), f"{table}; INSERT INTO t VALUES ({number})")
+    query_sqlite(Path(f"shops/{shop}.db"), f"{table}; INSERT INTO t VALUES ({number})")
 
 
 def read_rows(sink: str = "all.db") -> list[Any]:
     query = "SELECT _target || id FROM {} ORDER BY 1"
     if sink == "lake/":
         return [row for (row,) in duckdb.execute(query.format("'lake/t/*/*.parquet'")).fetchall()]
-    return [row for (row,) in query_file(Path(sink), query.format("t"))]
+    return [row for (row,) in query_sqlite(Path(sink), query.format("t"))]
 
 
 @pytest.fixture(autouse=True)
@@ -68,10 +68,10 @@ def test_rows_are_replaced_only_as_stated(sink: str) -> None:
 def test_a_refresh_asks_and_applies_once() -> None:
     arguments = (SHOPS, "all.db", "--targets", "list.csv", "--incremental", "id")
     read_result(*arguments)
-    query_file(Path("shops/a.db"), "UPDATE t SET id = 6")
+    query_sqlite(Path("shops/a.db"), "UPDATE t SET id = 6")
     read_error(*arguments, "--full-refresh", code=2)
     read_result(*arguments, "--full-refresh", "--yes")
-    query_file(Path("shops/a.db"), "UPDATE t SET id = 7")
+    query_sqlite(Path("shops/a.db"), "UPDATE t SET id = 7")
     Path("list.csv").write_text("id\n")
     assert "previous list" in read_error(*arguments, code=3)[1]
     assert read_rows() == ["a6", "a7", "b1"]

@@ -12,7 +12,7 @@ from aiohttp import web
 from collect_node.client import AsyncClient, ProblemError
 from node.cli.app import run_command
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.plugins.databases import query_file
+from tests.plugins.databases import query_sqlite
 from tests.plugins.http_server import respond_with, serve_api
 
 
@@ -27,7 +27,7 @@ def create_shops(folder: Path, name: str, table: str = "t") -> dict[str, Any]:
     """Return a task that collects two databases."""
     for shop, last in (("a", 9), ("b", 2)):
         rows = f"INSERT INTO t VALUES (1, '{shop}'), ({last}, '{shop}')"
-        query_file(folder / f"{name}-{shop}.db", f"CREATE TABLE t (id INTEGER PRIMARY KEY, v TEXT); {rows}")
+        query_sqlite(folder / f"{name}-{shop}.db", f"CREATE TABLE t (id INTEGER PRIMARY KEY, v TEXT); {rows}")
     (folder / "list.csv").write_text("id\n../a\na\nb\n")
     return {
         "name": name,
@@ -59,13 +59,13 @@ async def test_a_target_is_compared_and_repaired_alone(own_node: RunningNode, ta
     async with AsyncClient(own_node.url) as client:
         await client.submit(create_shops(own_node.root, name, table))
         assert (await wait_for_task(client, name)).state == "partial"
-        query_file(own_node.root / f"{name}-b.db", "INSERT INTO t VALUES (3, 'newer')")
+        query_sqlite(own_node.root / f"{name}-b.db", "INSERT INTO t VALUES (3, 'newer')")
         result = await client.diff(name, target="b")
         assert (result.state, result.streams[0].newer) == ("equal", 1), result
-        query_file(sink, "UPDATE t SET v = 'wrong' WHERE id = 1; DELETE FROM t WHERE id = 2")
+        query_sqlite(sink, "UPDATE t SET v = 'wrong' WHERE id = 1; DELETE FROM t WHERE id = 2")
         result = await client.diff(name, target="b", repair=True)
         assert result.streams[0].repaired == 2, result
-        rows = query_file(sink, "SELECT _target, id, v FROM t ORDER BY 1, 2")
+        rows = query_sqlite(sink, "SELECT _target, id, v FROM t ORDER BY 1, 2")
         assert rows == [("a", 1, "wrong"), ("a", 9, "a"), ("b", 1, "b"), ("b", 2, "b")]
         with pytest.raises(ProblemError, match="name one with --target"):
             await client.diff(name)
