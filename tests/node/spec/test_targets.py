@@ -166,7 +166,7 @@ def test_a_part_of_a_path_stays_in_its_folder() -> None:
     for value, options in render_hostile_values({"plugin": "csv", "path": "{target.v}/a.csv"}).items():
         assert PureWindowsPath(options["path"]).parts == (value, "a.csv")
         assert value != ".."
-        assert {*"*?[:"}.isdisjoint(value)
+        assert {*"*?[:{"}.isdisjoint(value)
 
 
 @pytest.mark.parametrize("hosts", [None, [], ["a", "b"], ["*.example.org"]])
