@@ -424,7 +424,7 @@ def _follow_source(task: Table, *, keep_slot: bool) -> None:
 def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> Table:
     if parse_caller_address(connection.url):
         return {"plugin": CALLER}
-    if role == "source" and not file_format and is_function_address(connection.url):
+    if role == "source" and not file_format and MARK not in connection.url and is_function_address(connection.url):
         return {"plugin": "python", "function": connection.url}
     if role == "source" and _is_listed_url(connection.url) and not file_format:
         return {"plugin": "http", "url": connection.url}

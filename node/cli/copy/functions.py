@@ -14,6 +14,7 @@ from node.cli.failures import UsageError
 from node.config.config import ExecConfig
 from node.spec.addresses import get_scheme
 from node.spec.functions import get_function_name
+from node.spec.targets import get_list_source
 from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, find_digest, locate_function
 
 Table = dict[str, Any]
@@ -38,7 +39,8 @@ def add_functions(task: Table, values: Sequence[str]) -> dict[str, str]:
 def allow_functions(config: ExecConfig, task: Table, served: dict[str, str]) -> ExecConfig:
     """Add the functions of the task that `node.toml` does not name. Raises UsageError if one cannot be read."""
     functions = config.functions | served
-    for role, table in [("source", _get_source(task)), *(("transform", step) for step in _iter_transforms(task))]:
+    sources = [("source", _get_source(task)), ("targets", get_list_source(task))]
+    for role, table in [*sources, *(("transform", step) for step in _iter_transforms(task))]:
         if (reference := get_function_name(table)) and REFERENCE.fullmatch(reference):
             try:
                 find_digest(reference, functions.setdefault(reference, str(Path.cwd())))

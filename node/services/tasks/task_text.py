@@ -47,6 +47,8 @@ def _simplify_part(key: str, value: Any) -> Any:
     if key == "sink" and isinstance(value, list):
         sinks = [_simplify_part(key, sink) for sink in value]
         return sinks[0] if len(sinks) == 1 else sinks
+    if key == "targets" and isinstance(value, dict):
+        return {name: _simplify_part(name, part) for name, part in value.items()}
     if key not in ("source", "sink") or not isinstance(value, dict):
         return value
     table = {option: given for option, given in value.items() if given is not None}

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from collect_node.client import AsyncClient, ProblemError
+from collect_node import AsyncClient, ProblemError
 from node.cli.app import run_command
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.plugins.databases import query_sqlite
