@@ -25,6 +25,7 @@ The engine reaches this package through `EXTENSIONS`; see `node.extensions`. May
 
 EXTENSIONS = {
     "call:inspect-targets": "node.targets.inspection:inspect_tables",
+    "targets:diff-rows": "node.targets.diff:TargetRows",
     "targets:diff-subject": "node.targets.diff:TargetSubject",
     "targets:job": "node.targets.shards:run_targets_job",
     "call:list-targets": "node.targets.requests:list_targets",

@@ -1,17 +1,25 @@
 """Presents one target to a comparison as if it were a task. Its state comes from the sink, not from the mesh."""
 
+import contextlib
+from collections.abc import AsyncGenerator
+
 from msgspec.structs import replace
 
-from collect_node.plugin import Permanent
+from collect_node.plugin import Batch, Permanent
+from collect_node.plugin.context import TARGET
+from collect_node.plugin.copies import RowSelection
 from node.core.protocol.jobs import Job
 from node.core.task_view import format_timestamp
 from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.diff_rows import StreamRows
 from node.execution.jobs.diff_subject import Subject
 from node.execution.jobs.target_list import find_target
+from node.execution.stages.scoping import add_scope
 from node.spec.targets import Target
 from node.targets.scope import enter_target
 from node.targets.states import read_table_state
 from node.targets.store import TargetStore
+from plugins.tables.scopes import add_scope_to_key
 from state.facts import StreamPlan
 
 
@@ -46,4 +54,22 @@ class TargetSubject(Subject):
 
     def derive_plugins(self, job: Job) -> JobPlugins:
         plugins = self.companion.derive_plugins(job)
-        return self.companion.derive_plugins(enter_target(plugins, self._target).facts.job)
+        scoped = self.companion.derive_plugins(enter_target(plugins, self._target).facts.job)  # to mask its secrets
+        scoped.notices.key = job.key
+        return scoped
+
+
+class TargetRows(StreamRows):
+    """Both sides of one table of a target. The rows of the source get `_target`, which leads their key."""
+
+    async def open_source(self, stack: contextlib.AsyncExitStack) -> None:
+        await super().open_source(stack)
+        self.key = add_scope_to_key(self.key, TARGET)
+        self._is_ordered_by_integer = False
+
+    async def read_source(self, selection: RowSelection, *, is_wide: bool | None = None) -> AsyncGenerator[Batch, None]:
+        if selection.keys is not None:
+            selection = replace(selection, keys=[key[1:] for key in selection.keys])
+        async with contextlib.aclosing(super().read_source(selection, is_wide=is_wide)) as batches:
+            async for batch in batches:
+                yield add_scope(batch, self.plugins.facts.scope)

@@ -34,7 +34,7 @@ CONCURRENCY_HINT = "concurrency"
 """In `Job.hints` of a task with `limits.concurrency`: the shard's share of that limit."""
 UNLEASED_KINDS = (
     "try", "erase", "inspect", "omissions", "release", "measure", "log-retention", "receive", "serve", "serve-source",
-    "backlog", "list-targets", "erase-target",
+    "backlog", "list-targets", "erase-target", "inspect-targets",
 )  # fmt: skip
 """The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
 PRIVATE_MESH_ID = "copy"

@@ -72,6 +72,17 @@ async def test_a_target_is_compared_and_repaired_alone(own_node: RunningNode, ta
 
 
 @pytest.mark.slow
+async def test_the_folder_of_a_target_is_compared(own_node: RunningNode) -> None:
+    task = create_shops(own_node.root, "folder") | {"mode": "full", "incremental": None}
+    async with AsyncClient(own_node.url) as client:
+        await client.submit(task | {"sink": {"plugin": "parquet", "path": "lake"}})
+        await wait_for_task(client, "folder")
+        query_sqlite(own_node.root / "folder-b.db", "DELETE FROM t WHERE id = 1")
+        (table,) = (await client.diff("folder", target="b")).streams
+        assert (table.sink_rows, table.extra, table.missing, table.changed, table.error) == (2, 1, 0, 0, None)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("table", ["t", ""])
 async def test_an_edit_of_the_list_keeps_all_rows(own_node: RunningNode, table: str) -> None:
     name = f"edited{table}"
