@@ -28,7 +28,9 @@ MAX_ID_LENGTH = 255
 MAX_VALUE_LENGTH = 4096
 MAX_LIST_LENGTH = 100_000_000
 """Characters in the used fields of all targets. A job holds the list in memory."""
-_ID = re.compile(rf"[^\x00-\x1f\x7f-\x9f]{{1,{MAX_ID_LENGTH}}}")
+ROW_LABEL = re.compile(r"\(row [0-9]+\)")
+"""Stands for the id of a row that has no valid one. Such a target never has rows."""
+_ID = re.compile(rf"(?!{ROW_LABEL.pattern}\Z)[^\x00-\x1f\x7f-\x9f]{{1,{MAX_ID_LENGTH}}}")
 _UNSTORABLE = re.compile(r"[\x00\ud800-\udfff]")
 
 
@@ -82,7 +84,7 @@ class ListBuilder:
 
     def finish_list(self) -> list[Target]:
         """Return the targets. Raises Permanent if none of them is valid."""
-        targets = [*self._targets.values(), *(row for row in self._errors if row.id not in self._targets)]
+        targets = [*self._targets.values(), *self._errors]
         if not targets:
             raise Permanent("the list of targets is empty; check [targets]", code="targets")
         if all(target.error for target in targets):

@@ -14,7 +14,7 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import build_failure_fields
 from node.execution.jobs.target_list import find_target, read_targets
-from node.spec.targets import Target
+from node.spec.targets import ROW_LABEL, Target
 from node.targets.model import ListedTarget
 from node.targets.scope import TARGETS_PER_NODE
 from node.targets.store import TargetStore
@@ -44,6 +44,8 @@ async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str]:
     now_ms = int(plugins.process_host.clock() * 1000)
     for target in targets:
         entries[target.id] = ListedTarget(target, stored[target.id].listed_ms if target.id in stored else now_ms)
+    corrected = [name for name, listed in entries.items() if listed.is_missing and ROW_LABEL.fullmatch(name)]
+    await store.remove_target(*(entries.pop(name).target.id for name in corrected))
     if changed := [listed for name, listed in entries.items() if listed != stored.get(name)]:
         await store.write_list(changed)
     return targets, ""

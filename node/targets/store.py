@@ -37,9 +37,9 @@ class TargetStore:
     async def write_statuses(self, statuses: Mapping[str, TargetStatus]) -> None:
         await self._write_part("status", statuses)
 
-    async def remove_target(self, target_id: str) -> None:
-        await self._write_part("status", {target_id: None})
-        await self._write_part("listing", {target_id: None})
+    async def remove_target(self, *ids: str) -> None:
+        await self._write_part("status", dict.fromkeys(ids))
+        await self._write_part("listing", dict.fromkeys(ids))
 
     async def _write_part(self, part: ScopePart, values: Mapping[str, object]) -> None:
         texts = {

@@ -78,11 +78,7 @@ _BLOCKED_NETWORKS: tuple[tuple[Network, str], ...] = tuple(
         ("ff00::/8", "multicast"),
     )
 )
-METADATA_NETWORKS = (
-    *(str(network) for network, reason in _BLOCKED_NETWORKS if reason == METADATA_ADDRESS),
-    "::ffff:0:0/96",
-)
-"""Where clouds serve credentials, and the IPv6 form of these addresses."""
+METADATA_NETWORKS = tuple(str(network) for network, reason in _BLOCKED_NETWORKS if reason == METADATA_ADDRESS)
 _CERTIFICATE = re.compile(r"certificate verify failed: ([^(]+)|InvalidCertificate\(\s*(\w+)")
 """Finds the reason in certificate errors from Python and from Rust."""
 _CLIENT_CERTIFICATE = re.compile(
@@ -209,6 +205,9 @@ class NetworkRules:
             if reason == "denied"
             else f'to allow it, add "{address}" to [network] allow in node.toml'
         )
+        if self.is_command and NetworkRules().find_block_reason(address) == METADATA_ADDRESS:
+            reason = METADATA_ADDRESS
+            remedy = "a list of targets must not lead there"
         raise Permanent(f"host {host!r} has the address {address}, which is {reason}; {remedy}", code="network")
 
     def check_tunnel_target(self, host: str, port: int) -> None:  # noqa: ARG002 -- for subclasses

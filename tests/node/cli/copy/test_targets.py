@@ -58,11 +58,13 @@ def test_rows_are_replaced_only_as_stated(sink: str) -> None:
     assert read_result(*arguments).warnings == []
     assert "another filter" in read_error(*arguments, "--where", "id > 1", code=2)[1]
     assert "--write-mode" in read_error("old/{target.id}.db", sink, *LIST, code=2)[1]
+    for shop in "ab":
+        query_sqlite(Path(f"shops/{shop}.db"), "UPDATE t SET id = 7")
     read_result(*arguments, "--write-mode", "append")
     assert "--write-mode" in read_error(*arguments, code=2)[1]
-    assert read_rows(sink) == ["a5", "a5", "b1", "b1"]
+    assert read_rows(sink) == ["a5", "a7", "b1", "b7"]
     copy(SHOPS, sink, table="t", targets=[{"id": "a"}], write_mode="replace")
-    assert read_rows(sink) == ["a5", "b1", "b1"]
+    assert read_rows(sink) == ["a7", "b1", "b7"]
 
 
 def test_a_refresh_asks_and_applies_once() -> None:

@@ -99,6 +99,18 @@ async def test_an_edit_of_the_list_keeps_all_rows(own_node: RunningNode, table: 
 
 
 @pytest.mark.slow
+async def test_a_corrected_row_leaves_no_missing_target(own_node: RunningNode) -> None:
+    task = create_shops(own_node.root, "corrected")
+    (own_node.root / "list.csv").write_text('id\na\nb,"1"\n')
+    async with AsyncClient(own_node.url) as client:
+        await client.submit(task)
+        assert "(row 2)" in str((await wait_for_task(client, "corrected")).last_error)
+        (own_node.root / "list.csv").write_text("id\na\nb\n")
+        await client.run(task)
+        assert (await client.list_targets("corrected")).states == {"succeeded": 2}
+
+
+@pytest.mark.slow
 @pytest.mark.core
 async def test_a_list_has_only_the_rights_of_its_task(own_node: RunningNode) -> None:
     async def list_errors(name: str, values: dict[str, str], tenant: str = "default", **source: Any) -> dict[str, str]:
