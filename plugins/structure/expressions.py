@@ -244,6 +244,7 @@ class ExpressionTranslator:
 
     def _call_constant(self, name: str, literals: Sequence[str | None]) -> Term | None:
         """Translate a function that needs no column. The clock of SQLite shows UTC, and neither engine rounds it."""
+        literals = [text.lower() if text and text.lower() in ("now", "localtime") else text for text in literals]
         kind = _CLOCKS.get(name)
         is_utc = name.startswith("UTC") or not self._is_mysql
         if (

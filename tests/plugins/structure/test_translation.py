@@ -70,7 +70,7 @@ CREATE TABLE items (
   gone TEXT, half INT AS (place / 2), PRIMARY KEY (ID) CONSTRAINT short CHECK (length(gone) < 4));
 CREATE UNIQUE INDEX one_place ON items (list, place DESC) WHERE gone IS NULL;
 CREATE UNIQUE INDEX one_word ON items (lower(gone));
-CREATE TABLE units (code TEXT PRIMARY KEY, added DATETIME DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now')));
+CREATE TABLE units (code TEXT PRIMARY KEY, added DATETIME DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'NOW')));
 CREATE TABLE sizes (unit INTEGER REFERENCES units, added TEXT DEFAULT (strftime('%Y-%m-%d %H:%M', CURRENT_TIMESTAMP)));
 INSERT INTO lists (id, price) VALUES (40, 1);
 DELETE FROM lists"""
