@@ -13,7 +13,7 @@ from plugins.structure.quoting import quote_text
 
 SELECTS_PER_STATEMENT = 100
 MAX_PLAIN_ID = 10**9 - 1
-"""A larger number is taken for a time since 1970, a size or a hash, unless its column is a key on its own."""
+"""A larger number is taken for a time since 1970, a size or a hash, unless its column is unique or named `id`."""
 
 
 class SequenceState(NamedTuple):
@@ -112,7 +112,7 @@ async def _read_highest_ids(sink: Database, plan: StructurePlan) -> list[int]:
         for column in table.columns.values():
             kind = column.value_type.kind
             if kind in INTEGER_RANGES or (kind == "decimal" and not column.value_type.scale):
-                limit = 2**63 - 1 if (column.name,) in keys else MAX_PLAIN_ID
+                limit = 2**63 - 1 if (column.name,) in keys or column.name.lower() == "id" else MAX_PLAIN_ID
                 is_id = f"{column.quoted} BETWEEN -{limit} AND {limit}"
                 selects.append(f"max(CASE WHEN {is_id} THEN abs(CAST({column.quoted} AS DECIMAL(20))) END)")
         if selects:

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,8 +10,11 @@ from pathlib import Path
 from yarl import URL
 
 from tests.interop.applications import Application, JsonApi, serve
+from tests.interop.databases import run_psql
 from tests.interop.downloads import install_application, run_program
 from tests.ports import reserve_ports
+from tests.servers import ROOT
+from tests.waiting import block_until
 
 _UNLIMITED = {"per_second": 1000, "burst_count": 1000}
 SETTINGS = {
@@ -28,8 +32,13 @@ SETTINGS = {
 }
 
 
+def _count_matches(api: JsonApi, text: str) -> int:
+    found = api.call("POST", "/search", search_categories={"room_events": {"search_term": text}})
+    return int(found["search_categories"]["room_events"]["count"])
+
+
 class Synapse(Application):
-    answers = ("--exclude applied_schema_deltas", "--advance-sequence *", "--* *event_search*")
+    answers = ("--exclude applied_schema_deltas", "--advance-sequence *", "--accept column:*_search.value")
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
@@ -65,8 +74,15 @@ class Synapse(Application):
             ada = self._sign_in(address, "ada")
             ada.call("GET", "/user/@ada:chat.test/filter/0")
             rooms = ada.call("GET", "/sync")["rooms"]["join"].values()
-        events = [event for room in rooms for event in room["timeline"]["events"]]
-        return {event["content"]["body"] for event in events if event["type"] == "m.room.message"}
+            events = [event for room in rooms for event in room["timeline"]["events"]]
+            labels = {event["content"]["body"] for event in events if event["type"] == "m.room.message"}
+            block_until(lambda: all(_count_matches(ada, label) for label in labels), every=1)
+        return labels
+
+    def finish_move(self, url: str) -> None:
+        guide = (ROOT / "docs/guides/move-an-application.md").read_text(encoding="utf-8")
+        [statements] = re.findall("TRUNCATE event_search[^`]*", guide)
+        run_psql(url, statements.encode())
 
     def _sign_in(self, address: str, user: str) -> JsonApi:
         if user not in self._tokens:
