@@ -51,7 +51,7 @@ _DATE = re.compile(r"\d{4}-\d\d-\d\d", re.ASCII)
 _FOURTEEN_DIGITS = re.compile(r"(\d{4})(\d\d)(\d\d)(\d\d)(\d\d)(\d\d)", re.ASCII)
 
 _DECODED = ValueFinding("note", "conversion", "bytes that are read as UTF-8")
-_UNPADDED = ValueFinding("note", "conversion", "bytes that are read as UTF-8, without the zeros that pad them")
+_UNPADDED = ValueFinding("note", "conversion", "bytes that are read as UTF-8, without any zeros that pad them")
 _ENCODED = ValueFinding("note", "conversion", "text that arrives as its bytes in UTF-8")
 _EMPTY_TIME = ValueFinding("note", "conversion", "an empty text that counts as a zero date")
 _ROUNDED = ValueFinding("loss", "rounding", "a value that is rounded, because the sink's column keeps fewer digits")
@@ -168,7 +168,7 @@ class ValueConverter:
         if type(value) is not bytes or self._target.kind == "binary":
             return value
         text = value.rstrip(b"\0") if self._conversion.padded_length else value
-        self._report(_DECODED if text == value else _UNPADDED)
+        self._report(_UNPADDED if self._conversion.padded_length else _DECODED)
         try:
             return text.decode()
         except UnicodeDecodeError:

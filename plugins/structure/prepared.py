@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Permanent
 from plugins.mysql.dialect import Mysql
 from plugins.postgresql.dialect import Postgresql
-from plugins.sql.database import PLACEHOLDER, Database, TableSchema
+from plugins.sql.database import PLACEHOLDER, Column, Database, TableSchema, find_assigned_columns
 from plugins.structure.catalog import read_catalog
 from plugins.structure.inventory import Inventory, choose_schema, quote_table
 from plugins.structure.plan import Finding, SequencePair, StructurePlan, TablePair, format_exclusion
@@ -90,14 +90,28 @@ async def _pair_table(
         rules = await sink.catalog.read_write_rules(choose_schema(sink), sink_name)
         required = rules.not_null - rules.defaulted - rules.generated
         has_rows = await source.fetch_rows(f"SELECT 1 FROM {quote_table(source, name)} LIMIT 1")  # noqa: S608 -- quoted
+        triggers = await sink.catalog.read_triggers(choose_schema(sink), sink_name) if has_rows else ()
         for column in extra:
+            setters = [trigger for trigger, code in triggers if _sets_column(code, partner.columns[column])]
             finding = Finding("note", "sink-column", f"{sink_name}.{column}", "the source has no such column")
             if column in required and has_rows:
                 message = f"{finding.message}, and it needs a value"
                 remedy = f"give it a default, or leave the table out with {format_exclusion(name)}"
                 plan.findings.append(replace(finding, severity="obstacle", message=message, remedy=remedy))
+            elif setters and column not in rules.defaulted:
+                message = (
+                    f"{finding.message}, and the trigger {setters[0]} does not fire for the load; "
+                    "the column stays NULL until you fill it as that trigger would"
+                )
+                plan.findings.append(replace(finding, severity="loss", message=message))
             else:
                 plan.findings.append(replace(finding, message=f"{finding.message}, so it gets its default"))
+
+
+def _sets_column(code: str, column: Column) -> bool:
+    """Check the code of a trigger. PostgreSQL's own triggers for text search do not name their column there."""
+    is_search = code.startswith("tsvector_update_trigger") and column.declaration == "tsvector"
+    return is_search or column.name.lower() in find_assigned_columns(code)
 
 
 async def try_prepared_values(

@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from collect_node.plugin import Permanent
+from plugins.options.credential_names import Certainty, rate_credential
 from plugins.postgresql.dialect import Postgresql
 from plugins.postgresql.types import FIRST_USER_OID, is_built_in
 from plugins.sql.database import PLACEHOLDER, Column, Database, TableSchema
@@ -96,7 +97,8 @@ class RuleTrial:
         reason = explain_refusal(error).replace(table, self._pair.sink)
         if isinstance(error, Permanent) and (table not in self._created or error.code not in ("value", "refused")):
             return Finding("note", "untried", subject, f"only the load will try the sink's {rule.kind}: {reason}")
-        detail = getattr(error.__cause__, "detail", None)
+        may_be_secret = max(map(rate_credential, rule.columns)) >= Certainty.POSSIBLE
+        detail = None if may_be_secret else getattr(error.__cause__, "detail", None)
         message = f"the sink refuses a row: {reason:.300}" + (f". {detail:.200}" if detail else "")
         return Finding("obstacle", "refused", subject, message, advise_correction(self._pair.source))
 

@@ -153,6 +153,7 @@ class ColumnTrial:
             misfits = unconverted | misfits
             self._needs_conversion |= bool(findings)
             for finding, indexes in findings.items():
+                indexes.sort(key=lambda index: not self._given[index])  # an empty value is a poor example
                 self._count(finding, indexes, f" -> {_format_value(values[indexes[0]])}")
         if change := choose_value_change(self._source, self._sink, field, self.target):
             self._count(change.finding, [index for index, value in enumerate(values) if change.changes(value)])
@@ -221,11 +222,15 @@ class ColumnTrial:
 
     def _describe_misfit(self) -> ValueFinding:
         target = self.target
-        kinds = (self.column.value_type.kind, target.type.kind)
-        kind = "invalid-date" if target.type.kind in TIME_KINDS else "bytes" if "binary" in kinds else "misfit"
+        if target.type.kind in TIME_KINDS:
+            kind = "invalid-date"
+        elif "binary" in (self.column.value_type.kind, target.type.kind):
+            kind = "bytes"
+        else:
+            kind = "too-long" if target.type.length else "misfit"
         declaration = target.native[1] if target.native else target.type
         problem = f"a value that does not fit into the sink's {declaration}"
-        return ValueFinding("obstacle", "too-long" if kind == "misfit" and target.type.length else kind, problem)
+        return ValueFinding("obstacle", kind, problem)
 
     def _count(self, finding: ValueFinding, indexes: Sequence[int], outcome: str = "") -> None:
         """The first value becomes the example, unless it may be a secret: plans are printed and stored."""

@@ -27,7 +27,7 @@ BLOCKS = {
     ("fields.md", "sql"): 1,  # test_readers.py
     ("files.md", "python"): 1,  # test_readers.py
     ("http.md", "toml part"): 6,  # test_tasks.py
-    ("move-an-application.md", "sql"): 1,  # tests/interop/check_applications.py
+    ("move-an-application.md", "sql"): 2,  # tests/interop/check_applications.py
     ("orchestration.md", "toml chain"): 2,  # tests/integration/test_orchestration.py
     ("parquet.md", "sql"): 1,  # test_readers.py
     ("postgresql-changes.md", "sql"): 1,  # test_readers.py

@@ -2,7 +2,7 @@
 
 Each file `check_NAME.py` is a module of pytest, so a new one joins by its name, and `ONLY=NAME` selects it.
 
-    applications     what `check_applications` needs of an application; each has a module, such as gitea and synapse
+    applications     what `check_applications` needs of an application; each has a module: gitea, mediawiki, synapse
     check_applications  moves applications into their own PostgreSQL schemas, following only what the command prints
     check_consumers  gives our change events to Flink and Iceberg, through Consumers.java
     check_databases  copies real databases into five kinds of sinks, and into their own empty schemas

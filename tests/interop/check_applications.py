@@ -14,12 +14,14 @@ from tests.interop.applications import Application
 from tests.interop.check_moves import create_owned_database, start_migration
 from tests.interop.databases import Workshop
 from tests.interop.gitea import Gitea
+from tests.interop.mediawiki import MediaWiki
 from tests.interop.synapse import Synapse
 
 pytestmark = pytest.mark.slow
 APPLICATIONS = [
     (Gitea, "sqlite"),
     (Gitea, "mysql"),
+    (MediaWiki, "mysql"),
     (Synapse, "sqlite"),
 ]
 OLD_LABEL = "Größe 🦭"

@@ -70,10 +70,15 @@ async def test_one_plan_names_all_bad_values(
         "CREATE DOMAIN positive AS int CHECK (VALUE > 0)",
         f"CREATE TABLE good ({new})",
         f"CREATE TABLE bad ({new})",
-        "CREATE TABLE users (user_password text, mail text)",
+        "CREATE TABLE users (user_password text, mail text, words tsvector, host text, other text)",
+        "CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.host = NEW.other; RETURN NEW; END'",
+        "CREATE TRIGGER a BEFORE INSERT ON users FOR EACH ROW EXECUTE FUNCTION f()",
+        """CREATE TRIGGER b BEFORE INSERT ON users FOR EACH ROW
+        EXECUTE FUNCTION tsvector_update_trigger(words, 'pg_catalog.simple', mail)""",
         "CREATE UNIQUE INDEX ON users (lower(mail))",
     )
     plan = await Move(source, sink.url).make_plan()
-    expected = ["refused:users.mail", *(f"{kind}:bad.c{n}" for n, kind in enumerate(kinds))]
+    expected = ["refused:users.mail", "sink-column:users.words", "sink-column:users.host"]
+    expected += [f"{kind}:bad.c{n}" for n, kind in enumerate(kinds)]
     assert sorted(finding.name for finding in plan.list_open_findings([])) == sorted(expected)
     assert "zzz" not in str(plan.findings)

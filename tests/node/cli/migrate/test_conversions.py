@@ -5,8 +5,8 @@ import sqlite3
 
 import pytest
 
-from tests.node.cli.copy.test_servers import run_psql
-from tests.node.cli.migrate.conftest import create_sink, list_problems, read_report, start_migration
+from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.node.cli.migrate.conftest import create_sink, list_problems, read_report, run_application, start_migration
 from tests.plugins.databases import ScratchDatabase
 
 FORMS = [
@@ -93,3 +93,35 @@ def test_changes_are_converted_and_a_later_loss_needs_its_name(mariadb: str, pos
         "new|infinity|2024-01-01 00:00:01|YQ==",
     ]
     assert run_psql(sink, "TABLE visits") == ["2023-11-14 22:13:20"]
+
+
+@pytest.mark.campaign
+def test_a_mysql_sink_converts_too(mariadb: str) -> None:
+    source = ScratchDatabase(mariadb)
+    sink = ScratchDatabase(mariadb)
+    source.run(
+        "CREATE TABLE t (name varchar(9) PRIMARY KEY, body blob, made int, seen datetime)",
+        "INSERT INTO t VALUES ('YQ==', 'ä', 1700000000, '2024-01-31 10:00:00')",
+    )
+    sink.run("CREATE TABLE t (name varbinary(9) PRIMARY KEY, body text, made datetime, seen binary(14))")
+    read_report(source.url, sink.url, "--accept", "digits:*")
+    assert sink.fetch_rows("SELECT CAST(concat_ws('|', name, body, made, seen) AS char) AS line FROM t") == [
+        {"line": "YQ==|ä|2023-11-14 22:13:20|20240131100000"}
+    ]
+
+
+@pytest.mark.campaign
+def test_converted_keys_are_compared_while_the_application_writes(postgresql_logical: str) -> None:
+    source = create_database(
+        postgresql_logical,
+        """CREATE TABLE t (a bytea, b text, at int8, gone int, PRIMARY KEY (a, b));
+        INSERT INTO t SELECT n::text::bytea, 'ä', 1700000000 + n FROM generate_series(1, 3000) AS n""",
+    )
+    sink = create_sink(postgresql_logical, "CREATE TABLE t (a text, b bytea, at timestamptz, PRIMARY KEY (a, b))")
+    writes = ("UPDATE t SET at = at + 1, b = b || 'x' WHERE at % 999 = {n} % 999", "DELETE FROM t WHERE a = '{n}'")
+    with start_migration(source, sink, "--follow", "--accept", "column:t.gone") as migration:
+        with run_application(source, writes):
+            migration.wait_until_ready()
+        read_report(source, sink, "--cut-over")
+    stored = run_psql(sink, "SELECT a::bytea, convert_from(b, 'utf8'), extract(epoch FROM at)::int8 FROM t ORDER BY 1")
+    assert stored == run_psql(source, "SELECT a, b, at FROM t ORDER BY 1")
