@@ -77,6 +77,7 @@ class DiffResult(msgspec.Struct, kw_only=True):
     - `run`: the id of the comparison. `companion`: the id of the hidden task that runs it, for its shards and its log.
     - `progress`, `rows`: the share that is done (0 to 1), and the rows that were read from the source so far.
     - `error`: why the comparison has failed, or what it is waiting for.
+    - `target`: for a task with `[targets]`, the only one that was compared.
     """
 
     task: str
@@ -93,6 +94,7 @@ class DiffResult(msgspec.Struct, kw_only=True):
     rows: int = 0
     streams: list[StreamDiff] = []
     error: str | None = None
+    target: str | None = None
 
     def list_losses(self, streams: Collection[str] | None = None) -> list[Loss]:
         """List what a repair of the remaining differences would destroy. `streams`: their names; by default all."""

@@ -54,4 +54,9 @@ async def test_an_operator_finds_runs_and_erases_targets(tmp_path: Path) -> None
             (tmp_path / "late.db").write_bytes((tmp_path / "shop.db").read_bytes())
             await tab.page.locator("tr[data-key=zed]").get_by_role("button", name="Run").click()
             await tab.wait_for_text("1 target failed")
+            await tab.click("All")
+            await tab.page.locator("tr[data-key=acme]").get_by_role("button", name="Compare").click()
+            await tab.wait_for_text("Target acme: The copy equals the source")
+            await tab.visit("#/tasks/orders/edit")
+            await tab.take_picture("targets-edit")
             assert tab.complaints == []

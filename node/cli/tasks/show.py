@@ -187,8 +187,11 @@ async def _fetch_last_diff(client: AsyncClient, task: Task) -> DiffResult | None
 def _format_diff_summary(result: DiffResult) -> str:
     """Describe a comparison for `collect show`: its outcome, and the streams that are not equal."""
     time = result.finished_at or result.started_at
+    subject = f" of target {result.target}" if result.target else ""
     lines = [
-        f"last diff: {result.state}" + (f", {time}" if time else "") + (f"; {result.error}" if result.error else "")
+        f"last diff{subject}: {result.state}"
+        + (f", {time}" if time else "")
+        + (f"; {result.error}" if result.error else "")
     ]
     for stream in result.streams:
         if stream.state not in ("equal", "running"):

@@ -47,7 +47,8 @@ def _has_found_equal(companion: LiveTask) -> bool:
         return False
     last = next(reversed(companion.past.recent.values())).fact
     comparison = read_comparison(companion.effective.spec)
-    return last.state == "succeeded" and not (last.totals.changed or comparison.quick or comparison.streams)
+    is_partial = comparison.quick or comparison.streams or comparison.target
+    return last.state == "succeeded" and not (last.totals.changed or is_partial)
 
 
 def _keeps_schedule(task: LiveTask, now_ms: int) -> bool:

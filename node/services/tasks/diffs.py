@@ -347,6 +347,7 @@ def _describe_diff(task: TaskReader, companion: TaskReader, run: Run, *, keys: b
         task=str(task.id), name=task.group.name, run=run.id, companion=str(companion.id), quick=comparison.quick,
         repair=comparison.repair, scheduled=companion.effective.spec.schedule is not None, started_at=run.started_at,
         finished_at=run.finished_at, progress=run.progress, rows=run.records.read, streams=streams,
+        target=comparison.target or None,
     )  # fmt: skip
     if not has_ended:
         result.error = companion.describe_task().reason

@@ -96,12 +96,8 @@ class TaskTargets:
     ) -> DeletionReport:
         """Delete the rows, the cursors and the dead letters of one target. The answer comes when that is done."""
         task_id = await self.replicas.find_task_id(task)
-        erased = await self._ask_sink(
-            await self.replicas.read(task_id.slot, FindTargetSink(str(task_id)), home_only=True),
-            "erase-target",
-            EraseTargetJob(body.target, plan=True),
-        )
         sink = await self.replicas.read(task_id.slot, FindTargetSink(str(task_id), body.target), home_only=True)
+        erased = await self._ask_sink(sink, "erase-target", EraseTargetJob(body.target, plan=True))
         if not body.plan:
             if sink.is_running and erased.is_listed:
                 remedy = "wait until the run has ended, or pause the task"

@@ -70,6 +70,7 @@ export async function renderComparison({ task }) {
 const startComparison = (task, options) => post(taskPath(task.id, 'diff'), options);
 
 function renderStartButtons(task, kind = '') {
+  if (task.targets) return [h('a.button', { href: taskAddress(task, 'targets') }, 'Choose a target')];
   return [
     button('Compare all rows', () => startComparison(task, {}), { kind, role: 'operator' }),
     button('Compare counts only', () => startComparison(task, { quick: true }), { role: 'operator' }),
@@ -82,7 +83,7 @@ async function repairRows(task, comparison) {
     + 'and rows that should not be in the copy are deleted. The source is not changed.';
   if (!(await confirmed(question, 'Repair the copy'))) return;
   const streams = [...new Set(names)].map(escapePattern);
-  await startComparison(task, { repair: true, streams: streams.length > 200 ? [] : streams });
+  await startComparison(task, { repair: true, target: comparison.target, streams: streams.length > 200 ? [] : streams });
 }
 
 function describeVerdict({ state: outcome, streams, quick, repair }) {
@@ -97,7 +98,7 @@ function describeVerdict({ state: outcome, streams, quick, repair }) {
 }
 
 function renderVerdict(task, comparison) {
-  const title = describeVerdict(comparison);
+  const title = [comparison.target && `Target ${comparison.target}: `, describeVerdict(comparison)];
   if (comparison.state === 'running') {
     const stop = button('Stop comparing', () => remove(taskPath(task.id, 'diff')), { role: 'operator' });
     return renderCardTitle(title, `${count(comparison.rows, 'row')} read so far.`, !comparison.scheduled && stop);

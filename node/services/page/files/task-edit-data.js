@@ -35,7 +35,7 @@ export class DataEditor {
     this.#latest += 1;
     this.choices = readChoices(task, this.shape.isSingle);
     this.saved = readChoices(task, this.shape.isSingle);
-    if (task.sites) { // only a site can read its source
+    if (task.sites || task.targets) { // there is no single source to read
       this.root.hidden = true;
       return;
     }
@@ -81,7 +81,7 @@ export class DataEditor {
   /** Report that the options of the source have changed. */
   reload() {
     if (JSON.stringify(this.#describeSource()) !== JSON.stringify(this.shape)) this.#start();
-    else if (this.noun && !this.task.sites) this.#readTables();
+    else if (this.noun && !this.task.sites && !this.task.targets) this.#readTables();
   }
 
   /** Return the task with the user's choices. Throws a Problem if they cannot be written. */

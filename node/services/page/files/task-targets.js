@@ -4,6 +4,7 @@ import { button, confirmed, say } from './act.js';
 import { Problem, get, post, taskPath } from './api.js';
 import { h } from './dom.js';
 import { capitalize, card, count, number, state, table, when } from './show.js';
+import { isStreaming } from './task-cells.js';
 import { renderBound, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
 import { changeQuery, renderChip, renderPaging, renderSearch } from './tasks.js';
 
@@ -34,14 +35,20 @@ const renderControls = (task, { id, state: word }) => {
     const question = `Reload this target? All rows of ${id} are read again, and replace its rows in the sink.`;
     if (await confirmed(question, 'Reload it')) await run({ full_refresh: true });
   };
+  const compare = async () => {
+    await post(taskPath(task.id, 'diff'), { target: id });
+    location.hash = taskAddress(task, 'compare');
+  };
   const erase = async () => {
     const { records } = await post(taskPath(task.id, 'targets/erase'), { target: id });
     say(`${id} was erased, with ${count(records, 'row')}.`);
   };
   const small = { kind: 'small', role: 'operator' };
-  return h('div.actions', null, word === 'missing'
-    ? button('Erase', erase, { kind: 'small danger', role: 'admin' })
-    : [button('Run', run, small), button('Reload', reload, small)]);
+  if (word === 'missing') return button('Erase', erase, { kind: 'small danger', role: 'admin' });
+  return h('div.actions', null,
+    !isStreaming(task) && button('Run', run, small),
+    button('Compare', compare, small),
+    button('Reload', reload, small));
 };
 
 const renderCursors = (cursors) => {
