@@ -19,7 +19,7 @@ _CALL = re.compile(r"\(?[\w.]+\(.*\)", re.ASCII)
 _QUOTED = re.compile(r"'((?:[^']|'')*)'")
 _TYPES_WITH_DEFAULTS = re.compile(
     r"(boolean|smallint|integer|bigint|real|double precision|numeric\(.*|text|character[^[]*|jsonb|uuid|date"
-    r"|timestamp[^[]*|time\S* without time zone|interval)"
+    r"|timestamp[^[]*|time\S* without[^[]*|interval)"
 )
 """Debezium ignores the defaults of PostgreSQL's other types."""
 _MYSQL_INTEGERS = {("tinyint", "boolean"): "int8", ("mediumint", "uint32"): "int32", ("bigint", "uint64"): "int64"}
