@@ -42,6 +42,7 @@ BENCHMARKS = {
     "sites": "CPU and bytes for a row that a site delivers, a slow link, and the reports of 1,000 sites",
     "small-tasks": "tasks of one GET and one row for PostgreSQL, against a plain loop with a pool",
     "spread": "slow URLs on three hosts against one, idle traffic among 24 against 3, and empty tasks; needs root",
+    "targets": "a task with many targets: three nodes against one, CPU for a target, and replicated state",
     "tenants": "what a token costs, and how tenants share three nodes",
     "warming": "how long a small run of a real tap takes, with and without preparation",
     "whole": "the whole `collect copy` against DuckDB, pg_dump and pgloader; writes README.md and performance.md",

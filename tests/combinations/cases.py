@@ -7,7 +7,7 @@ from tests.combinations.transforms import TRANSFORMS
 from tests.plugins.tables.targets import TARGETS
 
 PARTS = {
-    "source": (*SOURCES,),
+    "source": tuple(name for name in SOURCES if name != "python"),
     "mode": ("full", "incremental", "continuous"),
     "scope": ("one-table", "all-tables", "many-tables"),
     "route": ("direct", "site"),
@@ -17,6 +17,7 @@ PARTS = {
     "table": ("our-table", "user-table"),
     "on_delete": ("default", "delete", "keep", "soft_delete"),
 }
+"""`test_targets` adds the source "python" and the route "targets", of which CI plays only a few cases."""
 GROUP_SINKS = ("postgresql", "mysql", "sqlite", "duckdb")
 EVENTS = (
     "truncate",
@@ -73,7 +74,7 @@ class Case(NamedTuple):
     @property
     def reads_changed_documents(self) -> bool:
         """Whether a run gets only a few records, and no schema."""
-        return self.source == "mongodb-changes" or (self.has_cursor and self.source in ("jsonl", "mongodb"))
+        return self.source == "mongodb-changes" or (self.has_cursor and self.source in ("jsonl", "mongodb", "python"))
 
     @property
     def has_key(self) -> bool:
@@ -122,6 +123,7 @@ class Case(NamedTuple):
         return (
             self.mode != ("full" if self.follows_log else "continuous")
             and not (self.kind == "file" and self.scope == "all-tables")
+            and (self.route != "targets" or (self.sink in GROUP_SINKS and not self.follows_log))
             and (self.scope != "many-tables" or self.copies_in_groups)
             and (self.has_key or SOURCES[self.source].key_column == "id")
         )
@@ -141,5 +143,5 @@ class Case(NamedTuple):
             is_reloaded = (self.route, self.scope, self.deleted_rows) == ("direct", "all-tables", "delete")
             return has_runs and is_reloaded and self.sink not in ("clickhouse", "delta", "iceberg")
         if event in ("replay", "replay_late"):
-            return not self.follows_log and (self.has_key or event == "replay")
+            return not self.follows_log and self.route != "targets" and (self.has_key or event == "replay")
         return True

@@ -1,5 +1,7 @@
 """Writes the task of a case, and controls it as its user would."""
 
+import json
+import re
 from typing import Any
 
 import msgspec
@@ -9,7 +11,7 @@ from collect_node.schema.sites import SiteTask
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
 from tests.combinations.cases import Case
 from tests.combinations.mesh import Mesh, poll
-from tests.combinations.sinks import SITE
+from tests.combinations.sinks import SITE, TARGET, TWIN
 from tests.combinations.sources import SOURCES
 from tests.combinations.transforms import TRANSFORMS
 
@@ -20,7 +22,7 @@ def build_spec(case: Case, source: dict[str, Any], sink: dict[str, Any], key: st
     spec["expect"] = {"anomalies": False}
     if case.mode != "full":
         spec["mode"] = "incremental"
-    if case.has_cursor:
+    if case.has_cursor and case.source != "python":
         spec["incremental"] = {"field": "version"}
     if case.follows_log:
         source["idle_timeout"] = "never" if case.mode == "continuous" else 0.1
@@ -39,6 +41,15 @@ def build_spec(case: Case, source: dict[str, Any], sink: dict[str, Any], key: st
     if case.scope == "all-tables" and case.copies_in_groups:
         spec["limits"] = {"timeout": "1h"}  # that takes shards; the scope "many-tables" tests the group
     return spec
+
+
+def build_target_sections(source: dict[str, Any], twin: dict[str, Any]) -> dict[str, Any]:
+    """Return `[targets]` and `[source]` for two sources that differ in the name of their folder or database."""
+    text = json.dumps(source)
+    words = zip(*(re.findall(r"[\w-]+", each) for each in (text, json.dumps(twin))), strict=True)
+    [(place, twin_place)] = {pair for pair in words if pair[0] != pair[1]}
+    values = [{"id": TARGET, "place": place}, {"id": TWIN, "place": twin_place}]
+    return {"targets": {"values": values}, "source": json.loads(text.replace(place, "{target.place}"))}
 
 
 def _list_transforms(case: Case) -> list[dict[str, Any]]:
@@ -101,6 +112,8 @@ class TaskDriver:
         reasons += [table.reason for table in tables if table.state == "stopped"]
         if task.state in ("failed", "cancelled", "paused"):
             reasons.append(task.reason or task.state)
+        if self._case.route == "targets" and task.run:
+            reasons.append(task.run.error)
         if self._case.route == "site":
             assigned = self._main.get_site(SITE).tasks
             reasons += [seen.error for seen in assigned if seen.name == self._name and _has_stop(seen)]

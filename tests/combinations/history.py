@@ -1,6 +1,7 @@
 """The events of a case. Each changes the source or the task, runs it, and compares the sink with the model."""
 
 import contextlib
+import dataclasses
 import itertools
 import random
 import re
@@ -11,11 +12,11 @@ from typing import Any
 from collect_node import ProblemError, Unconfirmed
 from collect_node.plugin import Record
 from tests.combinations.cases import Case
-from tests.combinations.driver import TaskDriver, build_spec
+from tests.combinations.driver import TaskDriver, build_spec, build_target_sections
 from tests.combinations.mesh import Mesh, poll
 from tests.combinations.model import BAD_PRICE, Model
 from tests.combinations.outcomes import find_refusal, has_neighbor, is_allowed_stop
-from tests.combinations.sinks import SinkTable
+from tests.combinations.sinks import TWIN, SinkTable
 from tests.combinations.sources import NEIGHBOR, SOURCES, TABLE, ServerTable, Setup
 from tests.combinations.transforms import TRANSFORMS
 
@@ -123,18 +124,25 @@ class History:
         )
         self._source = source.create_table(source.plugin, setup)
         self._sink = SinkTable(case, self._servers, folder)
-        self._change_source(*(self._format_insert(qty) for qty in (1, 2, 3, *range(11, 20))))
+        inserts = [self._format_insert(qty) for qty in (1, 2, 3, *range(11, 20))]
+        self._change_source(*inserts)
         if case.scope == "many-tables":
             copies = [f"CREATE TABLE other{number} AS SELECT * FROM {TABLE}" for number in range(5)]
             self._source.apply_change(copies, [])
         if has_neighbor(case):
             self._add_neighbor_row()
         self._model.run()
+        self._first_rows = self._model.read_copy()
         key = self._model.choose_key()
         if case.table == "user-table":
             self._sink.create_table(self._model.read_copy()[0], key)
         self._model.start_over()
         spec = build_spec(case, self._source.locate_table(), self._sink.locate_table(), key)
+        if case.route == "targets":
+            (twin_folder := folder.with_name(f"{folder.name}-twin")).mkdir()
+            twin = source.create_table(source.plugin, dataclasses.replace(setup, folder=twin_folder))
+            twin.apply_change(inserts, self._model.read_source())
+            spec |= build_target_sections(spec["source"], twin.locate_table())
         self._task = self._driver(case, self._mesh, {"name": folder.name, **spec})
 
     def _play_events(self, events: Iterable[str]) -> None:
@@ -162,7 +170,15 @@ class History:
         self._model.db.execute("RELEASE run")
         if stop and has_neighbor(self.case):
             self._check_neighbor()
+        if self.case.route == "targets":
+            self._check_twin()
         return not stop
+
+    def _check_twin(self) -> None:
+        """Only an edit of the task changes the rows of the other target."""
+        wanted = count_rows(row | self._model.constants for row in self._first_rows)
+        stored = count_rows(self._sink.read_rows(target=TWIN))
+        assert stored == wanted, f"the other target has changed\n{describe_difference(wanted, stored)}"
 
     def _add_neighbor_row(self) -> None:
         self._neighbors += 1

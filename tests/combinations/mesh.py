@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from collect_node import Client
 from tests.combinations.sinks import SITE
+from tests.combinations.sources import READER
 from tests.combinations.transforms import FUNCTION, MASK_KEY, MASK_SECRET
 from tests.node.running import RunningNode, wait_until_ready
 from tests.ports import reserve_ports
@@ -16,14 +17,14 @@ from tests.waiting import HANG_TIMEOUT
 T = TypeVar("T")
 _CONFIG = f"""
 network.allow = ["127.0.0.0/8"]
-exec.functions = ["{FUNCTION}"]
+exec.functions = ["{FUNCTION}", "{READER}"]
 """
 _GRANTS = f"""
 [upstream]
 roots = ["default"]
 networks = ["127.0.0.0/8"]
 secrets = ["{MASK_SECRET}"]
-programs = ["{FUNCTION}"]
+programs = ["{FUNCTION}", "{READER}"]
 """
 
 

@@ -37,7 +37,7 @@ def draw_cases(chance: random.Random, fixed: Mapping[str, str]) -> Iterator[Case
             yield case
 
 
-def _add_events(case: Case, missing: set[Pair]) -> Case:
+def add_events(case: Case, missing: set[Pair]) -> Case:
     values = [*zip(PARTS, case, strict=False)]
     gains = {event: sum((value, ("event", event)) in missing for value in values) for event in EVENTS}
     useful = [event for event in EVENTS if gains[event] and case.allows_event(event)]
@@ -55,7 +55,7 @@ def cover_pairs(given: Iterable[Case]) -> list[Case]:
     for pair in sorted(missing, key=lambda pair: (-sizes[pair[0][0]] * sizes.get(pair[1][0], 1), pair)):
         drawn = draw_cases(chance, dict(pair))
         while pair in missing and (usable := [case for case in drawn if not ends_early(case)]):
-            candidates = [_add_events(case, missing) for case in usable]
+            candidates = [add_events(case, missing) for case in usable]
             cases.append(max(candidates, key=lambda case: len(list_pairs(case) & missing)))
             missing -= list_pairs(cases[-1])
             drawn = draw_cases(chance, dict(pair))

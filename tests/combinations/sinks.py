@@ -12,7 +12,10 @@ from tests.combinations.sources import SOURCES, TABLE
 from tests.plugins.tables.targets import TARGETS, MongoTarget, SqlTarget
 
 SITE = "berlin"
-_OWN_COLUMNS = frozenset({"_id", "_source_id", "_site", "_change", "_changed_at", "_deleted_at"})
+TARGET = "acme"
+TWIN = "Twin/ü"
+"""The target that never changes."""
+_OWN_COLUMNS = frozenset({"_id", "_source_id", "_site", "_target", "_change", "_changed_at", "_deleted_at"})
 _SINK_ENTRY_POINTS = entry_points(group="collect_node.sinks")
 
 
@@ -40,7 +43,7 @@ class SinkTable:
 
     def create_table(self, sample: Record, key: str) -> None:
         """Create the user's table. It has the columns of `sample`, and one that the task does not write."""
-        values = {"_site": SITE} if self._case.route == "site" else {}
+        values = {"site": {"_site": SITE}, "targets": {"_target": TARGET}}.get(self._case.route, {})
         keys = (*values, key) if key else ()
         ids = {"_id": 0} if SOURCES[self._case.source].key_column == "_id" else {}
         row: Record = {**values, **ids, **sample, "memo": ""}
@@ -55,11 +58,14 @@ class SinkTable:
             definition = self._target.describe_table(TABLE)
             assert self._definition.items() <= definition.items(), f"{self._definition} has become {definition}"
 
-    def read_rows(self, name: str = TABLE) -> list[Record]:
+    def read_rows(self, name: str = TABLE, target: str = TARGET) -> list[Record]:
         """Return the rows as the model has them."""
         rows = []
         for row in self._target.read_table(name):
             assert row.get("_site") == (SITE if self._case.route == "site" else None), row
+            assert row.get("_target") in ((TARGET, TWIN) if self._case.route == "targets" else (None,)), row
+            if row.get("_target", target) != target:
+                continue
             is_deleted = row.get("_deleted_at") is not None or row.get("_change") == "delete"
             values = {name: value for name, value in row.items() if name not in _OWN_COLUMNS and value is not None}
             rows.append({**values, "is_deleted": is_deleted})

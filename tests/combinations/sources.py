@@ -19,6 +19,7 @@ from collect_node.plugin import Record
 from tests.plugins.databases import ScratchDatabase
 
 TABLE = "items"
+READER = "functions.py:read_files"
 NEIGHBOR = "neighbors"
 """A second table of a change stream, which must go on while the first one is stopped."""
 COLUMNS = {
@@ -124,6 +125,13 @@ class Files(SourceTable):
 
     def rename_table(self, old: str, new: str) -> None:
         (self._setup.folder / "input" / old).rename(self._setup.folder / "input" / new)
+
+
+class FunctionFiles(Files):
+    """Files of JSON Lines that a Python function reads. Its state names the last one."""
+
+    def locate_table(self) -> dict[str, Any]:
+        return {"plugin": "python", "function": READER, "config": {"folder": f"{self._setup.folder}/input/{TABLE}"}}
 
 
 def _format_create(setup: Setup) -> str:
@@ -271,6 +279,7 @@ class Source:
 SOURCES = {
     "jsonl": Source("file", "jsonl", Files),
     "parquet": Source("file", "parquet", Files),
+    "python": Source("file", "python", FunctionFiles),
     "postgresql": Source("table", "sql", ServerTable, "postgresql"),
     "sqlite": Source("table", "sql", SqliteTable),
     "mongodb": Source("collection", "mongodb", Collection, "mongodb", "_id"),

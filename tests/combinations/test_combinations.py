@@ -37,19 +37,19 @@ def choose_cases(sink: str) -> list[Case]:
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("sink", [Case.parse(CHOSEN).sink] if CHOSEN else PARTS["sink"])
-def test_the_sink_equals_the_model(
-    sink: str,
-    request: pytest.FixtureRequest,
-    tmp_path_factory: pytest.TempPathFactory,
-    capfd: pytest.CaptureFixture[str],
-) -> None:
-    cases = choose_cases(sink)
+def test_the_sink_equals_the_model(sink: str, request: pytest.FixtureRequest) -> None:
+    play_cases(choose_cases(sink), request)
+
+
+def play_cases(cases: list[Case], request: pytest.FixtureRequest) -> None:
+    capfd = request.getfixturevalue("capfd")
     for name in sorted({SOURCES[case.source].server for case in cases} - {""}):
         request.getfixturevalue(name)  # the threads of the cases must find the servers running
-    TARGETS[sink](request.getfixturevalue)
+    for sink in sorted({case.sink for case in cases}):
+        TARGETS[sink](request.getfixturevalue)
     faults: dict[Case, str] = {}
     for start in range(0, len(cases), MAX_CASES):
-        root = tmp_path_factory.mktemp(sink)
+        root = request.getfixturevalue("tmp_path_factory").mktemp(cases[start].sink)
         faults |= play_round(cases[start : start + MAX_CASES], request.getfixturevalue, root)
     log = capfd.readouterr().err
     report = [f"COMBINATION='{case}'\n{fault}" for case, fault in faults.items()]
