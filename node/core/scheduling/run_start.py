@@ -149,7 +149,7 @@ def is_replay_outdated(task: LiveTask, run: LiveRun) -> bool:
 
 def _is_first_run(task: LiveTask, run: LiveRun) -> bool:
     has_earlier_rows = task.facts.summaries or run.generation or is_sink_accepted(task, run)
-    return len(task.facts.runs) <= 1 and not has_earlier_rows
+    return task.facts.runs.keys() <= {run.name} and not has_earlier_rows  # its own fact may not be written yet
 
 
 def _has_published_records(task: LiveTask) -> bool:
