@@ -134,7 +134,7 @@ class Case(NamedTuple):
             return self.follows_sql_log
         if event == "repair":
             is_log = self.kind == "file" and self.has_cursor
-            return self.route == "direct" and self.has_key and not is_log
+            return self.route != "site" and self.has_key and not is_log
         # A running task would race with the next two events. Other events test a load with the other transforms.
         has_runs = self.follows_log and self.mode == "incremental" and self.transform in ("none", "filter", "mask")
         if event == "delete_unlogged":

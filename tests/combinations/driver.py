@@ -146,7 +146,8 @@ class TaskDriver:
         self.wait_for_run()
 
     def repair(self) -> None:
-        result = self._main.diff(self._name, repair=True, yes=True)
+        target = TARGET if self._case.route == "targets" else None
+        result = self._main.diff(self._name, repair=True, target=target, yes=True)
         assert result.state in ("equal", "repaired"), result
 
     def describe_task(self) -> str:

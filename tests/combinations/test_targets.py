@@ -19,6 +19,7 @@ pytestmark = [
 ]
 
 _CASES = (
+    "python incremental one-table direct transformed-key filter sqlite our-table default",
     "python incremental one-table targets no-key mask sqlite our-table default add_column",
     "postgresql incremental all-tables targets primary-key filter postgresql our-table default edit_task",
     "jsonl full one-table targets other-key rename postgresql user-table delete truncate",
