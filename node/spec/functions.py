@@ -25,9 +25,10 @@ def format_offer(function: str, digest: str) -> str:
 
 def list_function_offers(spec: TaskSpec) -> set[str]:
     """Return the offers that a node needs for the functions of a task."""
+    listing = (spec.targets and spec.targets.source) or {}
     return {
         format_offer(function, table.get("digest", ""))
-        for table in (spec.source, *list_all_transforms(spec))
+        for table in (spec.source, listing, *list_all_transforms(spec))
         if (function := get_function_name(table))
     }
 

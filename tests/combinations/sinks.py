@@ -81,7 +81,8 @@ class SinkTable:
             with self._target.open_collection(TABLE) as collection:
                 collection.update_many({"price": price}, {"$set": {"price": -1}})
         elif isinstance(self._target, SqlTarget) and "user_upsert" not in self._target.refuses:
-            self._target.fetch_rows(f"UPDATE {TABLE} SET price = -1 WHERE price = {price}")
+            scope = f" AND _target = '{TARGET}'" * (self._case.route == "targets")
+            self._target.fetch_rows(f"UPDATE {TABLE} SET price = -1 WHERE price = {price}{scope}")
         else:
             return False
         return True

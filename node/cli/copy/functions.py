@@ -59,7 +59,8 @@ def list_digests(config: ExecConfig, task: Table) -> list[str]:
 
 def locate_source(config: ExecConfig, source: Table) -> list[str]:
     """Return the place of the source's function, if it has one."""
-    return [locate_function(function, config.functions)] if (function := get_function_name(source)) else []
+    reference = get_function_name(source)
+    return [locate_function(reference, config.functions)] if reference else []
 
 
 def is_function_address(address: str) -> bool:

@@ -83,6 +83,12 @@ def large(config):
         yield {"id": id, "call": calls * config["varies"], "text": "x" * 2**20}
     assert calls > 1
 
+def devices():
+    yield from ({"id": name} for name in ("flaky", "hanging", "hanging_async", "large"))
+
+def device(config, state):
+    return large(config) if config["kind"] == "large" else globals()[config["kind"]](config, state)
+
 def endless(config):
     try:
         yield from ({"id": id, "day": datetime.date.min} for id in itertools.count())
@@ -205,6 +211,20 @@ def test_many_rows_without_a_checkpoint_are_never_doubled_silently(route: Route,
         assert "yield its state more often" in str(result.error)
         route.run_again()
     assert route.read_column("id") == [*range(20)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["full", "incremental"])
+def test_each_target_has_its_own_state_and_failure(route: Route, mode: str) -> None:
+    route.config |= {"log": f"{route.path}-{{target.id}}.log", "kind": "{target.id}", "varies": mode == "full"}
+    route.source["timeout"] = 5
+    targets = {"source": {"plugin": "python", "function": "code.py:devices"}}
+    assert route.run("device", mode=mode, targets=targets, retry={"attempts": 1}).state == "failed"
+    route.run_again()
+    counts = {"flaky": 5, "hanging": 5, "hanging_async": 5, "large": 20}
+    rows = [f"{name}{number}" for name, count in counts.items() for number in range(count)]
+    assert sorted(route.read_column("_target || id")) == sorted(rows)
+    assert (1 in route.read_column("call")) == (mode == "incremental")
 
 
 def test_a_preview_ends_an_endless_function(route: Route) -> None:
