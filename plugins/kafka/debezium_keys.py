@@ -18,7 +18,7 @@ _CLOCK = re.compile(r"(current_(date|time|timestamp)|localtime|localtimestamp)(\
 _CALL = re.compile(r"\(?[\w.]+\(.*\)", re.ASCII)
 _QUOTED = re.compile(r"'((?:[^']|'')*)'")
 _TYPES_WITH_DEFAULTS = re.compile(
-    r"(boolean|smallint|integer|bigint|real|double precision|numeric\(.*|text|character[^[]*|jsonb|uuid|date"
+    r"(boolean|smallint|integer|bigint|real|double[^[]*|numeric\(.*|text|character[^[]*|jsonb|uuid|date"
     r"|timestamp[^[]*|time\S* without[^[]*|interval)"
 )
 """Debezium ignores the defaults of PostgreSQL's other types."""
