@@ -1,10 +1,14 @@
-"""Tells `collect copy` what earlier calls have left in the tables of its targets. It contacts no source."""
+"""Tells `collect copy` what earlier calls have left in the tables of its targets. It contacts no target."""
 
+import msgspec
 from msgspec.structs import replace
 
+from node.execution.host.job_calls import JobCall
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.inspection import InspectedStream, Inspection, describe_sink_content
+from node.execution.jobs.inspection import InspectedStream, describe_sink_content
+from node.execution.jobs.target_list import read_targets
 from node.spec.streams import merge_stream_rules
+from node.targets.planning import hash_list
 from node.targets.scope import enter_scope
 from node.targets.store import TargetStore
 from state.facts import StreamPlan
@@ -13,7 +17,20 @@ MAX_SAMPLES = 10
 """The targets in which rows are looked for. If these have none, any others are assumed to have some."""
 
 
-async def inspect_tables(plugins: JobPlugins) -> Inspection:
+class TargetInspection(msgspec.Struct):
+    """The tables of the targets. `has_new_list`: the list differs from the stored one."""
+
+    streams: list[InspectedStream]
+    has_new_list: bool
+
+
+class InspectTargetsJob(JobCall[TargetInspection]):
+    """The kind "inspect-targets"."""
+
+    compares_list: bool = False
+
+
+async def inspect_tables(plugins: JobPlugins) -> TargetInspection:
     """Describe each table by the target that has written there last. One call writes all targets in the same way."""
     stored = await TargetStore(plugins).read_targets()
     stored.sort(key=lambda entry: (entry[1].success_ms, entry[1].rows), reverse=True)
@@ -21,12 +38,15 @@ async def inspect_tables(plugins: JobPlugins) -> Inspection:
     for listed, status in stored:
         for table in status.tables.items():
             writers.setdefault(table, []).append(listed.target.id)
-    return Inspection(
+    previous = (listed.target for listed, _ in stored if not listed.is_missing)
+    call = InspectTargetsJob.from_job(plugins.facts.job)
+    return TargetInspection(
         [
             await _inspect_table(plugins, StreamPlan(name, label, mode=plugins.facts.spec.mode), targets)
             for (name, label), targets in writers.items()
             if not merge_stream_rules(plugins.facts.spec, name).skip
-        ]
+        ],
+        has_new_list=call.compares_list and hash_list(await read_targets(plugins)) != hash_list(previous),
     )
 
 

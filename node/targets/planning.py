@@ -14,6 +14,7 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import build_failure_fields
 from node.execution.jobs.target_list import find_target, read_targets
+from node.execution.pipeline.bookmarks import hash_parts
 from node.spec.targets import ROW_LABEL, Target
 from node.targets.model import ListedTarget
 from node.targets.scope import TARGETS_PER_NODE
@@ -69,10 +70,17 @@ async def plan_targets(plugins: JobPlugins) -> dict[str, Any]:
     targets, list_error = await refresh_list(plugins)
     chosen = [find_target(targets, name) for name in job.targets] or targets
     shards = cut_shards(sorted({hash_scope(target.id) for target in chosen}), _count_shards(plugins.facts))
+    if job.fingerprints:  # other commands may store their lists in the same place
+        digest = hash_list(targets)
+        shards = [replace(shard, columns=digest) for shard in shards]
     if list_error:
         plugins.notices.warn(f"the run uses the previous list of targets: {list_error}")
         shards[0] = replace(shards[0], snapshot=list_error)
     return {"state": "planned", "plans": tuple(shards), "counts": JobCounts(warnings=plugins.notices.pending.warnings)}
+
+
+def hash_list(targets: Iterable[Target]) -> str:
+    return hash_parts({target.id: target for target in targets})
 
 
 def _count_shards(facts: JobFacts) -> int:

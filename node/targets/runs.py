@@ -129,6 +129,7 @@ class TargetRun:
         self.target = target
         self.status = replace(status, rows=0)
         self.attempt = attempt
+        self.started_at = task.process_host.monotonic()
         self.totals = Totals()
         self.progress = JobCounts()
         """The counts of the job that is running, which `totals` lacks."""
@@ -136,7 +137,7 @@ class TargetRun:
         self._task = task
         self._dead_budget = dead_budget
         self._timeout = task.facts.spec.limits.timeout
-        self._deadline = task.process_host.monotonic() + (self._timeout or STALL_TIMEOUT)
+        self._deadline = self.started_at + (self._timeout or STALL_TIMEOUT)
         self._job: _TargetJob | None = None
         self._report = build_report(task.facts.job, "progress")
         self._stop_reason: StopReason | None = None

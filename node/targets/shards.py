@@ -9,11 +9,13 @@ import heapq
 import random
 from collections import deque
 from collections.abc import Callable
+from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
+from collect_node.plugin import Permanent
 from collect_node.plugin.bookmarks import CURSOR_MOVED
 from collect_node.plugin.faults import Fault
 from node.core.protocol.jobs import CONCURRENCY_HINT, JobCounts, JobReport
@@ -21,13 +23,17 @@ from node.core.scheduling.timing import compute_retry_delay
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import build_report
+from node.spec.schedule import find_next_instant
 from node.targets.model import ListedTarget, TargetStatus
-from node.targets.planning import TARGETS_PER_SHARD, plan_targets
+from node.targets.planning import TARGETS_PER_SHARD, hash_list, plan_targets
 from node.targets.runs import TargetRun
 from node.targets.store import TargetStore
+from plugins.tables.scopes import hash_scope
 from state.facts import MAX_TARGET_ERRORS, TargetTotals, Totals
 
 DEFAULT_ATTEMPTS = 3
+SLOW_FAILURE = 10.0
+"""Seconds after which an attempt that has read nothing counts as hanging."""
 TICK_INTERVAL = 0.25
 """Seconds between two checks of the timeouts, and of whether the shard must stop."""
 MAX_WARNINGS = 5
@@ -96,9 +102,19 @@ class TargetShard:
             **self._build_fields(self._count_targets()),
         }
 
+    async def _read_range(self) -> list[tuple[ListedTarget, TargetStatus]]:
+        """A command checks that the stored list is still the one that it has planned."""
+        low, high = self._job.key.shard.split("-")
+        if not (planned := self._job.plan and self._job.plan.columns):
+            return await self._store.read_targets(low, high)
+        stored = await self._store.read_targets()
+        if hash_list(listed.target for listed, _ in stored if not listed.is_missing) != planned:
+            raise Permanent("another copy is writing there with another list; run one after the other", code="targets")
+        return [(listed, status) for listed, status in stored if low <= hash_scope(listed.target.id) < high]
+
     async def _queue_targets(self) -> None:
         job = self._job
-        stored = await self._store.read_targets(*job.key.shard.split("-"))
+        stored = await self._read_range()
         for listed, status in sorted(stored, key=lambda entry: bool(entry[1].error)):
             name = listed.target.id
             self._listed[name] = listed
@@ -170,11 +186,20 @@ class TargetShard:
             may_retry = now + (failure.after or 0) - since < (failure.give_up_after or 0)
         else:
             is_temporary = failure.retryable or failure.code == CURSOR_MOVED  # another node may have had this shard
-            may_retry = is_temporary and run.attempt < (retry.attempts or DEFAULT_ATTEMPTS)
+            may_retry = is_temporary and run.attempt < (retry.attempts or self._choose_attempts(run))
         if may_retry:
             delay = compute_retry_delay(retry, run.attempt, self._random, after=failure.after, exact=is_throttled)
             heapq.heappush(self._retries, (now + delay, name, run.attempt + (not is_throttled)))
         return may_retry
+
+    def _choose_attempts(self, run: TargetRun) -> int:
+        """The next run waits for this one. So a hanging target is left to it, if another attempt would delay it."""
+        spec = self._plugins.facts.spec
+        seconds = self._now() - run.started_at
+        if not spec.schedule or run.totals.read or seconds < SLOW_FAILURE:
+            return DEFAULT_ATTEMPTS
+        due = find_next_instant(spec.schedule, spec.timezone, datetime.fromtimestamp(self._job.load_ms / 1000, UTC))
+        return DEFAULT_ATTEMPTS if self._plugins.process_host.clock() + seconds < due.timestamp() else 1
 
     def _count_end(self, status: TargetStatus) -> None:
         self._ended += 1

@@ -29,6 +29,7 @@ class TableState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         stream: What a steward would keep. Its `run` names the task's run that needs nothing more from the table.
         rows: Those that this run has written.
         template, address: Digests of the source, before and after the values of the target were filled in.
+        listing: A digest of the source of the list.
         names: What the names of the task have matched in this target.
         sealed: The cursor and the source state, if they are encrypted. After reading: their key is gone.
 
@@ -38,6 +39,7 @@ class TableState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     rows: int = 0
     template: str = ""
     address: str = ""
+    listing: str = ""
     names: BoundNames | None = None
     sealed: Any = None
 

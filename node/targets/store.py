@@ -8,8 +8,11 @@ import msgspec
 
 from collect_node.schema.spec import PluginTable
 from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.bookmarks import hash_parts
+from node.spec.streams import has_placeholder
 from node.targets.model import ListedTarget, TargetStatus
 from plugins.capabilities import SCOPE_DIGESTS, KeepsScopes, ScopePart, require_capability
+from plugins.network.net import is_command
 from plugins.tables.scopes import hash_scope
 
 _decode_listing = msgspec.json.Decoder(ListedTarget).decode
@@ -25,7 +28,7 @@ class TargetStore:
     async def read_targets(self, low: str = "", high: str = "g") -> list[tuple[ListedTarget, TargetStatus]]:
         """Read the targets with `low <= hash_scope(id) < high`, in that order."""
         async with open_scopes(self.plugins) as sink:
-            scopes = await sink.read_scopes(self.plugins.facts.job.key.task, range(*map(_parse_digest, (low, high))))
+            scopes = await sink.read_scopes(self._name_list(), range(*map(_parse_digest, (low, high))))
         return [
             (_decode_listing(text), _decode_status(status) if status else TargetStatus()) for text, status in scopes
         ]
@@ -41,6 +44,15 @@ class TargetStore:
         await self._write_part("status", dict.fromkeys(ids))
         await self._write_part("listing", dict.fromkeys(ids))
 
+    def _name_list(self) -> str:
+        """Commands have one task id, but copies of several tables from different sources must not share a list."""
+        facts = self.plugins.facts
+        spec = facts.task_spec
+        is_shared = is_command(self.plugins.process_host.network) and has_placeholder(spec.sink[0])
+        if not is_shared or facts.captures_changes:
+            return facts.job.key.task
+        return f"{facts.job.key.task}-{hash_parts(*map(spec.source.get, ('connection', 'url', 'path')))[:8]}"
+
     async def _write_part(self, part: ScopePart, values: Mapping[str, object]) -> None:
         texts = {
             _parse_digest(hash_scope(target_id)): "" if value is None else msgspec.json.encode(value).decode()
@@ -48,7 +60,7 @@ class TargetStore:
         }
         if texts:
             async with open_scopes(self.plugins) as sink:
-                await sink.write_scopes(self.plugins.facts.job.key.task, part, texts)
+                await sink.write_scopes(self._name_list(), part, texts)
 
 
 @asynccontextmanager

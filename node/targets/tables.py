@@ -27,6 +27,7 @@ from node.spec.connections import extract_identity
 from node.spec.effective import compute_lower_bound, drop_operational_options
 from node.spec.schedule import format_run_instant
 from node.spec.streams import merge_stream_rules
+from node.spec.write_modes import find_stated_mode, hash_filter
 from node.targets.states import TableState, decode_table_state, encode_table_state
 from state.facts import BoundNames, StreamPlan, StreamState
 
@@ -74,6 +75,9 @@ class TablePlanner(planning.RunPlanner):
         self._run = f"{task.job.sink_run} {self._past.created_ms[0]}"
         self._template = _hash_source(task)
         self._address = _hash_source(plugins.facts)
+        self._spec = task.task_spec
+        self._listing = hash_parts(self._spec.targets and extract_identity(self._spec.targets.source or {}))
+        self._known: dict[str, str] = {}
         self._may_continue = may_continue
         self._stored: dict[str, tuple[SinkHistory, TaskIdentity | None, TableState | None]] = {}
         self.tables: list[PlannedTable] = []
@@ -82,6 +86,7 @@ class TablePlanner(planning.RunPlanner):
 
     async def plan_tables(self, known: dict[str, str]) -> None:
         """`known`: the tables of earlier runs, with their labels. The user is told if one of them is gone."""
+        self._known = known
         async with self._plugins.open_source() as source:
             if not planning.collects_several_streams(self._facts, source):
                 await self._read_states({"": ""})
@@ -173,6 +178,8 @@ class TablePlanner(planning.RunPlanner):
             plugins = await planning.narrow_to_only_stream(plugins, source)
             if keyed := plugins.facts.job.stream:
                 stream = replace(stream, sinks=keyed.sinks, warnings=keyed.warnings)
+        if job.fingerprints and state and state.stream.published_with_records:
+            self._require_own_rows(plugins.facts, stream.name, state)
         plugins.notices.pending = self._plugins.notices.pending
         plan = await self._ask_source(source, plugins) if source.sharded else None
         if plan and not source.declares_fields:
@@ -186,7 +193,7 @@ class TablePlanner(planning.RunPlanner):
             run="" if is_outdated else self._run,
             published_with_records=job.past.last_run_with_records,
         )
-        state = TableState(stream=before, template=self._template, address=self._address)
+        state = TableState(stream=before, template=self._template, address=self._address, listing=self._listing)
         is_hidden = await may_reveal_values(plugins, source)
         self.tables.append(PlannedTable(plugins=plugins, plan=plan, state=state, is_hidden=is_hidden))
 
@@ -199,6 +206,22 @@ class TablePlanner(planning.RunPlanner):
             plugins = self._plugins.derive_plugins(job)
             async with plugins.open_sink(0) as sink:
                 await sink.publish(plugins.facts.build_summary(0, (), 0))
+
+    def _require_own_rows(self, table: JobFacts, name: str, state: TableState) -> None:
+        """Check what a command cannot ask about before it starts: other lists, and tables that its own list lacks."""
+        _, identity, _ = self._stored[name]
+        if identity is None or find_stated_mode(self._spec, name, 0):
+            return
+        is_refreshed = bool(self._facts.job.stream_resets)
+        has_other_list = state.listing != self._listing and state.address != self._address and not is_refreshed
+        has_more_rows = identity.keeps_rows or identity.row_filter != hash_filter(table.spec)
+        drops_rows = has_more_rows and table.job.mode == "full" and not is_refreshed
+        if has_other_list or (name not in self._known and (identity.request != self._past.request or drops_rows)):
+            raise Permanent(
+                f"the sink has rows with this id from another {'list' if has_other_list else 'copy'}; "
+                "use other ids, or to say what you mean, add --write-mode replace|append|upsert",
+                code="target",
+            )
 
     def _require_usable_cursor(self, stream: StreamPlan, state: TableState) -> None:
         """If an edit of the task has changed the source, the user has decided then whether the cursors stay."""

@@ -1,6 +1,7 @@
 """Copies a list of targets. Each finds its cursor in the sink, so a call only starts a run and sums it up."""
 
 from collect_node.plugin.data import SinkContent
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import TERMINAL, Task
 from node.cli.copy.copier import Copier
@@ -8,10 +9,12 @@ from node.cli.copy.messages import CopyFailed, format_message
 from node.cli.failures import UsageError
 from node.cli.passwords import describe_password_sources
 from node.core.protocol.jobs import JobReport
+from node.execution.host.job_calls import JobCall
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
-from node.spec.streams import fill_stream_name
 from node.targets.calls import ListTargetsJob
+from node.targets.inspection import InspectTargetsJob
 from state import merge
+from state.commands import AbandonRun, RetryRun
 from state.facts import TargetTotals
 
 MAX_FAILURES = 1000
@@ -47,7 +50,7 @@ class TargetCopier(Copier):
     async def _inspect_task(self, call: InspectJob) -> list[InspectedStream]:
         return InspectJob.read_result(await self._ask_sink(call, "inspect-targets")).streams
 
-    async def _ask_sink(self, call: InspectJob | ListTargetsJob, kind: str) -> JobReport:
+    async def _ask_sink(self, call: JobCall[object], kind: str) -> JobReport:
         if (report := await self._node.run_call(call, kind)).state != "done":
             raise CopyFailed(report.error, report.code, fault=report.fault)
         return report
@@ -64,12 +67,21 @@ class TargetCopier(Copier):
         self.result.resumed = is_open and not (self._is_incremental or self._options.full_refresh)
         if not self.result.resumed:
             await self._start_run()
+        elif request := self._node.open_task().live_task.find_next_request():
+            report = await self._ask_sink(InspectTargetsJob(compares_list=True), "inspect-targets")
+            if InspectTargetsJob.read_result(report).has_new_list:  # the run holds its list fixed, but a retry reads it
+                retry = RetryRun(self._name_run("retry"), request.run)
+                await self._node.write_commands([AbandonRun(request.run), retry])
 
     def _describe_whole_copy(self) -> list[InspectedStream]:
         """A run has counts only for all tables together."""
-        table = self._job.task.spec.sink[0]
+        table = {
+            option: value.removesuffix(STREAM_PLACEHOLDER) if option == "path" else value
+            for option, value in self._job.task.spec.sink[0].items()
+            if value != STREAM_PLACEHOLDER
+        }
         sink = InspectedSink(
-            table=fill_stream_name(table, "*") if "table" in table else table, content=SinkContent(), identity=None,
+            table=table, content=SinkContent(), identity=None,
             can_replace=True, can_upsert=False, keeps_rows=False, is_edited=False,
         )  # fmt: skip
         return [InspectedStream(name="", sinks=[sink])]

@@ -361,6 +361,34 @@ async def test_a_timeout_fails_the_target_and_not_its_shard(shops: Shops) -> Non
     assert "limits.timeout" in (await shops.run("a")).errors[0][1]
 
 
+@pytest.mark.parametrize(("is_due", "attempts"), [(True, 1), (False, 3)])
+async def test_retries_of_a_hanging_target_do_not_delay_the_next_run(shops: Shops, is_due: bool, attempts: int) -> None:
+    requests = []
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        requests.append(request.path)
+        return web.Response(status=500)
+
+    shops.host = dataclasses.replace(
+        shops.host, monotonic=lambda: time.monotonic() + 30 * len(requests), clock=lambda: 3590.0 * is_due
+    )
+    shops.write_list("a")
+    async with RawTestServer(answer) as server:
+        source = {"plugin": "http", "url": f"http://127.0.0.1:{server.port}/{{target.db}}"}
+        shops.spec |= {"source": source, "schedule": "every 1h"}
+        await shops.run("a")
+    assert len(requests) == attempts
+
+
+async def test_a_command_does_not_run_the_list_of_another(shops: Shops) -> None:
+    job = await shops.plan(fingerprints=True)
+    shops.write_list("b")
+    await shops.plan(fingerprints=True)
+    reports = list[JobReport]()
+    await JobRun(JobPlugins(job, shops.host), shops.host, reports.append).run()
+    assert "another list" in reports[-1].error
+
+
 def test_shards_cover_all_digests_evenly() -> None:
     shards = cut_shards(["1", "2", "3", "4", "e"], 2)
     assert [(shard.key, shard.end) for shard in shards] == [("0-3", 2), ("3-g", 3)]

@@ -1,6 +1,7 @@
 """`collect copy --targets` copies each entry of a list by itself, and trusts none of them."""
 
 import shutil
+import subprocess
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -9,9 +10,10 @@ import duckdb
 import pytest
 
 from collect_node import copy
-from tests.node.cli.copy.conftest import locate_state, read_error, read_result, run_copy
+from tests.node.cli.copy.conftest import COMMAND, locate_state, read_error, read_result, run_copy
 from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import query_sqlite
+from tests.waiting import block_until
 
 pytestmark = pytest.mark.slow
 SHOPS = "shops/{target.id}.db"
@@ -65,6 +67,45 @@ def test_rows_are_replaced_only_as_stated(sink: str) -> None:
     assert read_rows(sink) == ["a5", "a7", "b1", "b7"]
     copy(SHOPS, sink, table="t", targets=[{"id": "a"}], write_mode="replace")
     assert read_rows(sink) == ["a7", "b1", "b7"]
+
+
+def test_another_list_with_the_same_ids_replaces_nothing_unasked() -> None:
+    arguments = ("shops/{target.db}.db", "all.db", "-t", "t", "--targets")
+    Path("east.csv").write_text("id,db\nx,a\n")
+    Path("west.csv").write_text("id,db\nx,b\ny,b\n")
+    read_result(*arguments, "east.csv")
+    assert "another list" in read_result(*arguments, "west.csv", code=3).failed_targets["x"]
+    assert read_rows() == ["x5", "y1"]
+    read_result(*arguments, "west.csv", "--write-mode", "replace")
+    assert read_rows() == ["x1", "y1"]
+
+
+@pytest.mark.parametrize("sink", ["all.db", "lake/"])
+def test_copies_of_all_tables_answer_only_for_their_own(sink: str) -> None:
+    Path("list.csv").write_text("id\na\n")
+    add_row("old-a", 9)
+    query_sqlite(Path("crm-a.db"), "CREATE TABLE people AS SELECT 1 AS id")
+    whole = (sink, "--targets", "list.csv")
+    read_result(SHOPS, sink, *LIST)
+    assert "--write-mode" in read_result("shops/old-{target.id}.db", *whole, code=1).failed_targets["a"]
+    assert read_rows(sink) == ["a5"]
+    assert read_result(SHOPS, *whole).destination == sink
+    assert read_result("crm-{target.id}.db", *whole).warnings == []
+
+
+def test_an_interrupted_copy_continues_with_the_present_list() -> None:
+    Path("meters.py").write_text(
+        "import time\ndef read(config):\n    if config['id'] == 'b':\n        time.sleep(600)\n    yield {'id': 1}\n"
+    )
+    arguments = ("meters.py:read", "lake/", *LIST, "--set", "source.config.id={target.id}", "--write-mode", "append")
+    with subprocess.Popen([*COMMAND, *arguments]) as process:
+        try:
+            block_until(lambda: [*Path("lake").glob("t/a/*.parquet")])
+        finally:
+            process.kill()
+    Path("list.csv").write_text("id\na\nc\n")
+    read_result(*arguments)
+    assert read_rows("lake/") == ["a1", "c1"]
 
 
 def test_a_refresh_asks_and_applies_once() -> None:
