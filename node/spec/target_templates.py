@@ -235,11 +235,11 @@ class SourceRenderer:
         if _DRIVER_OPTION.search(url["rest"].partition("?")[2]):
             raise ValueError("the list cannot set an option of the driver; write it in the task")
         form = _DATABASE if self._traits.has_dialect else _NAME  # other drivers parse a name again after decoding it
-        return self._render_authority(url) + self._fill(url["rest"], form, _encode)
+        return self._render_authority(url) + self._fill(url["rest"], form, _encode_url_part)
 
     def _render_resource(self, template: str) -> str:
         path, mark, query = template.partition("?")
-        return self._fill(path, _URL_PART, _encode) + mark + self._fill(query, _TEXT, _encode)
+        return self._fill(path, _URL_PART, _encode_url_part) + mark + self._fill(query, _TEXT, _encode_url_part)
 
     def _render_whole_url(self, placeholder: str, rest: str) -> str:
         if not self._traits.is_api or rest[:1] not in ("", "/", "?"):
@@ -256,7 +256,7 @@ class SourceRenderer:
         return (url.rstrip("/") if rest.startswith("/") else url) + self._render_resource(rest)
 
     def _render_authority(self, url: re.Match[str]) -> str:
-        user = self._fill(url["user"] or "", _NAME if self._traits.has_foreign_driver else _URL_PART, _encode)
+        user = self._fill(url["user"] or "", _NAME if self._traits.has_foreign_driver else _URL_PART, _encode_url_part)
         servers = [self._render_server(url["scheme"], server) for server in url["servers"].split(",")]
         return url["scheme"] + user + ",".join(servers)
 
@@ -278,7 +278,7 @@ class SourceRenderer:
         return server
 
 
-def _encode(text: str) -> str:
+def _encode_url_part(text: str) -> str:
     return quote(text, safe="")
 
 

@@ -188,6 +188,9 @@ def test_a_task_accepts_the_examples_of_its_keys(monkeypatch: pytest.MonkeyPatch
             value = [step if "sql" in step else {"program": "dbt"} | step]
             if "sink" in step:
                 task["sinks"] = {step["sink"]: task.pop("sink")}
+        if key == "targets":
+            task["sink"] = {"plugin": "jsonl", "path": "out"}
+            value = value if "values" in value else {"source": {**task["source"]}} | value
         if key == "diff":
             task["sink"] = {"plugin": "sql", "path": "shop.db", "table": "orders"}  # it can be read back and repaired
             value = {"schedule": "every 1d"} | value

@@ -130,8 +130,9 @@ class DiffJob:
         if self._job.plan is not None or not subject.build_plugins().facts.captures_changes:
             await subject.require_copy()
         async with contextlib.AsyncExitStack() as stack:
-            feature = "sites" if subject.site else subject.comparison.target and "targets"
-            rows_class: type[StreamRows] = load_extension(f"{feature}:diff-rows") if feature else StreamRows
+            rows_class: type[StreamRows] = load_extension("sites:diff-rows") if subject.site else StreamRows
+            if subject.comparison.target:
+                rows_class = load_extension("targets:diff-rows")
             self._rows = rows_class(subject, name, index, self._count_rows)
             await self._rows.open(stack)
             yield self._rows
