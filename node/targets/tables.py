@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Checkpoint, Permanent, SinkHistory, Source, WritesFiles
 from collect_node.plugin.data import Bookmark
 from collect_node.plugin.runs import build_superseded_error
-from node.core.protocol.jobs import FixedPlan, Job
+from node.core.protocol.jobs import ACCEPT_NEW_HINT, FixedPlan, Job
 from node.core.protocol.streams import narrow_job
 from node.execution.checks.shared_names import bind_sampled_names
 from node.execution.host.facts import JobFacts
@@ -26,7 +26,7 @@ from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, ha
 from node.spec.connections import extract_identity
 from node.spec.effective import compute_lower_bound, drop_operational_options
 from node.spec.schedule import format_run_instant
-from node.spec.streams import merge_stream_rules
+from node.spec.streams import REPEATED_ROWS, merge_stream_rules
 from node.spec.write_modes import find_stated_mode, hash_filter
 from node.targets.states import TableState, decode_table_state, encode_table_state
 from state.facts import BoundNames, StreamPlan, StreamState
@@ -79,6 +79,7 @@ class TablePlanner(planning.RunPlanner):
         self._listing = hash_parts(self._spec.targets and extract_identity(self._spec.targets.source or {}))
         self._known: dict[str, str] = {}
         self._may_continue = may_continue
+        self._accepts_new = ACCEPT_NEW_HINT in task.job.hints
         self._stored: dict[str, tuple[SinkHistory, TaskIdentity | None, TableState | None]] = {}
         self.tables: list[PlannedTable] = []
         self.finished: list[TableState] = []
@@ -120,8 +121,9 @@ class TablePlanner(planning.RunPlanner):
             self._stored[name] = history, identity, state
             if state is not None:
                 states[name] = self._restore_stream(state.stream, identity)
-                self._plugins.binder.add_earlier_names(state.names)
-                job = replace(job, names=(job.names or BoundNames()).add(state.names))
+                names = replace(state.names, columns={}) if state.names and self._accepts_new else state.names
+                self._plugins.binder.add_earlier_names(names)
+                job = replace(job, names=(job.names or BoundNames()).add(names))
         self.step = self._source_step
         planner = self._plugins.derive_plugins(replace(_apply_resets(job), stream_states=states))
         planner.notices = self._plugins.notices
@@ -184,7 +186,8 @@ class TablePlanner(planning.RunPlanner):
         plan = await self._ask_source(source, plugins) if source.sharded else None
         if plan and not source.declares_fields:
             await bind_sampled_names(plugins, plan.shards, source.schema)
-        for warning in stream.warnings:
+        shown = {*state.stream.plan.warnings} - {REPEATED_ROWS} if state and job.fingerprints else ()  # as from cron
+        for warning in (text for text in stream.warnings if text not in shown):
             plugins.notices.warn(f"{stream.name}: {warning}" if stream.name else warning)
         assert job.past is not None
         is_outdated = job.sink_run != job.key.run and (plan or stream.cursor_field)  # a run for newer rows follows

@@ -531,7 +531,9 @@ class Copier:
             return run
         reader = self._node.open_task()
         run = msgspec.structs.replace(run, accepted=collect_bound_names(reader.live_task).held_back)
-        can_reload = self._is_replayable and not (self._follows or self._find_appending_sink())
+        can_reload = self._is_replayable and not (
+            self._follows or self._job.task.spec.targets or self._find_appending_sink()
+        )
         self.result.warnings += explain_acceptance(run, reader, can_reload=can_reload)
         return run
 

@@ -23,7 +23,7 @@ from node.clock import read_boottime
 from node.config.config import Config
 from node.core import user_facts
 from node.core.protocol.effects import Notice
-from node.core.protocol.jobs import PRIVATE_MESH_ID, BookmarkDraft, Job, JobKey, JobReport
+from node.core.protocol.jobs import ACCEPT_NEW_HINT, PRIVATE_MESH_ID, BookmarkDraft, Job, JobKey, JobReport
 from node.core.scheduling.past import hash_request
 from node.core.task_view import TaskReader
 from node.execution.host.job_calls import JobCall
@@ -195,6 +195,11 @@ class PrivateNode(LocalNode):
     def refresh_all_tables(self) -> None:
         """Let each target start over. Unlike a command in the task's history, this ends with the call."""
         self._runner.complete_job = lambda job: replace(job, stream_resets={"*": 1})
+
+    def accept_all_columns(self) -> None:
+        """Let each target copy what it has held back, which a new state folder does not know."""
+        complete = self._runner.complete_job or (lambda job: job)
+        self._runner.complete_job = lambda job: replace(complete(job), hints={**job.hints, ACCEPT_NEW_HINT: True})
 
     def start_scheduling(self) -> None:
         self.health.synced = True

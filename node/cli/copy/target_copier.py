@@ -63,6 +63,8 @@ class TargetCopier(Copier):
             await self._replace_settings()
         if self._options.full_refresh:
             self._node.refresh_all_tables()
+        if self._options.accept_new:
+            self._node.accept_all_columns()
         is_open = reader is not None and reader.describe_task().state not in TERMINAL
         self.result.resumed = is_open and not (self._is_incremental or self._options.full_refresh)
         if not self.result.resumed:

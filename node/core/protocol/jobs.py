@@ -32,6 +32,8 @@ AFTER_ALL_TRANSFORMS = 1 << 16
 """The step of a dead letter that a sink has refused; see `Job.passed`."""
 CONCURRENCY_HINT = "concurrency"
 """In `Job.hints` of a task with `limits.concurrency`: the shard's share of that limit."""
+ACCEPT_NEW_HINT = "accept_new"
+"""In `Job.hints` of a command with targets: ignore the columns that the sink knows as accepted."""
 UNLEASED_KINDS = (
     "try", "erase", "inspect", "omissions", "release", "measure", "log-retention", "receive", "serve", "serve-source",
     "backlog", "list-targets", "erase-target", "inspect-targets",

@@ -62,7 +62,7 @@ def test_each_example_of_the_documentation_is_a_valid_task(line: str, monkeypatc
     monkeypatch.setattr("node.tuning.tune_interpreter", lambda: None)
     monkeypatch.setattr("node.cli.copy.saving.list_private_addresses", lambda _: [])
     Path("exports").mkdir()
-    for name in ("sales.csv", "exports/1.csv.gz", "stream.jsonl"):
+    for name in ("sales.csv", "customers.csv", "exports/1.csv.gz", "stream.jsonl"):
         Path(name).touch()
     (command,) = (part for part in line.split("|") if "collect copy" in part)
     words = ["stream.jsonl" if word == "-" else word for word in shlex.split(command)[1:]]

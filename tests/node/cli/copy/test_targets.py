@@ -152,3 +152,19 @@ def test_a_saved_task_takes_its_list_from_a_query() -> None:
     assert tomllib.loads(Path("shops.toml").read_text())["source"]["path"] == SHOPS
     read_result("shops.toml")
     assert read_rows() == ["b1"]
+
+
+def test_a_new_container_holds_back_and_accepts_columns_and_warns_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("list.csv").write_text("id\na\n")
+    query_sqlite(Path("shops/a.db"), "DROP TABLE t; CREATE TABLE t AS SELECT 1 AS id, 'a@b' AS email")
+    mask = 'transform=[{"plugin": "fields", "mask": {"email": "hash"}, "mask_key": {"secret": "MASK"}}]'
+    monkeypatch.setenv("MASK", "a key of more than thirty-two characters")
+    arguments = (SHOPS, "all.db", *LIST, "--incremental", "id", "--set", mask)
+    assert "no primary key" in str(read_result(*arguments).warnings)
+    query_sqlite(Path("shops/a.db"), "ALTER TABLE t ADD note TEXT")
+    for number, options in ((2, []), (3, ["--accept-new"]), (4, [])):
+        shutil.rmtree(locate_state())
+        query_sqlite(Path("shops/a.db"), f"INSERT INTO t VALUES ({number}, 'a@b', 'new')")
+        result = read_result(*arguments, *options)
+    assert result.warnings == []
+    assert query_sqlite(Path("all.db"), "SELECT id FROM t WHERE note = 'new' ORDER BY 1") == [(3,), (4,)]
