@@ -70,7 +70,7 @@ def chain(mesh: RunningNode, capsys: pytest.CaptureFixture[str]) -> Chain:
 async def wait_for_causes(node: RunningNode, chain: Chain, *causes: str) -> None:
     """Wait until the open alerts of the task are those with these causes."""
     async with AsyncClient(node.url) as client:
-        await configure_alerts(client, {"wait": 1})
+        await configure_alerts(client, {"wait": 1, "resolve_after": 1})
 
         async def has_causes() -> bool:
             alerts = [alert for alert in await client.list_alerts() if alert.state != "resolved"]
