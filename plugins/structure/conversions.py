@@ -2,6 +2,8 @@
 
     bytes                              text, in UTF-8, and back
     14 digits, or a count since 1970   a time in UTC, and back
+    a count                            an interval
+    16 bytes                           a UUID
     a time or a fraction               rounded to the digits that the column keeps
 
 A copy does none of that, because only a plan can ask the user. What remains is the exact conversion of every sink.
@@ -12,6 +14,7 @@ import datetime as dt
 import functools
 import re
 import struct
+import uuid
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from decimal import ROUND_HALF_UP, Decimal
@@ -40,12 +43,15 @@ DIGITS = "digits"
 """The unit of a time that is written as 20240131100000."""
 _NANOSECONDS = {"seconds": 10**9, "milliseconds": 10**6, "microseconds": 10**3, "nanoseconds": 1}
 UNITS = (*_NANOSECONDS, DIGITS)
+_INTERVAL_UNIT = "microseconds"
+"""No count shows the unit of an interval. The plan proposes that of PostgreSQL."""
 _UNIT_NAMES = {unit: f"{unit} since 1970" for unit in _NANOSECONDS} | {DIGITS: "14 digits"}
 _USUAL_TIMES = (times.parse_instant("1980-01-01"), times.parse_instant("2100-01-01"))
 """A number is such a time in at most one unit, and then it has not 14 digits."""
 _POSSIBLE_TIMES = range(times.parse_instant("0001-01-01"), times.parse_instant("10000-01-01"))
 _FRACTION_KINDS = ("decimal", *types.FLOAT_KINDS)
 _NUMBER_KINDS = (*_FRACTION_KINDS, *types.INTEGER_RANGES)
+_UUID_BYTES = 16
 _NUMBER = re.compile(r"-?\d{1,30}(\.\d+)?", re.ASCII)
 _DATE = re.compile(r"\d{4}-\d\d-\d\d", re.ASCII)
 _FOURTEEN_DIGITS = re.compile(r"(\d{4})(\d\d)(\d\d)(\d\d)(\d\d)(\d\d)", re.ASCII)
@@ -54,6 +60,12 @@ _DECODED = ValueFinding("note", "conversion", "bytes that are read as UTF-8")
 _UNPADDED = ValueFinding("note", "conversion", "bytes that are read as UTF-8, without any zeros that pad them")
 _ENCODED = ValueFinding("note", "conversion", "text that arrives as its bytes in UTF-8")
 _EMPTY_TIME = ValueFinding("note", "conversion", "an empty text that counts as a zero date")
+_PACKED_UUID = ValueFinding(
+    "loss",
+    "byte-order",
+    "16 bytes that are read as a UUID from left to right",
+    "if the application swaps them, as .NET and UUID_TO_BIN(..., 1) do, store the UUIDs as text in the source",
+)
 _ROUNDED = ValueFinding("loss", "rounding", "a value that is rounded, because the sink's column keeps fewer digits")
 
 
@@ -85,6 +97,8 @@ def choose_conversion(given: Field, target: Field) -> Conversion | None:
         is_known = kind in (*TIME_KINDS, *_NUMBER_KINDS, "binary") or width == [14]
     elif kind in (*TIME_KINDS, "time"):
         is_known = own in ("text", "binary", "time", *_NUMBER_KINDS)
+    elif kind == "interval":
+        is_known = own in ("binary", *_NUMBER_KINDS)
     else:
         is_known = "binary" in (own, kind) or {own, kind} <= {*_FRACTION_KINDS}
     is_mixed = given.inferred and own == "text"
@@ -137,6 +151,8 @@ class ValueConverter:
 
     def guess_unit(self, values: Iterable[Any]) -> tuple[str, bool]:
         """Return the likeliest unit, and whether the values show it. It is "" if none of them needs a unit."""
+        if self._target.kind == "interval":
+            return _INTERVAL_UNIT, False
         if self._given.type.kind not in TIME_KINDS and self._target.kind not in (*TIME_KINDS, *_NUMBER_KINDS):
             return "", False
         shown = Counter[str]()
@@ -167,6 +183,9 @@ class ValueConverter:
         value = convert_value(value, own) if own.kind == "binary" and type(value) is not bytes else value
         if type(value) is not bytes or self._target.kind == "binary":
             return value
+        if self._target.kind == "uuid" and len(value) == _UUID_BYTES:
+            self._report(_PACKED_UUID)
+            return str(uuid.UUID(bytes=value))
         text = value.rstrip(b"\0") if self._conversion.padded_length else value
         self._report(_UNPADDED if self._conversion.padded_length else _DECODED)
         try:
@@ -181,6 +200,8 @@ class ValueConverter:
         if kind == "time":
             clock = times.parse_duration(str(value).strip())
             return self._convert_exactly(times.format_clock(self._round_time(clock, self._conversion.time_digits)))
+        if kind == "interval" and (self._given.type.kind in _NUMBER_KINDS or not isinstance(value, str)):
+            return self._decode_interval(value)
         if self._is_time_to_encode(value):
             value = self._encode_time(value)
             value = value.encode() if kind == "binary" else value
@@ -229,6 +250,11 @@ class ValueConverter:
         nanoseconds = value if isinstance(value, int) else _count_nanoseconds(value)
         return build_instant(self._target.kind, self._round_time(nanoseconds, self._conversion.time_digits))
 
+    def _decode_interval(self, count: Any) -> str:
+        unit = self._conversion.unit if self._conversion.unit in _NANOSECONDS else _INTERVAL_UNIT
+        self._report(_describe_unit(unit, f"an interval that is written as {unit}", is_certain=False))
+        return times.format_interval(0, 0, self._round_time(round(Decimal(str(count)) * _NANOSECONDS[unit]), 6))
+
     def _read_number(self, number: int | Decimal, text: str) -> str | int:
         """Return the text of a time, or its nanoseconds. If the plan has seen no number, each must show its unit."""
         digits = _FOURTEEN_DIGITS.fullmatch(text if number else text.zfill(14))
@@ -270,7 +296,7 @@ def _describe_unit(unit: str, problem: str, *, is_certain: bool) -> ValueFinding
     if is_certain:
         return ValueFinding("note", "conversion", problem)
     others = ", ".join(other for other in UNITS if other != unit)
-    remedy = f"if the application has another unit, put that before the colon of the name ({others})"
+    remedy = f"if the application has another unit ({others}), write that in place of {unit} in this option"
     return ValueFinding("loss", unit, f"{problem}, although the unit is uncertain", remedy)
 
 

@@ -18,7 +18,7 @@ from plugins.structure.row_checks import Reference, find_orphans
 from plugins.structure.rule_trial import RuleTrial
 from plugins.structure.same_postgresql import SEQUENCES, build_refresh, report_unreadable_sequence
 from plugins.structure.sequences import read_table_counters
-from plugins.structure.sink_rows import find_sink_rows
+from plugins.structure.sink_rows import find_changed_references, find_sink_rows
 from plugins.structure.sink_sequences import plan_sink_sequences
 from plugins.structure.value_trial import ColumnTrial, describe_values, try_columns
 
@@ -66,6 +66,8 @@ async def plan_prepared(
             plan.findings.append(Finding("obstacle", "owner", name, message, remedy))
     for pair in plan.tables:
         plan.findings += await find_sink_rows(source, sink, pair, described[pair.sink])
+    if not loaded.issuperset(sink_tables):
+        await _check_kept_tables(source, sink, plan, partners, sink_tables)
     await _pair_sequences(source, sink, plan)
     plan.findings += await _find_other_objects(source, sink)
     return plan
@@ -174,6 +176,38 @@ async def _check_foreign_keys(source: Database, sink: Database, inventory: Inven
                     else entry
                     for entry in plan.expected
                 ]
+
+
+async def _check_kept_tables(
+    source: Database, sink: Database, plan: StructurePlan, partners: Mapping[str, str], sink_tables: Collection[str]
+) -> None:
+    """Check the foreign keys between the tables that keep their rows and those that are loaded."""
+    loaded = {pair.sink: pair for pair in plan.tables}
+    origins = {other: name for name, other in partners.items()}
+    for name in sink_tables:
+        for key in await _read_references(sink, name):
+            if key.parent not in origins or (name in loaded) == (key.parent in loaded):
+                continue
+            with contextlib.suppress(Permanent):  # the user may not read a table that is not loaded
+                parent = loaded.get(key.parent) or await _pair_excluded(source, sink, origins[key.parent], key.parent)
+                plan.findings += await find_changed_references(source, sink, key, parent, loaded.get(name))
+
+
+async def _read_references(sink: Database, name: str) -> list[Reference]:
+    own_schema, table = sink.locate_table(choose_schema(sink), name)
+    keys = dict[object, Reference]()
+    rows = await sink.catalog.read_foreign_keys(own_schema, table, incoming=False)
+    for label, other_schema, other, column, referenced, *_ in rows:
+        schema = other_schema or own_schema
+        key = keys.get(label) or Reference(name, (), sink.qualify_table(schema, other) if schema else other, ())
+        keys[label] = key._replace(columns=(*key.columns, column), referenced=(*key.referenced, referenced))
+    return [*keys.values()]
+
+
+async def _pair_excluded(source: Database, sink: Database, name: str, sink_name: str) -> TablePair:
+    own = await source.catalog.describe_table(choose_schema(source), name)
+    other = await sink.catalog.describe_table(choose_schema(sink), sink_name)
+    return TablePair(name, sink_name, match_names(own.columns, other.columns) if own and other else {})
 
 
 def _name_in_source(pair: TablePair | None, columns: Collection[str]) -> list[str]:

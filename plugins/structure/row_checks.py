@@ -16,7 +16,7 @@ TESTS_PER_STATEMENT = 500
 
 
 class Reference(NamedTuple):
-    """A foreign key, in the names of the source. Without a `parent`, no row has one."""
+    """A foreign key, in the names of one database. Without a `parent`, no row has one."""
 
     child: str
     columns: Sequence[str]

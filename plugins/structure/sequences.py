@@ -14,6 +14,12 @@ from plugins.structure.quoting import quote_text
 SELECTS_PER_STATEMENT = 100
 MAX_PLAIN_ID = 10**9 - 1
 """A larger number is taken for a time since 1970, a size or a hash, unless its column is unique or named `id`."""
+_NUMBERED_TEXTS = """
+SELECT adrelid::regclass::text, attname::text FROM pg_attrdef JOIN pg_class AS own ON own.oid = adrelid
+JOIN pg_attribute ON attrelid = adrelid AND attnum = adnum JOIN pg_type ON pg_type.oid = atttypid AND typcategory = 'S'
+WHERE pg_get_expr(adbin, adrelid) ~ 'nextval[(]' AND relkind = 'r' AND relpersistence <> 't'
+  AND has_table_privilege(adrelid, 'SELECT') AND has_schema_privilege(relnamespace, 'USAGE')"""
+"""The text columns whose default has a number from a sequence, as in `INV-9000`."""
 
 
 class SequenceState(NamedTuple):
@@ -103,7 +109,7 @@ async def read_table_counters(db: Database) -> dict[str, int]:
 
 
 async def _read_highest_ids(sink: Database, plan: StructurePlan) -> list[int]:
-    """Read the highest absolute value of each loaded column that may hold ids. Each table is read once."""
+    """Read the highest absolute value of each loaded column that may hold ids."""
     highest = []
     tables = await sink.catalog.describe_tables(choose_schema(sink), [pair.sink for pair in plan.tables])
     for name, table in tables.items():
@@ -118,6 +124,10 @@ async def _read_highest_ids(sink: Database, plan: StructurePlan) -> list[int]:
         if selects:
             [row] = await sink.fetch_rows(f"SELECT {', '.join(selects)} FROM {quote_table(sink, name)}")  # noqa: S608
             highest += [int(value) for value in row if value is not None]
+    for relation, name in await sink.fetch_rows(_NUMBERED_TEXTS) if isinstance(sink, Postgresql) else ():
+        numbers = f"{relation} AS own, regexp_matches(own.{sink.quote_name(name)}, '[0-9]{{1,9}}(?![0-9])', 'g')"
+        [[value]] = await sink.fetch_rows(f"SELECT max(hit.digits[1]::int) FROM {numbers} AS hit(digits)")  # noqa: S608
+        highest += [value] if value else []
     return highest
 
 

@@ -7,18 +7,23 @@ matched by their natural key. What an unmatched row means depends on its table:
 - A table with a foreign key from or to it, or with a time of the last update, holds the application's data. Users edit
   and delete its seed rows, and replacing them is the purpose of a migration. That is a note.
 - About any other table nothing is known, so the user decides.
+
+The other ids also matter to a foreign key between a loaded table and one that keeps its rows. It may stay valid, and
+yet refer to other rows than before.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 import re
 from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
 
 from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.plurals import format_count
 from plugins.mysql.dialect import Mysql
-from plugins.sql.database import PLACEHOLDER, Database, TableSchema
+from plugins.sql.database import EVERY_ROW, PLACEHOLDER, Database, TableSchema
 from plugins.structure.inventory import choose_schema, quote_table
 from plugins.structure.plan import Finding, TablePair, format_exclusion
+from plugins.structure.row_checks import Reference
 
 MAX_SEED_ROWS = 10_000
 """How many rows of a table are searched in the source. One statement has a parameter for each."""
@@ -30,6 +35,17 @@ _STEP_COLUMN = re.compile(r"version|migration|name|file|script|checksum|hash", r
 _UPDATE_TIME = re.compile(r"updated|modified", re.IGNORECASE)
 
 _Key = tuple[str, ...]
+
+
+class _Selection(NamedTuple):
+    """Some columns of a table."""
+
+    db: Database
+    table: str
+    columns: Sequence[str]
+
+    def select_texts(self) -> str:
+        return f"SELECT {', '.join(_cast_to_text(self.db, self.columns))} FROM {quote_table(self.db, self.table)}"
 
 
 async def find_sink_rows(source: Database, sink: Database, pair: TablePair, table: TableSchema) -> list[Finding]:
@@ -64,6 +80,37 @@ async def find_sink_rows(source: Database, sink: Database, pair: TablePair, tabl
     return [Finding("loss", "sink-rows", pair.source, message, remedy)]
 
 
+async def find_changed_references(
+    source: Database, sink: Database, key: Reference, parent: TablePair, child: TablePair | None
+) -> list[Finding]:
+    """Report a foreign key of the sink whose values mean other rows in the source.
+
+    `child`: that table, if it is loaded and the parent is not. None: only the parent is loaded.
+    """
+    table = (await sink.catalog.describe_tables(choose_schema(sink), [parent.sink]))[parent.sink]
+    comparable = _list_comparable_columns(sink, parent, table)
+    if not {*key.referenced} <= {*comparable} or (child and not {*key.columns} <= {*child.columns.values()}):
+        return []
+    others = [name for name in comparable if name not in key.referenced]
+    natural_key = [] if _select_texts(table, key.referenced) else _choose_natural_key(table, others)
+    own, other = _select_from_both(source, sink, parent, [*key.referenced, *natural_key])
+    referring = _Selection(sink, key.child, key.columns)
+    remedy = f"delete these rows of {key.child} in the sink, and add them with the source's ids afterwards"
+    if child:
+        own, other = other, own
+        _, referring = _select_from_both(source, sink, child, key.columns)
+        remedy = f"do not exclude {parent.source}"
+    used = f"SELECT {own.db.quote_columns(referring.columns)} FROM {quote_table(own.db, referring.table)}"
+    is_used = f"({own.db.quote_columns(own.columns[: len(key.referenced)])}) IN ({used})"
+    if not (changed := await _subtract_rows(own, other, is_used)):
+        return []
+    message = (
+        f"its rows would refer to other rows of {key.parent} than now, or to none: only one of the two tables is "
+        f"loaded, and {key.referenced[0]} = {changed[0][0]:.60} is not the same row in both databases"
+    )
+    return [Finding("loss", "references", f"{key.child}.{','.join(key.columns)}", message, remedy)]
+
+
 async def _has_foreign_keys(sink: Database, name: str) -> bool:
     schema, table = sink.locate_table(choose_schema(sink), name)
     outgoing = await sink.catalog.read_foreign_keys(schema, table, incoming=False)
@@ -93,15 +140,27 @@ def _choose_natural_key(table: TableSchema, columns: Collection[str]) -> list[st
 
 async def _find_missing_keys(source: Database, sink: Database, pair: TablePair, key: Sequence[str]) -> list[_Key]:
     """Return the values of `key` for each row of the sink that no row of the source matches."""
-    select = f"SELECT {', '.join(_cast_to_text(sink, key))} FROM {quote_table(sink, pair.sink)}"
-    seeds = [*map(tuple, await sink.fetch_rows(f"{select} LIMIT {MAX_SEED_ROWS}"))]
+    return await _subtract_rows(*_select_from_both(source, sink, pair, key))
+
+
+def _select_from_both(
+    source: Database, sink: Database, pair: TablePair, columns: Sequence[str]
+) -> tuple[_Selection, _Selection]:
+    """Return these columns of the sink, and their counterparts in the source."""
+    names = {other: name for name, other in pair.columns.items()}
+    return _Selection(sink, pair.sink, columns), _Selection(source, pair.source, [names[name] for name in columns])
+
+
+async def _subtract_rows(own: _Selection, other: _Selection, where: str = EVERY_ROW.text) -> list[_Key]:
+    """Return the rows of `own` that meet a condition, and that `other` lacks."""
+    seeds = [*map(tuple, await own.db.fetch_rows(f"{own.select_texts()} WHERE {where} LIMIT {MAX_SEED_ROWS}"))]
+    if not seeds:
+        return []
     missing = {*seeds}
-    source_names = {other: name for name, other in pair.columns.items()}
-    texts = _cast_to_text(source, [source_names[name] for name in key])
     sought = [*{seed[0] for seed in seeds}]
-    where = f"{texts[0]} IN ({', '.join(PLACEHOLDER for _ in sought)})"
-    statement = f"SELECT {', '.join(texts)} FROM {quote_table(source, pair.source)} WHERE {where}"
-    async with source.transaction(read_only=True), source.open_cursor(statement, sought) as fetch:
+    first = _cast_to_text(other.db, other.columns)[0]
+    statement = f"{other.select_texts()} WHERE {first} IN ({', '.join(PLACEHOLDER for _ in sought)})"
+    async with other.db.transaction(read_only=True), other.db.open_cursor(statement, sought) as fetch:
         while rows := (await fetch(ROWS_PER_FETCH)).rows:
             missing.difference_update(map(tuple, rows))
     return sorted(seed for seed in seeds if seed in missing)

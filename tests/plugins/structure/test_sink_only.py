@@ -70,6 +70,29 @@ async def test_rows_that_only_the_sink_has_are_named_and_ordinary_seeds_stop_not
     assert move.list_names("loss") == []
 
 
+@pytest.mark.parametrize(("old", "new"), [("sqlite", "postgresql"), ("mariadb", "mariadb")])
+async def test_a_foreign_key_that_would_mean_other_rows_is_a_loss(
+    old: str, new: str, postgresql: str, mariadb: str, tmp_path: Path
+) -> None:
+    child = "(role_id int, FOREIGN KEY (role_id) REFERENCES roles (id))"
+    tables = f"CREATE TABLE roles (id int PRIMARY KEY, name varchar(9) UNIQUE); CREATE TABLE users {child}"
+    script = f"{tables}; INSERT INTO roles VALUES (1, 'admin'), (2, 'user'), (3, 'guest'); INSERT INTO users VALUES (2)"
+    source = create_file(tmp_path, script) if old == "sqlite" else ScratchDatabase(mariadb).url
+    if isinstance(source, str):
+        await run_script(source, script)
+    move = Move(source, ScratchDatabase(mariadb if new == "mariadb" else postgresql).url)
+    await run_script(
+        move.sink,
+        f"""{tables}; INSERT INTO roles VALUES (1, 'user'), (2, 'admin'), (3, 'guest'); CREATE TABLE unused {child};
+        CREATE TABLE rights {child}; INSERT INTO rights VALUES (2);
+        CREATE TABLE quotas {child}; INSERT INTO quotas VALUES (3)""",
+    )
+    await move.make_plan()
+    assert move.list_names("loss") == ["references:rights.role_id"]
+    await move.make_plan("roles")
+    assert move.list_names("loss") == ["references:users.role_id"]
+
+
 async def test_a_sequence_is_set_from_its_owner_or_named_or_set_past_all_ids(postgresql: str, tmp_path: Path) -> None:
     posts = "CREATE TABLE posts (id int PRIMARY KEY, place int, made bigint, code text)"
     sink = create_owned_database(postgresql)
@@ -95,6 +118,11 @@ async def test_a_sequence_is_set_from_its_owner_or_named_or_set_past_all_ids(pos
     assert await move.check() == []
     expected = {"owned": 8, "invoices": 1, 'ids."Feed"': 24, "ids.blocks": 73, "ids.down": -24, "ids.ahead": 900}
     assert {name: sink.fetch_rows(f"SELECT nextval('{name}') AS n")[0]["n"] for name in expected} == expected
+    async with move.connect_both() as (_, db):
+        advance_sink_sequences(db, plan, ["invoices"])
+    sink.run("INSERT INTO posts VALUES (8, 0, 0, 'N9000')")
+    await move.build()
+    assert sink.fetch_rows("SELECT nextval('invoices') AS n") == [{"n": 9001}]
     sink.run("INSERT INTO posts VALUES (2000000000, 0, 0, '')")
     await move.build()
     assert sink.fetch_rows("SELECT nextval('ids.ahead') AS n") == [{"n": 2_000_000_001}]

@@ -27,6 +27,8 @@ CASES = [
     ("bigint", "1700000000", "1700000000000", "timestamp", "invalid-date"),
     ("bigint", "1700000000000", "1700000000", "timestamp", "milliseconds"),
     ("int", "0", "5", "timestamp", "seconds"),
+    ("bigint", "NULL", "5", "interval", "microseconds"),
+    ("blob", "NULL", "x'ff112233445566778899aabbccddee00'", "uuid", "byte-order"),
     ("date", "NULL", "'2024-01-01'", "bigint", "seconds"),
     ("blob", "x'c3a4'", "x'e4'", "text", "bytes"),
     ("blob", "x'61'", "x'6100'", "text", "nul"),

@@ -36,6 +36,9 @@ FORMS = [
         "rounding",
     ),
     ("REAL", "0.1 + 0.2", "numeric(5, 2)", "0.3", "rounding"),
+    ("BIGINT", "-90000000001 * n", "interval", "interval '-25:00:00.000001' * id", "microseconds"),
+    ("REAL", "1.5", "interval", "'1.5 seconds'", "seconds"),
+    ("BLOB", "x'ff112233445566778899aabbccddee00'", "uuid", "'ff112233-4455-6677-8899-aabbccddee00'", "byte-order"),
 ]
 """The type in SQLite, the value in row `n`, the same two in PostgreSQL, and the kind of the finding."""
 
