@@ -210,6 +210,11 @@ class LogFollower:
             if state.altering:
                 state.live = state.live and state.altering == "compatible"
                 self._interrupted.add(name)
+        if self._has_copy and not (self._source.options.initial_snapshot or self._task.is_reload):
+            await self._source.context.alert(
+                "the copy has started over at the end of the log, because initial_snapshot is false, so it lacks any "
+                f"changes since its last position; to load a table, {self._source.context.refresh.narrow('TABLE')}"
+            )
         if self._is_first and (earlier := self._task.earlier_tables):
             await self._stop_unmasked_before_reload(earlier)
         await self._poll_catalog()

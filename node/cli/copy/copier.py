@@ -696,7 +696,8 @@ class Copier:
                 counted = await self._inspect_task(InspectJob(count=True))
                 self._options.confirm(destinations.list_questions(streams, counted), questions == {Decision.ASK_MODE})
             self._confirmed |= questions
-            self.result.warnings += [DUPLICATES_WARNING] * (Decision.ASK_DUPLICATES in questions)
+            if Decision.ASK_DUPLICATES in questions and not self._job.skips_existing_rows:
+                self.result.warnings.append(DUPLICATES_WARNING)
         replaced = [
             sink for sink in self._list_sinks() if replaces or (sink.is_always_replaced and not sink.has_cursor)
         ]

@@ -144,6 +144,8 @@ class Destinations:
         for stream in streams:
             for sink, write in self._list_writes([stream]):
                 if effect := describe_question(write):
+                    if self.job.skips_existing_rows and decide_write(write) is Decision.ASK_DUPLICATES:
+                        effect = "skip all changes since the last call: it has no cursor, and initial_snapshot is false"
                     name = describe_sink(sink.table)
                     remedy = self._offer_remedy(stream.name, sink, write)
                     questions.setdefault((effect, remedy), {})[name] = counts.get(name) or 0
@@ -217,6 +219,8 @@ class Destinations:
         return self.obstacle
 
     def _offer_remedy(self, stream: str, sink: InspectedSink, write: PlannedWrite) -> str | None:
+        if self._follows and sink.is_log and not get_traits(sink.table).is_file:
+            return "to continue the earlier copy, repeat its options; to run beside it, add --set name=NAME"
         if self._follows:
             return "the history in this folder is kept" if get_traits(sink.table).is_file else None
         modes = {

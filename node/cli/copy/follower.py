@@ -309,7 +309,7 @@ class Follower(Copier):
         spec = self._job.task.spec
         names = {stream.name for stream in self._streams}
         tables = [table for name, table in position.tables.items() if names & {"", name}]
-        if spec.expect.consumed or spec.source.get("initial_snapshot") is False:
+        if spec.expect.consumed or self._job.skips_existing_rows:
             return bool(tables)
         is_empty = all(sink.upserts and not sink.content.has_records for sink in self._list_sinks())
         return bool(tables) and not (is_empty and any(table.live and table.records for table in tables))

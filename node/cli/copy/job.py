@@ -127,6 +127,11 @@ class CopyJob:
         spec = self.task.spec
         return spec.mode == "incremental" or any(sink.get("mode") in ("append", "upsert") for sink in spec.sink)
 
+    @property
+    def skips_existing_rows(self) -> bool:
+        """Whether a start begins at the end of a log or a queue."""
+        return self.task.spec.source.get("initial_snapshot") is False
+
     def derive_unique_job(self) -> "CopyJob":
         """Return this job under a name that no copy of another source or filter has."""
         digest = files.hash_value([self.origin, hash_filter(self.task.spec)])[:8]

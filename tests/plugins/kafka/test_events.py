@@ -122,6 +122,22 @@ def test_old_rows_are_masked_and_a_large_row_costs_no_other_event(feed: Feed) ->
     assert "private" not in f"{output} {letters} {feed.read_messages('t', 8)}"
 
 
+@pytest.mark.parametrize("feed", ["postgresql"], indirect=True)
+def test_starting_over_without_a_snapshot_names_the_skipped_changes(feed: Feed) -> None:
+    feed.create_table("t", "id int PRIMARY KEY")
+    feed.database.run("INSERT INTO t VALUES (1)")
+    copy(*feed.arguments, *ONCE, "--set=name=" + feed.prefix, f"--set=sink.topic_prefix=trial{feed.prefix}")
+    feed.set_options({"source.initial_snapshot": False})
+    assert "started over" not in feed.send_changes() + feed.send_changes("INSERT INTO t VALUES (2)")
+    edited = (*feed.arguments, *ONCE, "--where=id > 0")
+    feed.database.run("INSERT INTO t VALUES (3)")
+    assert "would skip all changes since the last call" in copy(*edited, code=2)
+    output = copy(*edited, "--yes")
+    assert ("lacks any changes since its last position" in output, "appended all rows" in output) == (True, False)
+    copy(*edited, "--full-refresh", "--stream=t")
+    assert [json.loads(message.value or "")["payload"]["op"] for message in feed.read_messages("t", 5)] == [*"ctrrr"]
+
+
 def test_the_schema_of_a_key_has_the_bytes_that_debezium_has_written(feed: Feed) -> None:
     system = "postgresql" if feed.is_postgresql else "mysql"
     feed.send_changes(*events.build_keyed_table(system))
