@@ -31,6 +31,8 @@ from node.spec.write_modes import find_stated_mode, hash_filter
 from node.targets.states import TableState, decode_table_state, encode_table_state
 from state.facts import BoundNames, StreamPlan, StreamState
 
+_SELECTORS = ("table", "schema")
+
 
 @dataclass(kw_only=True)
 class PlannedTable:
@@ -74,7 +76,7 @@ class TablePlanner(planning.RunPlanner):
         self._past = task.job.past
         self._run = f"{task.job.sink_run} {self._past.created_ms[0]}"
         self._template = _hash_source(task)
-        self._address = _hash_source(plugins.facts)
+        self._address = _hash_source(plugins.facts, template=task)
         self._spec = task.task_spec
         self._listing = hash_parts(self._spec.targets and extract_identity(self._spec.targets.source or {}))
         self._known: dict[str, str] = {}
@@ -120,7 +122,8 @@ class TablePlanner(planning.RunPlanner):
             state = decode_table_state(table, history)
             self._stored[name] = history, identity, state
             if state is not None:
-                states[name] = self._restore_stream(state.stream, identity)
+                plan = replace(state.stream.plan, name=name)  # a table has no name while it is the only one
+                states[name] = self._restore_stream(replace(state.stream, plan=plan), identity)
                 names = replace(state.names, columns={}) if state.names and self._accepts_new else state.names
                 self._plugins.binder.add_earlier_names(names)
                 job = replace(job, names=(job.names or BoundNames()).add(names))
@@ -277,12 +280,15 @@ def _apply_resets(job: Job) -> Job:
     return replace(job, generation=0, reload=0, stream_resets={"*": job.load_ms} if reset else {})
 
 
-def _hash_source(facts: JobFacts) -> str:
+def _hash_source(facts: JobFacts, template: JobFacts | None = None) -> str:
     """No edit tells of the other options of a command, so they count too."""
     spec = facts.spec
     options = drop_operational_options(facts.source_class, extract_identity(spec.source))
     options = {name: value for name, value in options.items() if name not in facts.source_class.stream_filters}
     if not facts.job.fingerprints:
         return hash_parts(options)
+    if template and facts.job.past and options.keys() & _SELECTORS:  # the request is the same for one table and for all
+        fixed = {name for name in _SELECTORS if options.get(name) == template.spec.source.get(name)}
+        options = {name: options[name] for name in options.keys() - fixed} | {"request": facts.job.past.request}
     field = spec.incremental and spec.incremental.field
     return hash_parts(options, spec.mode, field, hash_transforms(replace(spec, streams={})))

@@ -91,6 +91,21 @@ def test_copies_of_all_tables_answer_only_for_their_own(sink: str) -> None:
     assert read_rows(sink) == ["a5"]
     assert read_result(SHOPS, *whole).destination == sink
     assert read_result("crm-{target.id}.db", *whole).warnings == []
+    add_row("a", 6)
+    read_result(SHOPS, sink, *LIST)
+    assert read_rows(sink) == ["a5", "a6"]
+
+
+@pytest.mark.parametrize("sink", ["all.db", "lake/"])
+def test_a_table_keeps_its_cursors_alone_and_among_others(sink: str) -> None:
+    arguments = (SHOPS, sink, "--targets", "list.csv", "--incremental", "id")
+    for number, tables in enumerate([("-t", "t"), (), ("-t", "t")], 6):
+        read_result(*arguments, *tables)
+        query_sqlite(Path("shops/a.db"), f"DELETE FROM t; INSERT INTO t VALUES (1), ({number})")
+    query_sqlite(Path("shops/a.db"), "ALTER TABLE t RENAME TO u")
+    other = read_result(*arguments, "-t", "u", "--sink-table", "t", "--write-mode", "append", "--yes", code=1)
+    assert "its cursor belongs" in other.failed_targets["a"]
+    assert read_rows(sink) == ["a5", "a6", "a7", "b1"]
 
 
 def test_an_interrupted_copy_continues_with_the_present_list() -> None:
