@@ -144,7 +144,7 @@ def _describe_limits(report: MigrationReport) -> Iterator[str]:
         yield f"Left out or changed, as you have accepted: {abbreviate_names(losses)}."
     if advanced := [note.subject for note in report.notes if note.kind == SINK_SEQUENCE]:
         yield f"Set past all loaded ids, without knowing their columns: {abbreviate_names(advanced)}."
-        yield "Numbers in texts were not taken for ids, and those from one billion up only in unique columns."
+        yield "Texts counted only if their default calls a sequence, and ids from one billion up only if unique."
     if report.verdict == "rows equal":
         yield "The structure was translated, so you must test the application before you switch."
         yield _OWN_SCHEMA
