@@ -16,7 +16,7 @@ from node.config.setting import Setting
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.core.scheduling.task import LiveTask, derive_requirements
 from node.execution.host.change_rules import format_owner
-from node.execution.host.job_calls import LogRetentionJob, SlotJob
+from node.execution.host.job_calls import LogRetentionJob, SlotJob, TargetSlot, TargetSlotsJob
 from node.execution.jobs.backlog import BacklogJob
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
@@ -63,6 +63,12 @@ class MeasureBacklog(Call[int], name="measure-backlog"):
     job: BacklogJob
 
 
+class HandleTargetSlots(Call[list[TargetSlot]], name="target-slots"):
+    """Any node -> a node that could run a task with targets: run the job in a worker. Answer: its result."""
+
+    job: Job
+
+
 @dataclass(eq=False, repr=False)
 class SourceReleases:
     host: ServiceHost
@@ -71,13 +77,15 @@ class SourceReleases:
         """Release the source of a task that was cancelled or deleted. Returns the warnings for any action."""
         table = before.spec["source"]
         slot = (before.changes and before.changes.slot) or ""
+        created_ms = round(dt.datetime.fromisoformat(before.created_at).timestamp() * 1000)
+        if "targets" in before.spec and not is_companion_name(before.name):
+            return await self._settle_targets(action, before, after, created_ms)
         if (
             (action not in ("cancel", "delete") and not slot)
             or is_companion_name(before.name)
             or "sites" in before.spec
         ):
             return []
-        created_ms = round(dt.datetime.fromisoformat(before.created_at).timestamp() * 1000)
         owner = format_owner(before.id, created_ms, before.spec["sink"])
         if not (statements := self.host.registry.format_release(table, owner, slot)):
             return []
@@ -93,6 +101,32 @@ class SourceReleases:
             return [f"the replication slot was not dropped ({error}). It {risk}; to drop it, run `{statements}` there"]
         dropped = f"the replication slot {slot} was dropped; to run the task again, use `collect run --full-refresh`"
         return [dropped] if slot and action == "cancel" else []
+
+    async def _settle_targets(self, action: str, before: Task, after: Task, created_ms: int) -> list[str]:
+        table = before.spec["source"]
+        if table.get("temporary_slot") or not (before.run and self.host.registry.format_release(table)):
+            return []
+        risk = "the replication slots of the targets keep the logs of their sources, which can fill their disks"
+        remedy = "drop the inactive slots in pg_replication_slots whose names begin with collect_"
+        if action == "pause":
+            return [f"{risk}; resume the task soon, or cancel it to drop the slots"]
+        if action == "replace" and any(table.get(key) != after.spec["source"].get(key) for key in _DATABASE_KEYS):
+            return [f"the source has changed, but {risk}; in databases that the task no longer follows, {remedy}"]
+        if action not in ("cancel", "delete"):
+            return []
+        spec = msgspec.convert(before.spec, TaskSpec)
+        try:
+            slots = await self.handle_target_slots(before.id, spec, TargetSlotsJob(created_ms, drops=True))
+        except (NoAnswer, Refused) as error:
+            return [f"{risk}, and were not dropped ({error}); {remedy}"]
+        dropped = "to run the task again without its replication slots, use `collect run --full-refresh`"
+        return [slot.problem for slot in slots if slot.problem] + [dropped] * (action == "cancel")
+
+    async def handle_target_slots(self, task: str, spec: TaskSpec, call: TargetSlotsJob) -> list[TargetSlot]:
+        """The node must also reach the sink, which has the list. Raises NoAnswer and Refused."""
+        key = JobKey(task, uuid.uuid4().hex, "target-slots")
+        job = call.to_job(Job(key=key, tenant=spec.tenant, spec=msgspec.json.encode(spec), token=NO_TOKEN))
+        return await self.host.rpc.call_node(self._find_node(spec), HandleTargetSlots(job), timeout=RELEASE_TIMEOUT + 2)
 
     async def _request_release(self, task: Task, owner: str, slot: str) -> str:
         """Have a node with the plugin and the secrets of the source release it. Returns the error, or ""."""
@@ -124,7 +158,6 @@ class SourceReleases:
 
     def _choose_node(self, full: TaskSpec, *, selects_streams: bool = False) -> tuple[NodeId, bytes]:
         """Return a node that can run the source of a task, and a spec with only that source. Raises Refused."""
-        core = self.host.core
         spec = TaskSpec(
             source=full.source, sink=[], tenant=full.tenant, isolated=full.isolated, placement=full.placement
         )
@@ -134,10 +167,20 @@ class SourceReleases:
                 streams={name: StreamSpec(skip=rule.skip) for name, rule in full.streams.items()},
                 combine_streams=full.combine_streams,
             )
+        return self._find_node(spec), msgspec.json.encode(spec)
+
+    def _find_node(self, spec: TaskSpec) -> NodeId:
+        core = self.host.core
         objections = core.steward.leasing.explain_node_eligibility(derive_requirements(spec, {}, core.me))
         if not (eligible := [node for node, reasons in objections.items() if not reasons]):
             raise build_refusal(503, "no-node", "no node can connect to the source now")
-        return core.me if core.me in eligible else eligible[0], msgspec.json.encode(spec)
+        return core.me if core.me in eligible else eligible[0]
+
+    @handles
+    async def _handle_target_slots(self, call: HandleTargetSlots) -> list[TargetSlot]:
+        if (report := await self.host.run_in_worker(call.job, RELEASE_TIMEOUT)).state != "done":
+            raise build_refusal(503, "no-node", report.error)
+        return TargetSlotsJob.read_result(report)
 
     @handles
     async def _release_source(self, call: ReleaseSource) -> str:

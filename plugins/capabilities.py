@@ -249,6 +249,22 @@ class ListsCopies(Capability):
         """List the names of the tables with one statement. Some may have been dropped, or may not be the task's."""
 
 
+class FreeSlots(msgspec.Struct, frozen=True):
+    """The replication slots that a `server` can still serve, and the `settings` that limit them."""
+
+    server: str
+    count: int
+    settings: str
+
+
+class CountsSlots(Capability):
+    """The source needs one of a limited number of replication slots."""
+
+    @abstractmethod
+    async def count_free_slots(self, owner: str) -> FreeSlots | None:
+        """Return None if the task with this `ChangeContext.owner` has its slot already."""
+
+
 class KeepsScopes(Capability):
     """A sink that stores two texts for each scope of a task: its listing and its status. Called without `open`."""
 

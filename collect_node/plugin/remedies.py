@@ -92,6 +92,7 @@ class Rerun(msgspec.Struct, frozen=True):
         task: The arguments that name the task.
         tables: The only tables to which it applies.
         at_site: It applies to one site.
+        is_whole: It cannot be limited to a table.
 
     """
 
@@ -99,11 +100,14 @@ class Rerun(msgspec.Struct, frozen=True):
     task: str = "TASK"
     tables: tuple[str, ...] = ()
     at_site: bool = False
+    is_whole: bool = False
 
     def narrow(self, table: str, *, at_site: bool = False) -> "Rerun":
         """Limit a full refresh to one table; "" stands for all."""
+        if self.is_whole or self.name != FULL_REFRESH:
+            return self
         tables = self.tables or ((table,) if table else ())
-        return Rerun(self.name, self.task, tables, self.at_site or at_site) if self.name == FULL_REFRESH else self
+        return Rerun(self.name, self.task, tables, self.at_site or at_site)
 
     @property
     def command(self) -> str:

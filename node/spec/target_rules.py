@@ -157,7 +157,11 @@ def _bind_template(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblem
 
 def _check_source_kind(spec: TaskSpec, source: type[Source], problems: SpecProblems) -> None:
     table = spec.source
-    can_reread = source.replayable and not (source.compares_runs or source.captures_changes or _is_endless(table))
+    can_reread = source.replayable and not (
+        source.compares_runs or (_is_endless(table) and not source.captures_changes)
+    )
+    if source.captures_changes:
+        _check_change_source(spec, problems)
     if get_traits(table).runs_program or not can_reread:
         remedy = "use a source for SQL, MongoDB, HTTP, files or Python, or submit a task for each target"
         problems.add("/source/plugin", "cannot be used with targets", value=table["plugin"], remedy=remedy)
@@ -167,6 +171,14 @@ def _check_source_kind(spec: TaskSpec, source: type[Source], problems: SpecProbl
         and any(map(streams.has_placeholder, spec.sink))
     ):
         problems.add("/sink", "has {stream}, so the list would choose where rows go", remedy="write a fixed name")
+
+
+def _check_change_source(spec: TaskSpec, problems: SpecProblems) -> None:
+    if spec.source.get("slot"):
+        problems.add("/source/slot", "each target needs a replication slot of its own", remedy="remove it")
+    if any(get_traits(table).is_file for table in spec.sink if "plugin" in table):
+        remedy = "write into PostgreSQL, MySQL, SQLite or DuckDB"
+        problems.add("/sink", "a folder cannot take the changes of several targets", remedy=remedy)
 
 
 def check_target_sink(table: PluginTable, pointer: str, problems: SpecProblems) -> None:

@@ -24,6 +24,8 @@ from node.spec.target_templates import MARK, Scalar, SourceRenderer, TemplateErr
 from plugins.options.decoding import OptionErrors, decode_options
 
 MAX_TARGETS = 1_000_000
+MAX_LOGS = 64
+"""The targets whose changes one task follows. Each keeps connections open, and may have a replication slot."""
 MAX_ID_LENGTH = 255
 MAX_VALUE_LENGTH = 4096
 MAX_LIST_LENGTH = 100_000_000
@@ -127,6 +129,13 @@ def get_list_source(task: Mapping[str, Any]) -> PluginTable:
     section = task.get("targets")
     source = section.get("source") if isinstance(section, dict) else None
     return source if isinstance(source, dict) else {}
+
+
+def require_few_logs(targets: list[Target]) -> None:
+    """Raise Permanent if the list is too long for a source that `captures_changes`."""
+    if len(targets) > MAX_LOGS:
+        problem = f"the list has {len(targets):,} targets, but a task follows the changes of at most {MAX_LOGS}"
+        raise Permanent(problem, remedy="shorten it, or copy incrementally by a column", code="targets")
 
 
 def build_list_spec(spec: TaskSpec) -> TaskSpec:

@@ -7,6 +7,7 @@ only counts, so its state does not grow with the list.
     model     the list and the status, as the sink stores them
     store     reads and writes them
     scope     narrows a job to one target
+    jobs      chooses what carries out a job
     planning  reads the list, and cuts it into shards
     shards    runs the targets of a shard, retries them and reports
     runs      one attempt at one target
@@ -16,6 +17,9 @@ only counts, so its state does not grow with the list.
     states    what a published table passes on to its next run
     requests  the jobs that list the targets for people, and erase one
     calls     their arguments and results
+    following runs all targets of a shard at once, if their source captures changes
+    logs      decides whether such a target continues or starts over
+    slots     counts, measures and drops their replication slots
 
 The cursor of a target is a bookmark, not a part of its checkpoints, because it must move exactly when a run is
 published. The status is only for people: no cursor depends on it.
@@ -27,7 +31,8 @@ EXTENSIONS = {
     "call:inspect-targets": "node.targets.inspection:inspect_tables",
     "targets:diff-rows": "node.targets.diff:TargetRows",
     "targets:diff-subject": "node.targets.diff:TargetSubject",
-    "targets:job": "node.targets.shards:run_targets_job",
+    "call:target-slots": "node.targets.slots:handle_slots",
+    "targets:job": "node.targets.jobs:run_targets_job",
     "call:list-targets": "node.targets.requests:list_targets",
     "call:erase-target": "node.targets.requests:erase_target",
 }

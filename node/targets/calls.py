@@ -21,6 +21,8 @@ class ErasedTarget(msgspec.Struct):
 
     rows: dict[str, int]
     is_listed: bool
+    problem: str = ""
+    """Why its replication slot may still exist."""
 
 
 class EraseTargetJob(JobCall[ErasedTarget]):

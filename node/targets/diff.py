@@ -16,6 +16,7 @@ from node.execution.jobs.diff_subject import Subject
 from node.execution.jobs.target_list import find_target
 from node.execution.stages.scoping import add_scope
 from node.spec.targets import Target
+from node.targets.logs import add_saved_names, read_checkpoint, read_identity
 from node.targets.scope import enter_target
 from node.targets.states import read_table_state
 from node.targets.store import TargetStore
@@ -34,6 +35,9 @@ class TargetSubject(Subject):
         if not (stored := await TargetStore(whole).read_targets()):
             raise Permanent("no run has read the list of targets yet", code="not-comparable")
         self._target = find_target([listed.target for listed, _ in stored], self.comparison.target)
+        if whole.facts.captures_changes:
+            await self._read_checkpoint(enter_target(whole, self._target))
+            return
         status = next(status for listed, status in stored if listed.target is self._target)
         states = {}
         for name, label in status.tables.items():
@@ -51,6 +55,13 @@ class TargetSubject(Subject):
             load_ms=status.success_ms,
             copied_rows={},
         )
+
+    async def _read_checkpoint(self, scoped: JobPlugins) -> None:
+        if identity := await read_identity(scoped):
+            position = await read_checkpoint(scoped, identity)
+            names = add_saved_names(self.task.names, position)
+            self.task = replace(self.task, changes=position, generation=identity.generation, names=names)
+            self._note_checkpoint()
 
     def derive_plugins(self, job: Job) -> JobPlugins:
         plugins = self.companion.derive_plugins(job)

@@ -15,15 +15,18 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import build_failure_fields
 from node.execution.jobs.target_list import find_target, read_targets
 from node.execution.pipeline.bookmarks import hash_parts
-from node.spec.targets import ROW_LABEL, Target
+from node.spec.targets import ROW_LABEL, Target, require_few_logs
 from node.targets.model import ListedTarget
 from node.targets.scope import TARGETS_PER_NODE
+from node.targets.slots import require_free_slots
 from node.targets.store import TargetStore
 from plugins.tables.scopes import hash_scope
 
 LIST_TIMEOUT = 900.0
 """Seconds."""
 MAX_SHARDS = 64
+MAX_LOG_SHARDS = 4
+"""Shards that follow logs never end, so the last node of a mesh must be able to run them all, and other tasks too."""
 TARGETS_PER_SHARD = 8
 """The targets that a shard runs at once by default. With fewer, a few slow ones would hold up the rest of it."""
 _SAME_DIGEST = "its id has the same digest as that of another target; give it another id"
@@ -36,6 +39,8 @@ async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str]:
     try:
         async with asyncio.timeout(LIST_TIMEOUT):
             targets = await read_targets(plugins)
+        if plugins.facts.captures_changes:
+            require_few_logs(targets)
     except Exception as error:
         if not (previous := [listed.target for listed in stored.values() if not listed.is_missing]):
             raise
@@ -68,7 +73,14 @@ async def plan_targets(plugins: JobPlugins) -> dict[str, Any]:
     """Return the fields of the report. The `snapshot` of the first shard is the error of the list, if it has one."""
     job = plugins.facts.job
     targets, list_error = await refresh_list(plugins)
-    chosen = [find_target(targets, name) for name in job.targets] or targets
+    if plugins.facts.spec.source.get("idle_timeout") == "never":  # no other run would follow the other targets
+        chosen = targets
+        for name in sorted({*job.targets} - {target.id for target in targets}):
+            plugins.notices.warn(f"the list has no target {name!r}")
+    else:
+        chosen = [find_target(targets, name) for name in job.targets] or targets
+    if plugins.facts.captures_changes:
+        await require_free_slots(plugins, targets)
     shards = cut_shards(sorted({hash_scope(target.id) for target in chosen}), _count_shards(plugins.facts))
     if job.fingerprints:  # other commands may store their lists in the same place
         digest = hash_list(targets)
@@ -87,6 +99,8 @@ def _count_shards(facts: JobFacts) -> int:
     """Each shard gets an equal share of `limits.concurrency`, so choose a number that leaves little of it unused."""
     limits = facts.spec.limits
     nodes = max(1, int(facts.job.hints.get("nodes", 1)))
+    if facts.captures_changes:
+        return min(limits.shards or nodes, limits.concurrency or MAX_LOG_SHARDS, MAX_LOG_SHARDS)
     most = min(limits.shards or nodes * TARGETS_PER_NODE // TARGETS_PER_SHARD, MAX_SHARDS)
     if limits.shards or not (concurrency := limits.concurrency):
         return most

@@ -16,6 +16,7 @@ from node.spec.streams import add_subfolder, fill_stream_name
 from node.targets.calls import ErasedTarget, EraseTargetJob, ListTargetsJob
 from node.targets.model import ListedTarget, TargetStatus
 from node.targets.scope import enter_scope
+from node.targets.slots import release_target
 from node.targets.store import TargetStore, open_scopes
 from plugins.tables.names import JOURNAL_TABLE
 
@@ -63,6 +64,7 @@ async def erase_target(plugins: JobPlugins) -> ErasedTarget:
     listed = next((listed for listed, _ in stored if listed.target.id == call.target), None)
     if listed is None:
         raise Permanent(f"it has no target {call.target!r}; `collect show TASK --targets` lists them", code="target")
+    problem = await release_target(plugins, listed) if plugins.facts.follows_log and not call.plan else ""
     scoped = enter_scope(plugins, call.target)
     rows: dict[str, int] = {}
     for table in _list_sink_tables(plugins.facts, (status for _, status in stored)):
@@ -70,7 +72,7 @@ async def erase_target(plugins: JobPlugins) -> ErasedTarget:
             rows |= await sink.erase_scope(scoped.facts.job.key.task, plan=call.plan)
     if not call.plan:
         await store.remove_target(call.target)
-    return ErasedTarget(rows, is_listed=not listed.is_missing)
+    return ErasedTarget(rows, is_listed=not listed.is_missing, problem=problem)
 
 
 def _list_sink_tables(facts: JobFacts, statuses: Iterable[TargetStatus]) -> list[PluginTable]:

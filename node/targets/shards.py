@@ -8,7 +8,7 @@ import asyncio
 import heapq
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import Any
 
@@ -25,7 +25,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import build_report
 from node.spec.schedule import find_next_instant
 from node.targets.model import ListedTarget, TargetStatus
-from node.targets.planning import TARGETS_PER_SHARD, hash_list, plan_targets
+from node.targets.planning import TARGETS_PER_SHARD, hash_list
 from node.targets.runs import TargetRun
 from node.targets.store import TargetStore
 from plugins.tables.scopes import hash_scope
@@ -39,19 +39,6 @@ TICK_INTERVAL = 0.25
 MAX_WARNINGS = 5
 MAX_ERROR_LENGTH = 500
 """The limits of what a shard reports, because every replica stores it."""
-
-
-async def run_targets_job(
-    plugins: JobPlugins, control: JobControl, emit: Callable[[JobReport], None]
-) -> dict[str, Any]:
-    """Carry out a job of a run with targets, and return the fields of its last report."""
-    match plugins.facts.job.key.kind:
-        case "plan":
-            return await control.wait_interruptibly(lambda: plan_targets(plugins)) or {"state": "stopped"}
-        case "shard":
-            return await TargetShard(plugins, control, emit).run()
-        case _:  # each target is published by itself, and none is warmed up
-            return {"state": "done"}
 
 
 class TargetShard:
@@ -99,7 +86,9 @@ class TargetShard:
         await self._save_statuses()
         return {
             "state": "stopped" if self._queue or self._retries else "done",
-            **self._build_fields(self._count_targets()),
+            **self._build_fields(
+                count_targets(self._listed, self._statuses, (self._job.plan and self._job.plan.snapshot) or "")
+            ),
         }
 
     async def _read_range(self) -> list[tuple[ListedTarget, TargetStatus]]:
@@ -210,25 +199,6 @@ class TargetShard:
             self._unsaved = {}
             await self._store.write_statuses(unsaved)
 
-    def _count_targets(self) -> TargetTotals:
-        """The errors of this run come first."""
-        listed = {name: self._statuses[name] for name, entry in self._listed.items() if not entry.is_missing}
-        failed = sorted((-status.attempt_ms, name) for name, status in listed.items() if status.error)
-        return TargetTotals(
-            listed=len(listed),
-            succeeded=sum(bool(status.success_ms and not status.error) for status in listed.values()),
-            failed=len(failed),
-            missing=len(self._listed) - len(listed),
-            oldest_success_ms=min(
-                (status.success_ms or self._listed[name].listed_ms for name, status in listed.items()), default=0
-            ),
-            errors=tuple(
-                (name, listed[name].error[:MAX_ERROR_LENGTH], listed[name].fault)
-                for _, name in failed[:MAX_TARGET_ERRORS]
-            ),
-            list_error=(self._job.plan and self._job.plan.snapshot) or "",
-        )
-
     def _build_fields(self, targets: TargetTotals | None) -> dict[str, Any]:
         """`written` includes the targets of earlier attempts at the shard."""
         warnings = tuple(
@@ -239,3 +209,24 @@ class TargetShard:
         written = self._totals.written + sum(run.status.rows + run.progress.written for run in self._running.values())
         totals = replace(self._totals, read=read, written=written, warnings=warnings, targets=targets)
         return {"counts": JobCounts(*msgspec.structs.astuple(totals)), "initial_records": 0, "reached": self._ended}
+
+
+def count_targets(
+    entries: Mapping[str, ListedTarget], statuses: Mapping[str, TargetStatus], list_error: str
+) -> TargetTotals:
+    """The errors of this run come first."""
+    listed = {name: statuses[name] for name, entry in entries.items() if not entry.is_missing}
+    failed = sorted((-status.attempt_ms, name) for name, status in listed.items() if status.error)
+    return TargetTotals(
+        listed=len(listed),
+        succeeded=sum(bool(status.success_ms and not status.error) for status in listed.values()),
+        failed=len(failed),
+        missing=len(entries) - len(listed),
+        oldest_success_ms=min(
+            (status.success_ms or entries[name].listed_ms for name, status in listed.items()), default=0
+        ),
+        errors=tuple(
+            (name, listed[name].error[:MAX_ERROR_LENGTH], listed[name].fault) for _, name in failed[:MAX_TARGET_ERRORS]
+        ),
+        list_error=list_error,
+    )

@@ -75,8 +75,8 @@ class TablePlanner(planning.RunPlanner):
         assert task.job.past is not None
         self._past = task.job.past
         self._run = f"{task.job.sink_run} {self._past.created_ms[0]}"
-        self._template = _hash_source(task)
-        self._address = _hash_source(plugins.facts, template=task)
+        self._template = hash_source(task)
+        self._address = hash_source(plugins.facts, template=task)
         self._spec = task.task_spec
         self._listing = hash_parts(self._spec.targets and extract_identity(self._spec.targets.source or {}))
         self._known: dict[str, str] = {}
@@ -280,7 +280,7 @@ def _apply_resets(job: Job) -> Job:
     return replace(job, generation=0, reload=0, stream_resets={"*": job.load_ms} if reset else {})
 
 
-def _hash_source(facts: JobFacts, template: JobFacts | None = None) -> str:
+def hash_source(facts: JobFacts, template: JobFacts | None = None) -> str:
     """No edit tells of the other options of a command, so they count too."""
     spec = facts.spec
     options = drop_operational_options(facts.source_class, extract_identity(spec.source))

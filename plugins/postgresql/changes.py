@@ -54,6 +54,7 @@ from collect_node.plugin.changes import (
 )
 from collect_node.plugin.errors import LogAhead
 from collect_node.plugin.options import InvalidOption, about
+from plugins.capabilities import CountsSlots, FreeSlots
 from plugins.changes.log import (
     Alter,
     CatalogChange,
@@ -154,7 +155,7 @@ class _OutdatedCatalog(Exception):
     """A table has other columns than at the last look at the catalogue."""
 
 
-class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
+class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
     """Changes of the tables of a PostgreSQL database. Each record is a row as it is after the change."""
 
     defining_options = frozenset({
@@ -238,6 +239,15 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             await self._withdraw_unsafe_tables(db, own)
             rows = await db.fetch_rows(_SLOT_SIZE, own.name)
         return next((SlotSize(int(unread), int(kept), self.context.clock()) for unread, kept in rows), None)
+
+    async def count_free_slots(self, owner: str) -> FreeSlots | None:
+        async with self.borrow_connection() as db:
+            if await db.fetch_rows(_SLOT_SIZE, self._name_slot(owner).name):
+                return None
+            [[started]] = await db.fetch_rows(SERVER_START)
+            [[senders]] = await db.fetch_rows(_FREE_SENDERS)
+            count = min(senders, await count_free_slots(db))
+        return FreeSlots(started, count, "max_replication_slots and max_wal_senders")
 
     async def _withdraw_unsafe_tables(self, db: Database, slot: ReplicationSlot) -> None:
         for text, fault in await slot.withdraw_unsafe_tables(db):
@@ -998,6 +1008,7 @@ def _has_key(logged: LogRelation, key: Sequence[str]) -> bool:
     return {*key} <= {*logged.identity} if has_old_rows else {*key} == {*logged.identity}
 
 
+_FREE_SENDERS = "SELECT current_setting('max_wal_senders')::int - count(*) FROM pg_stat_replication"
 _SLOT_SIZE = f"""
 SELECT greatest(0, written - confirmed_flush_lsn), greatest(0, written - restart_lsn)
 FROM pg_replication_slots,

@@ -15,6 +15,7 @@ destinations  describes the destinations to `decide_write`, and words its questi
 cursors       decides from which cursor each table continues: that of the sink, or of the state folder
 follower      `--follow` for a source of changes
 target_copier `--targets`
+target_follower  `--targets` with `--follow`
 repeater      `--follow` for a log of messages
 caller        the copies whose source or sink is the Python program that has started the command
 steps         the `[[steps]]` of a task file: their programs, and the code of their failure

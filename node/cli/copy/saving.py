@@ -115,7 +115,9 @@ def list_takeover_steps(job: CopyJob, registry: Registry, name: str) -> list[str
     if "://" not in spec.sink[0].get("path", "://"):
         steps.append("If the node is on another host, first copy the sink there, including its hidden files")
     effect = "continues where the command ended"
-    if spec.source.get("temporary_slot"):
+    if spec.targets and registry.get_source(spec.source["plugin"]).captures_changes:
+        effect = "needs `collect run --full-refresh`, because it cannot continue the change streams of a command"
+    elif spec.source.get("temporary_slot"):
         effect = "loads all tables again, because the command ran without --keep-slot"
     elif not (can_keep_bookmarks(spec, registry) or registry.get_source(spec.source["plugin"]).captures_changes):
         effect = "starts from the beginning, because the sink does not have the state of this copy"

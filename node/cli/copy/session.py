@@ -350,7 +350,11 @@ def _run_jobs(
             from node.cli.copy.copier import Copier  # it imports the node, while the worker starts
 
             copier = Copier
-            if job.task.spec.targets:
+            if job.task.spec.targets and follows:
+                from node.cli.copy.target_follower import TargetFollower
+
+                copier = TargetFollower
+            elif job.task.spec.targets:
                 from node.cli.copy.target_copier import TargetCopier
 
                 copier = TargetCopier

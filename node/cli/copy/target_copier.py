@@ -25,12 +25,9 @@ class TargetCopier(Copier):
     """The copier of a task with `[targets]`."""
 
     async def _copy_streams(self) -> None:
-        if self._options.reload or self._follows:
-            raise UsageError(
-                "--reload cannot be used with targets; use --full-refresh"
-                if self._options.reload
-                else "only a node follows the changes of several targets; use --save, or --incremental"
-            )
+        if self._options.reload or self._options.streams:
+            option = "--reload" if self._options.reload else "--stream"
+            raise UsageError(f"{option} cannot be used with targets; use --full-refresh")
         self._streams = await self._inspect_task(InspectJob())
         for sink in self._list_sinks():
             sink.has_cursor = self._is_incremental and bool(

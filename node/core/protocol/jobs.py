@@ -36,7 +36,7 @@ ACCEPT_NEW_HINT = "accept_new"
 """In `Job.hints` of a command with targets: ignore the columns that the sink knows as accepted."""
 UNLEASED_KINDS = (
     "try", "erase", "inspect", "omissions", "release", "measure", "log-retention", "receive", "serve", "serve-source",
-    "backlog", "list-targets", "erase-target", "inspect-targets",
+    "backlog", "list-targets", "erase-target", "target-slots", "inspect-targets",
 )  # fmt: skip
 """The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
 PRIVATE_MESH_ID = "copy"
@@ -134,7 +134,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `policy`: what the tenant may use. The node that runs the job sets it.
     `pause`: the job runs only under its slot's majority lease (`on_partition = "pause"`).
     `notes`: only for a job that plans: the source state that earlier runs have left.
-    `arguments`: only for a job that belongs to no run; see `node.execution.host.job_calls`.
+    `arguments`: only for a job that belongs to no run; see `node.execution.host.job_calls`. Within a worker also
+    the `TaskIdentity.target_log` of a target.
     `replaced`: only for a job that plans a run; see `CollectRequest`.
     `shards`, `records`, `complete`: only for a job that publishes: the finished shards, the number of their records,
     and whether no shard failed. `positions`: the `hash_position` of each of the `shards`.

@@ -53,7 +53,8 @@ def explain_restart(task: LiveTask, run: LiveRun, captures_changes: Callable[[st
     if run.effective is task.effective or run.request.kind == "letters" or run.loaded is not None:
         return ""
     is_waiting = not (run.has_begun or run.origin) and count_restarts(run.name) < MAX_EDIT_RESTARTS
-    is_endless = run.resumes_by_position and captures_changes(run.effective.spec.source["plugin"])
+    spec = run.effective.spec
+    is_endless = (run.resumes_by_position or spec.targets) and captures_changes(spec.source["plugin"])
     if not (is_waiting or is_endless) or run.fingerprint == task.effective.compute_fingerprint():
         return ""
     return EDITED_BEFORE_START if is_waiting else "the definition of the task has changed"

@@ -38,6 +38,12 @@ def is_outage(code: str) -> bool:
     return code.startswith(_OUTAGE_CODES)
 
 
+def _has_checkpoint(task: LiveTask) -> bool:
+    if task.effective.spec.targets:  # only the sink has theirs
+        return any(load.totals.targets for load in task.iter_recent_loads())
+    return any(position is not None for _, position in iter_positions(task))
+
+
 class FailedAttempt:
     """The failure of a shard under the retry policy of its task. Call `count` first."""
 
@@ -51,7 +57,7 @@ class FailedAttempt:
             and is_outage(report.code)
             and self._retry.attempts is None
             and task.effective.is_continuous
-            and (shard.position is not None or any(position is not None for _, position in iter_positions(task)))
+            and (shard.position is not None or _has_checkpoint(task))
         )
 
     def count(self) -> None:

@@ -500,7 +500,7 @@ def _find_bound_names(task: LiveTask, run: LiveRun) -> BoundNames | None:
     names_fields = any("partition" in sink for sink in spec.sink)
     if not (spec.transform or spec.streams or "exclude" in spec.source or names_fields or spec.mode == "incremental"):
         return None
-    if run.solo and run.resumes_by_position:
+    if run.resumes_by_position or (spec.targets and run.effective.is_continuous):
         names = collect_bound_names(task)
     else:
         names = run.bound_names or collect_bound_names(task, without=run.origin or run.name)

@@ -242,8 +242,12 @@ class NameBinder:
         return [*self._earlier.bound, *self.found.bound]
 
     def list_saved_names(self) -> BoundNames | None:
-        """Return all names for the checkpoints of a command, whose next call may have no state."""
-        return self._earlier.add(self.found) if self._job.fingerprints and self.needs_sample else None
+        """Return all names for the checkpoints of a command, whose next call may have no state, or of a target."""
+        return (
+            self._earlier.add(self.found)
+            if (self._job.fingerprints or self._job.target) and self.needs_sample
+            else None
+        )
 
     def record_match(self, stream: str, name: str) -> None:
         if not self.is_bound(stream, name):

@@ -175,7 +175,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         tenant = f" --tenant {spec.tenant}" if spec.name and spec.tenant not in ("default", UPSTREAM) else ""
         task = spec.name or (name_main_task(self.job.key.task) if self.job.target else self.job.key.task)
         if self.job.target and action not in ("accept-new", "reload"):
-            return Rerun(action, f"{task}{tenant} --target {shlex.quote(self.job.target)}")
+            return Rerun(action, f"{task}{tenant} --target {shlex.quote(self.job.target)}", is_whole=True)
         at_site = spec.tenant == UPSTREAM and action != "accept-new"
         return Rerun(action, f"{task}{tenant}", (stream,) if stream else (), at_site)
 

@@ -56,6 +56,22 @@ class SlotJob(JobCall[SlotSize | None]):
     slot: str
 
 
+class TargetSlot(msgspec.Struct, kw_only=True):
+    """The replication slot of a target. `size`: None if it has none. `problem`: its source was not reached."""
+
+    target: str
+    is_missing: bool
+    size: SlotSize | None = None
+    problem: str = ""
+
+
+class TargetSlotsJob(JobCall[list[TargetSlot]]):
+    """The kind "target-slots": drop the slots of all targets, or measure those that are not being read."""
+
+    created_ms: int
+    drops: bool
+
+
 class LogRetentionJob(JobCall[float | None]):
     """The kind "log-retention": see `FollowsLog.measure_retention`."""
 

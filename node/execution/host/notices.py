@@ -5,7 +5,7 @@ from typing import Any
 
 from collect_node.plugin.context import WriteReport
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
-from collect_node.plugin.faults import NO_FAULT, Fault
+from collect_node.plugin.faults import NO_FAULT, TABLE_STOPPED, Fault
 from node.core.protocol.jobs import JobCounts
 from node.execution.host.facts import JobFacts
 from node.execution.host.letter_masks import list_cursor_texts, mask_message
@@ -88,6 +88,10 @@ class JobNotices:
         if self._facts.job.target and not (critical or resolved or self._facts.captures_changes):
             self.warn(text)
             return
+        if self._facts.job.target and self._facts.captures_changes:
+            if fault.cause == TABLE_STOPPED:  # its target counts as failed, and one alert names these
+                return
+            text = f"target {self._facts.job.target}: {text}"
         end: AlertEnd = "next-run" if recurring else "timeout"
         await self.send_alert(text, "now" if resolved else end, critical=critical, fault=fault)
 

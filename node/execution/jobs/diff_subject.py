@@ -50,6 +50,9 @@ class Subject:
         except Refused as refused:
             error = Permanent if refused.problem.status == 404 else Retryable
             raise error(f"the compared task cannot be read: {refused}", code="task") from None
+        self._note_checkpoint()
+
+    def _note_checkpoint(self) -> None:
         if (position := self.task.changes) is not None and position.step != self._step:
             ahead = max(0, position.at - time.time())
             self._step = position.step

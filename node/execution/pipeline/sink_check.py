@@ -21,6 +21,7 @@ Before publishing, `require_shards` also compares the position of each finished 
 import datetime as dt
 import hashlib
 from collections.abc import Mapping
+from typing import Any
 
 import msgspec
 
@@ -73,6 +74,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     `has_stale_rows`: this refresh upserts among the rows of a run that was never published; see `_has_stale_rows`.
     `fingerprint`, `fingerprinted`: what `compute_fingerprint` returned after the run with this generation and id.
     `is_command`: it is `collect copy`. Version 3.0.0 does not say so. `log`: set if it follows a log.
+    `target_log`: set if it is a target that follows a log; see `node.targets.logs`.
     """
 
     created_ms: Millis
@@ -92,6 +94,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     state_format: int = 0
     is_command: bool = False
     log: LogIdentity | None = None
+    target_log: Any = None
 
     @property
     def needs_own_table(self) -> bool:
@@ -601,6 +604,7 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         is_exclusive=_is_exclusive(facts, index),
         state_format=STATE_FORMAT,
         log=build_log_identity(plugins) if job.fingerprints and facts.follows_log else None,
+        target_log=job.arguments if job.target and facts.follows_log else None,
         is_command=job.fingerprints or bool(job.bookmarks),
     )
     return identity if job.mode == "full" else msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)

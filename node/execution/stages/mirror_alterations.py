@@ -31,6 +31,8 @@ class MirrorAlterations:
         spec = self._plugins.facts.spec
         if self._plugins.facts.writes_to_buffer:
             return "other sites may share its copy"
+        if self._facts.job.target:
+            return "other targets share its copy"
         if not all(isinstance(sink, AltersMirrors) for sink in self._sinks.plugins):
             return "the sink cannot apply that in place"
         rule = streams.merge_stream_rules(spec, name_table_stream(self._facts, table))

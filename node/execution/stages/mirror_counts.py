@@ -97,7 +97,7 @@ async def count_grown_mirrors(plugins: JobPlugins, expected: Mapping[str, int]) 
                 stored = await _count_rows(plugins.facts, plugins.notices, sink, table) or 0
                 if sink is not None and stored > rows:
                     is_shared = (await sink.describe_copy(_locate_copy(plugins.facts, table))).is_shared
-                    if plugins.facts.job.site or not is_shared:
+                    if plugins.facts.scope or not is_shared:
                         grown[table] = stored
     return grown
 

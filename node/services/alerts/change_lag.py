@@ -5,9 +5,11 @@ A task that does not run makes no checkpoints, so its steward asks the source it
 
 import asyncio
 import contextlib
+import shlex
 from collections.abc import Iterator
 
 from collect_node.plugin import Source
+from collect_node.plurals import abbreviate_names
 from collect_node.schema.alerts import AlertExample
 from collect_node.schema.tasks import ChangeStatus
 from node.clock import read_wall_ms
@@ -15,6 +17,7 @@ from node.core.change_view import describe_changes, is_cancelled
 from node.core.scheduling.task import LiveTask
 from node.core.task_view import TaskReader
 from node.execution.host.change_rules import format_owner
+from node.execution.host.job_calls import TargetSlot, TargetSlotsJob
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
@@ -36,6 +39,8 @@ class ChangeWatcher:
         self._core = host.core
         self._sources = SourceReleases(host)
         self._watched: set[TaskId] = set()
+        self._target_slots: dict[TaskId, list[TargetSlot]] = {}
+        """Those that are not being read."""
 
     def watch_task(self, task: LiveTask) -> None:
         """Begin to watch a task that has run, if it captures changes."""
@@ -58,6 +63,7 @@ class ChangeWatcher:
                 or not self._find_source(task).captures_changes
             ):
                 self._watched.discard(task_id)
+                self._target_slots.pop(task_id, None)
                 self._core.slot_sizes.pop(task_id, None)
             else:
                 yield task
@@ -75,6 +81,9 @@ class ChangeWatcher:
         now_ms = read_wall_ms()
         limit = self._host.settings.get(SLOT_LAG)
         for task in self._list_tasks():
+            if task.effective.spec.targets:
+                yield from _find_target_lag(task, self._target_slots.get(task.id, []), now_ms=now_ms, limit=limit)
+                continue
             size = self._core.slot_sizes.get(task.id)
             changes = describe_changes(task, now_ms, size)
             if changes is None:  # it has no checkpoint yet
@@ -105,7 +114,35 @@ class ChangeWatcher:
                     continue
                 slot = (describe_changes(task, read_wall_ms()) or ChangeStatus()).slot or ""
                 with contextlib.suppress(NoAnswer, Refused):  # the source is down; the lag in seconds grows anyway
-                    self._core.slot_sizes[task.id] = await self._sources.measure_slot(task, owner, slot)
+                    if task.effective.spec.targets:
+                        await self._measure_targets(task)
+                    else:
+                        self._core.slot_sizes[task.id] = await self._sources.measure_slot(task, owner, slot)
+
+    async def _measure_targets(self, task: LiveTask) -> None:
+        call = TargetSlotsJob(task.group.created_ms, drops=False)
+        self._target_slots[task.id] = await self._sources.handle_target_slots(
+            str(task.id), task.effective.current, call
+        )
+
+
+def _find_target_lag(task: LiveTask, slots: list[TargetSlot], *, now_ms: int, limit: float) -> Iterator[Symptom]:
+    """Report the slots of the targets that have left the list, and the lag of the stalest one in it."""
+    name = task.group.name or str(task.id)
+    if missing := sorted(slot.target for slot in slots if slot.is_missing and slot.size):
+        cause = "a target has left the list, but its replication slot keeps the log, which can fill its disk"
+        erase = f"collect task erase {name} --target {shlex.quote(missing[0])}"
+        text = f"{abbreviate_names(missing)}: put it back, or delete its slot and its rows with `{erase}`"
+        yield Symptom(
+            task.tenant, "replication_slot", cause, AlertExample(name, text[:MAX_TEXT_LENGTH], str(task.id)), "critical"
+        )
+    totals = task.find_target_totals()
+    changes = ChangeStatus(lag_s=(now_ms - ((totals and totals.oldest_success_ms) or now_ms)) / 1000)
+    if sizes := [
+        (slot.size.retained, f"of the target {slot.target}") for slot in slots if slot.size and not slot.is_missing
+    ]:
+        changes.retained_bytes, changes.slot = max(sizes)
+    yield from find_change_lag(task, changes, now_ms=now_ms, limit=limit)
 
 
 def _find_stopped_tables(task: LiveTask, changes: ChangeStatus) -> Iterator[Symptom]:

@@ -776,6 +776,7 @@ def _start_run(
     # A full refresh of the whole task changes the spec under the earlier run.
     may_queue = options.queue and (options.targets or not options.full_refresh)
     restarts = (options.full_refresh or options.accept_new) and _captures_changes(reader, registry)
+    restarts |= bool(options.targets) and reader.effective.is_continuous
     if (state := reader.get_state()[0]) in ("running", "pending") and not (may_queue or restarts):
         raise build_refusal(
             409,

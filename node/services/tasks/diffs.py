@@ -196,10 +196,6 @@ class TaskDiffs:
             reason = "a quick comparison finds no rows to repair; leave out quick or repair"
         elif spec.targets is not None and not comparison.target:
             reason = "its targets are compared one at a time; name one with --target"
-        elif (
-            spec.targets is not None and (self._registry.find_source(spec.source["plugin"]) or Source).captures_changes
-        ):
-            reason = "it follows the changes of several targets"
         elif spec.targets is None and comparison.target:
             reason = "it has no [targets]; leave out --target"
         elif is_companion(spec):

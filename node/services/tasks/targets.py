@@ -124,6 +124,7 @@ class TaskTargets:
             records=rows,
             dead_letters=len(sink.letters),
             plan=body.plan,
+            problem=erased.problem or None,
         )
 
     async def _ask_sink(self, sink: TargetSink, kind: str, call: JobCall[R]) -> R:

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from typing import Annotated, Any, TypeVar
 
@@ -44,6 +45,9 @@ from plugins.sql.reading.snapshot import Holder
 from plugins.sql.state_place import locate_state
 from plugins.tables.definitions import Definitions
 from plugins.tables.names import ALL_SCHEMAS
+
+SPARE_SECONDS = 5.0
+"""How long the connections of a load stay open after it. The targets of a task may share one server."""
 
 
 class SqlChangesOptions(SqlOptions):
@@ -90,7 +94,8 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._idle: list[Database] = []
+        self._idle: list[tuple[Database, float]] = []
+        """Connections, and the monotonic time of their last use."""
         self._relations: dict[str, Relation] = {}
         """Table -> its description for the current load."""
         self._snapshots: dict[str, AsyncGenerator[TablePage, None]] = {}
@@ -109,12 +114,14 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
     @contextlib.asynccontextmanager
     async def borrow_connection(self) -> AsyncIterator[Any]:
         """Yield a connection that nothing else uses during the block."""
-        db = self._idle.pop() if self._idle else await self.open_connection()
+        while len(self._idle) > 1 and time.monotonic() - self._idle[0][1] > SPARE_SECONDS:
+            await self._idle.pop(0)[0].close()
+        db = self._idle.pop()[0] if self._idle else await self.open_connection()
         try:
             yield db
         finally:
             if db.is_reusable:
-                self._idle.append(db)
+                self._idle.append((db, time.monotonic()))
             else:
                 await db.close()
 
@@ -127,7 +134,7 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
         while self._snapshots:
             await self._snapshots.popitem()[1].aclose()
         while self._idle:
-            await self._idle.pop().close()
+            await self._idle.pop()[0].close()
 
     async def list_table_names(self, db: Database) -> list[str]:
         """List the tables that the options select, without those that the task's own sink has created beside them."""

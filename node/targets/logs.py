@@ -1,0 +1,157 @@
+"""Decides whether the change stream of a target continues at its checkpoint, starts over, or must stop.
+
+In the sink, a target has one run for each generation. That run is never published, because each of its commits is
+visible at once. So every run of the task, and every call of a command, finds the checkpoint in the same place.
+"""
+
+import contextlib
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import FollowsLog, Permanent, Verifiable
+from collect_node.plugin.changes import ChangePosition
+from node.core.protocol.jobs import Job
+from node.execution.host.change_rules import format_owner
+from node.execution.host.facts import JobFacts
+from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.log_identity import build_log_identity
+from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, read_sink_history
+from node.spec.targets import Target
+from node.targets.scope import enter_target
+from node.targets.tables import hash_source
+from plugins.capabilities import require_capability
+from state.facts import BoundNames
+
+
+class LogState(msgspec.Struct, frozen=True, kw_only=True):
+    """What the checkpoint of a target belongs to. It is the `TaskIdentity.target_log`.
+
+    Attributes:
+        task_generation, reset: The last full refresh of the task, and that of the target.
+        load_ms: That of the last run.
+        template, address: Digests of the source, before and after the values of the target were filled in.
+
+    """
+
+    task_generation: int
+    reset: int
+    load_ms: int
+    template: str
+    address: str
+
+
+async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> JobPlugins:
+    """Return the plugins that follow a target. `scoped`: those of `enter_target`. Raises Permanent if it must stop."""
+    job = scoped.facts.job
+    past = job.past
+    assert past is not None
+    state = LogState(
+        task_generation=job.generation,
+        reset=job.target_resets.get(target.id, 0),
+        load_ms=job.load_ms,
+        template=hash_source(task.facts),
+        address=hash_source(scoped.facts),
+    )
+    generation = 0
+    names = job.names
+    if (identity := await read_identity(scoped)) is not None:
+        generation = identity.generation + _starts_over(scoped, identity, state)
+        if scoped.binder.needs_sample:
+            names = add_saved_names(names, await read_checkpoint(scoped, identity))
+        if job.fingerprints and identity.is_command:  # the name of its slot depends on this time
+            past = replace(past, created_ms=(identity.created_ms,))
+        past = replace(past, accept_sink=past.accept_sink or generation > identity.generation)
+    plugins = enter_target(
+        task,
+        target,
+        origin=f"{generation}-log",
+        generation=generation,
+        past=past,
+        names=names,
+        attempt=job.attempt,
+        dead_budget=job.dead_budget,
+        resume=None,
+        records=0,
+        replaces=False,
+        stream_resets={} if job.fingerprints else job.stream_resets,
+        arguments=msgspec.to_builtins(state),
+    )
+    solo = plugins.derive_plugins(replace(plugins.facts.job, key=replace(job.key, kind="solo", shard="0")))
+    solo.notices = plugins.notices
+    if scoped.facts.spec.source.get("temporary_slot"):  # it loads again, although nobody may have asked for that
+        solo.buffer_facts.is_reload = not _asks_for_refresh(job)
+    return solo
+
+
+def _starts_over(scoped: JobPlugins, identity: TaskIdentity, state: LogState) -> bool:
+    """Check whether a full refresh is due. If not, raise Permanent unless the checkpoint applies."""
+    facts = scoped.facts
+    job = facts.job
+    assert job.past is not None
+    is_own = identity.is_command if job.fingerprints else identity.belongs_to_task(job.past)
+    stored: LogState | None = msgspec.convert(identity.target_log, LogState | None)
+    is_new_run = stored is None or state.load_ms > stored.load_ms  # what the user has asked of a run applies once
+    is_asked = is_new_run and _asks_for_refresh(job)
+    if stored is None or not is_own:
+        if is_asked or (is_own and job.generation):  # an edit has made it follow the log
+            return True
+        raise _build_stop(facts, identity, "its rows are from another task or `collect copy` with the same name")
+    if job.fingerprints:  # a command has no lasting revisions, and no edit tells of its options
+        own = build_log_identity(scoped)
+        log = identity.log
+        if log and log.is_temporary and not own.is_temporary:  # its checkpoint is useless
+            is_asked |= log.route == own.route and not identity.keeps_rows
+        if not (is_asked or (log and replace(log, key=own.key) == own)):
+            raise _build_stop(facts, identity, "its rows were copied with another address or other options")
+        return is_asked
+    if (state.task_generation < stored.task_generation or state.reset < stored.reset) and not is_asked:
+        raise _build_stop(facts, identity, "its rows are from a later version of this task")
+    if (state.task_generation, state.reset) != (stored.task_generation, stored.reset):
+        return True
+    is_accepted = is_new_run and job.past.accept_sink and job.target in job.targets
+    if state.address != stored.address and state.template == stored.template and not is_accepted:
+        moved = f"If the same database has only moved, {facts.suggest_rerun('accept-sink')}"
+        raise _build_stop(facts, identity, f"its address has changed, so its checkpoint may not apply. {moved}")
+    return False
+
+
+def _asks_for_refresh(job: Job) -> bool:
+    if job.fingerprints:
+        return bool(job.stream_resets)
+    return job.replaces or (job.target in job.targets and job.target in job.target_resets)
+
+
+def _build_stop(facts: JobFacts, identity: TaskIdentity, reason: str) -> Permanent:
+    owner = format_owner(facts.job.key.task, identity.created_ms, facts.spec.sink)
+    keeps_slot = identity.target_log and not (identity.log and identity.log.is_temporary)
+    release = format_release(facts, owner) if keeps_slot else ""
+    first = f"run `{release}` in the database that it has followed, and " if release else ""
+    return Permanent(reason, remedy=(f"to replace its rows, {first}", facts.suggest_rerun()), code="connection")
+
+
+async def read_identity(scoped: JobPlugins) -> TaskIdentity | None:
+    return decode_identity((await read_sink_history(scoped, 0)).identity)
+
+
+async def read_checkpoint(scoped: JobPlugins, identity: TaskIdentity) -> ChangePosition | None:
+    """Return the last checkpoint of a target; None if it has none, or if its key is gone."""
+    context = replace(scoped.facts.build_sink_context(0, shard="0"), run=identity.run, generation=identity.generation)
+    async with scoped.open_sink(0) as sink:
+        stored = await require_capability(sink, Verifiable).verify_shards(context, ["0"], discard=False)
+    with contextlib.suppress(Permanent, msgspec.ValidationError):
+        return msgspec.convert(scoped.facts.checkpoints.decrypt(stored.get("0")), ChangePosition)
+    return None
+
+
+def add_saved_names(names: BoundNames | None, position: ChangePosition | None) -> BoundNames | None:
+    """A name that has matched in a target stays bound there, also after a full refresh."""
+    if position is None or not position.names:
+        return names
+    return replace(msgspec.convert(position.names, BoundNames), held_back={}).add(names)
+
+
+def format_release(facts: JobFacts, owner: str = "") -> str:
+    """Return the statements that drop the replication slot of a target; "" if its source has none."""
+    source = facts.source_class
+    return source.format_release(facts.spec.source, owner, "") if issubclass(source, FollowsLog) else ""

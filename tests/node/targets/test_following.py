@@ -1,0 +1,218 @@
+"""The changes of several databases in one mirror. Their ids overlap, and plain SELECTs judge."""
+
+import asyncio
+import sqlite3
+import uuid
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pymongo
+import pytest
+
+from node.core.protocol.jobs import JobReport, TaskPast
+from node.execution.host.loop import StopReason
+from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.job import JobRun
+from state.facts import BoundNames
+from tests.node.cli.copy.conftest import run_copy
+from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
+from tests.node.targets.test_runs import Shops, shops
+from tests.plugins.databases import ScratchDatabase
+from tests.waiting import wait_until
+
+__all__ = ["shops"]
+pytestmark = pytest.mark.slow
+
+
+class Tenants:
+    """A database for each target. `orders` has a key, and in PostgreSQL `events` has none."""
+
+    def __init__(self, server: str, names: str) -> None:
+        self.is_postgresql = server.startswith("postgresql")
+        self.url = f"{server}/{{target.db}}"
+        self.bases = {name: ScratchDatabase(server) for name in names}
+        self.tables = ["orders", "events"] if self.is_postgresql else ["orders"]
+        for name, base in self.bases.items():
+            base.run("CREATE TABLE orders (id int PRIMARY KEY, note text)")
+            base.run(f"INSERT INTO orders VALUES (1, '{name}'), (2, 'same'), (3, 'same')")
+            if self.is_postgresql:
+                base.run("CREATE TABLE events AS TABLE orders", "ALTER TABLE events REPLICA IDENTITY FULL")
+
+    def list_entries(self, names: str) -> dict[str, str]:
+        return {name: self.bases[name].name for name in names}
+
+    def change_tables(self, name: str, *statements: str) -> None:
+        self.bases[name].run(*(statement.format(table) for statement in statements for table in self.tables))
+
+    def is_mirrored(self, sink: ScratchDatabase, names: str) -> bool:
+        def sort_rows(rows: list[dict[str, Any]]) -> list[list[tuple[str, Any]]]:
+            return sorted(sorted(item for item in row.items() if item[1] is not None) for row in rows)
+
+        return all(
+            sort_rows([row for row in sink.read_table(table) if row["_target"] in names])
+            == sort_rows([row | {"_target": name} for name in names for row in self.bases[name].read_table(table)])
+            for table in self.tables
+        )
+
+    def list_slot_holders(self) -> str:
+        slots = "SELECT 1 FROM pg_replication_slots WHERE database = current_database()"
+        return "".join(name * len(base.fetch_rows(slots)) for name, base in self.bases.items())
+
+    def close(self) -> None:
+        own = "database = current_database() AND NOT active"
+        for base in self.bases.values() if self.is_postgresql else ():
+            base.run(f"SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE {own}")
+
+
+@pytest.fixture
+def tenants(request: pytest.FixtureRequest) -> Iterator[Tenants]:
+    with closing(Tenants(request.getfixturevalue(getattr(request, "param", "postgresql_logical")), "abc")) as tenants:
+        yield tenants
+
+
+@pytest.fixture
+def sink(shops: Shops, tenants: Tenants) -> ScratchDatabase:
+    sink = ScratchDatabase(tenants.bases["a"].server)
+    plugin = "postgresql-changes" if tenants.is_postgresql else "mysql-changes"
+    shops.spec |= {
+        "mode": "incremental",
+        "source": {"plugin": plugin, "url": tenants.url, "idle_timeout": 0.1},
+        "sink": [{"plugin": "sql", "url": sink.url, "table": "{stream}"}],
+        "retry": {"delay": 0.1},
+    }
+    shops.write_list(**tenants.list_entries("ab"))
+    return sink
+
+
+@pytest.fixture
+def past() -> TaskPast:
+    """The names of the slots depend on it."""
+    return TaskPast((uuid.uuid4().int % 10**12,), "")
+
+
+@pytest.mark.parametrize(
+    "tenants", [pytest.param("postgresql_logical", marks=pytest.mark.core), "mariadb"], indirect=True
+)
+async def test_a_change_touches_only_the_rows_of_its_target(
+    shops: Shops, tenants: Tenants, sink: ScratchDatabase, past: TaskPast
+) -> None:
+    await shops.run(past=past)
+    tenants.change_tables("a", "DELETE FROM {} WHERE id = 2", "UPDATE {} SET id = 4 WHERE id = 3")
+    tenants.change_tables("b", "TRUNCATE {}", "INSERT INTO {} VALUES (2, 'new')")
+    shops.write_list(**tenants.list_entries("abc"), down="nowhere")
+    assert (await shops.run("down", past=past)).succeeded == 3
+    assert tenants.is_mirrored(sink, "abc")
+    tenants.change_tables("a", "ALTER TABLE {} DROP COLUMN note")
+    tenants.change_tables("b", "ALTER TABLE {} ADD COLUMN extra int DEFAULT 7")
+    sink.run("UPDATE orders SET note = 'edited' WHERE _target = 'c'")
+    await shops.run("down", past=past, target_resets={"c": 1})
+    assert tenants.is_mirrored(sink, "abc")
+
+
+@pytest.mark.parametrize("tenants", ["mariadb"], indirect=True)
+async def test_a_changed_address_stops_its_target(
+    shops: Shops, tenants: Tenants, sink: ScratchDatabase, past: TaskPast
+) -> None:
+    """The databases of MySQL share one log, so the checkpoint would fit."""
+    await shops.run(past=past)
+    tenants.bases["b"] = tenants.bases["c"]
+    shops.write_list(**tenants.list_entries("ab"))
+    assert "--target b --full-refresh" in (await shops.run("b", past=past)).errors[0][1]
+    await shops.run(past=past, targets=("b",), target_resets={"b": 1})
+    assert tenants.is_mirrored(sink, "ab")
+
+
+async def test_the_collections_of_mongodb_share_a_mirror(shops: Shops, mongodb: str) -> None:
+    server, _, options = mongodb.partition("?")
+    url = f"{server.rstrip('/')}/{{target.db}}?{options}"
+    source = {"plugin": "mongodb-changes", "url": url, "collection": "orders", "idle_timeout": 0.1}
+    shops.spec |= {"mode": "incremental", "source": source}
+    shops.write_list(**(names := {name: uuid.uuid4().hex for name in "ab"}))
+    with pymongo.MongoClient[Any](mongodb) as client:
+        for name in names.values():
+            client[name].orders.insert_many([{"_id": key, "id": key} for key in (1, 2)])
+        await shops.run()
+        client[names["a"]].orders.delete_one({"_id": 1})
+        await shops.run()
+    assert shops.read_copy() == "a2 b1 b2"
+
+
+async def test_a_mask_holds_in_each_target(
+    shops: Shops, tenants: Tenants, sink: ScratchDatabase, past: TaskPast
+) -> None:
+    shops.spec["transform"] = [{"plugin": "fields", "mask": {"note": "redact"}}]
+    names = (await shops.run_job(await shops.plan(past=past))).counts.names or BoundNames()
+    tenants.bases["b"].run("ALTER TABLE orders RENAME note TO remark")
+    tenants.change_tables("c", "ALTER TABLE {} ADD COLUMN copied text DEFAULT 'same'")
+    tenants.change_tables("a", "DELETE FROM {} WHERE id = 2")
+    shops.write_list(**tenants.list_entries("abc"))
+    await shops.run("b", past=past, names=names)
+    rows = sink.read_table("orders") + sink.read_table("events")
+    assert (len(rows), "same" in repr(rows)) == (16, False)
+
+
+async def test_a_list_that_cannot_be_followed_creates_no_slot(
+    shops: Shops, tenants: Tenants, sink: ScratchDatabase
+) -> None:
+    [setting] = sink.fetch_rows("SHOW max_wal_senders")
+    for count, error in {65: "at most 64", int(setting["max_wal_senders"]) + 1: "free replication slot"}.items():
+        shops.write_list(**{f"t{number}": tenants.bases["a"].name for number in range(count)})
+        with pytest.raises(AssertionError, match=error):
+            await shops.plan()
+    assert tenants.list_slot_holders() == ""
+
+
+async def test_a_run_without_an_end_follows_its_list(
+    shops: Shops, tenants: Tenants, sink: ScratchDatabase, past: TaskPast, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.targets.following.LIST_INTERVAL", 0.5)
+    shops.spec["source"]["idle_timeout"] = "never"
+    reports = list[JobReport]()
+    job = JobRun(JobPlugins(await shops.plan(past=past, targets=("misspelt",)), shops.host), shops.host, reports.append)
+    running = asyncio.create_task(job.run())
+
+    async def wait_for_mirror(names: str) -> None:
+        async with asyncio.timeout(300):
+            while not await asyncio.to_thread(tenants.is_mirrored, sink, names):
+                await asyncio.sleep(0.5)
+
+    try:
+        await wait_for_mirror("ab")
+        shops.write_list(**tenants.list_entries("ac"))
+        await wait_for_mirror("abc")
+        await wait_until(lambda: (totals := reports[-1].counts.targets) and totals.missing)
+        tenants.change_tables("b", "DELETE FROM {} WHERE id = 2")
+        shops.write_list(**tenants.list_entries("abc"))
+        await wait_for_mirror("abc")
+    finally:
+        job.control.request_stop(StopReason.DRAIN)
+        await running
+    assert reports[-1].state == "stopped"
+
+
+def test_a_command_follows_its_targets(tenants: Tenants, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def count_rows() -> dict[str, int]:
+        with closing(sqlite3.connect("all.db", timeout=60)) as db:
+            return dict(db.execute("SELECT _target, count(*) FROM orders GROUP BY 1"))
+
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.chdir(tmp_path)
+    Path("list.csv").write_text(
+        "id,db\n" + "".join(f"{name},{db}\n" for name, db in tenants.list_entries("ab").items())
+    )
+    arguments = (tenants.url, "all.db", "--targets", "list.csv")
+    with follow_source(*arguments):
+        tenants.change_tables("a", "DELETE FROM {} WHERE id = 2")
+        wait_for(lambda: count_rows() == {"a": 2, "b": 3})
+    assert "warning" not in LOG.read_text()
+    wait_for(lambda: not tenants.list_slot_holders())
+    tenants.change_tables("b", "DELETE FROM {} WHERE id = 1")
+    with follow_source(*arguments, "--keep-slot", code=-9):
+        assert count_rows() == {"a": 2, "b": 2}
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "other host"))
+    tenants.change_tables("b", "DELETE FROM {} WHERE id = 2")
+    done = run_copy(*arguments, "--follow", "--keep-slot", "--set", "source.idle_timeout=0.1")
+    assert (done.returncode, " 2 rows" in done.stdout + done.stderr) == (0, True), done.stderr
+    assert (count_rows(), tenants.list_slot_holders()) == ({"a": 2, "b": 1}, "ab")
