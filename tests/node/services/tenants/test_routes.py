@@ -87,6 +87,7 @@ async def test_no_operation_shows_or_changes_anything_of_another_tenant(
     body = SMALL_TASK if route.name in ("replace_task", "create_task", "plan_task", "plan_edit", "try_task") else None
     body = {"cursor": 1} if route.name == "set_state" else body
     body = {"from": 0, "to": 1} if route.name == "backfill_task" else body
+    body = {"target": "acme"} if route.name == "erase_target" else body
     for ref in ("x", *ids, ids[0][:-5]) if "{id}" in route.path else ("x",):
         path = make_example_path(route, id=ref, tenant="curious")
         async with http.request(route.method, path, params=query, json=body) as response:
