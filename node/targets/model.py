@@ -22,6 +22,7 @@ class TargetStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     Attributes:
         run, attempt_ms: That run, and when it began.
         success_ms: When the last run began that has published all its tables.
+        hung_ms: When it last hung for all its timeout; 0 if it has answered since.
         rows: Those that the last run has written.
         cursors: By table. A cursor that the task hides is left out.
         tables: Each table that it may have written -> its `StreamPlan.label`.
@@ -31,6 +32,7 @@ class TargetStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     run: str = ""
     success_ms: int = 0
     attempt_ms: int = 0
+    hung_ms: int = 0
     rows: int = 0
     cursors: dict[str, Any] = {}
     tables: dict[str, str] = {}

@@ -6,6 +6,7 @@ commit, the plan is stored in the sink, because the positions mean nothing witho
 
 import dataclasses
 import functools
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
@@ -80,6 +81,8 @@ class _TargetJob(JobRun):
     call: Callable[[], Awaitable[object]] | None = None
     name_step: Callable[[], str]
     table: PlannedTable | None = None
+    is_overdue = False
+    """It has missed `TargetRun.first_row_deadline`."""
 
     async def _dispatch_job(self) -> dict[str, Any]:
         if self.call is None:
@@ -104,9 +107,12 @@ class _TargetJob(JobRun):
         """A target finds the cursor of a command by itself."""
 
     def _describe_early_stop(self) -> dict[str, Any]:
-        if self.control.stop_reason is not StopReason.TIMEOUT or self.plugins.facts.spec.limits.timeout:
+        has_own_timeout = self.plugins.facts.spec.limits.timeout and not self.is_overdue
+        if self.control.stop_reason is not StopReason.TIMEOUT or has_own_timeout:
             return super()._describe_early_stop()
         error = f"delivered nothing for {STALL_TIMEOUT:g} s; to wait longer, set limits.timeout"
+        if self.is_overdue:
+            error = "still delivers nothing, and the next run is due; to wait longer, run this target alone"
         return {"state": "failed", "code": "timeout", "error": error, "retryable": False}
 
 
@@ -134,6 +140,8 @@ class TargetRun:
         self.progress = JobCounts()
         """The counts of the job that is running, which `totals` lacks."""
         self.failures: list[JobReport] = []
+        self.first_row_deadline = math.inf
+        """The monotonic time at which it fails if it has read nothing, because the next run is due."""
         self._task = task
         self._dead_budget = dead_budget
         self._timeout = task.facts.spec.limits.timeout
@@ -147,7 +155,8 @@ class TargetRun:
         if self._job is not None:
             if stop_reason and stop_reason is not self._stop_reason:
                 self._job.control.request_stop(stop_reason)
-            self._job.deadline = self._deadline
+            self._job.is_overdue |= now > self.first_row_deadline and not (self.totals.read or self.progress.read)
+            self._job.deadline = self.first_row_deadline if self._job.is_overdue else self._deadline
             self._job.on_tick(now)
         self._stop_reason = stop_reason
 

@@ -6,6 +6,7 @@ node that takes the shard over skips the targets that the run has published.
 
 import asyncio
 import heapq
+import math
 import random
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -34,6 +35,9 @@ from state.facts import MAX_TARGET_ERRORS, TargetTotals, Totals
 DEFAULT_ATTEMPTS = 3
 SLOW_FAILURE = 10.0
 """Seconds after which an attempt that has read nothing counts as hanging."""
+HANG_MEMORY = 3600.0
+"""Seconds for which a target that has hung must answer before the next run is due. Then it gets all its timeout again,
+because it may only be slow."""
 TICK_INTERVAL = 0.25
 """Seconds between two checks of the timeouts, and of whether the shard must stop."""
 MAX_WARNINGS = 5
@@ -128,7 +132,23 @@ class TargetShard:
             run = TargetRun(
                 self._plugins, self._listed[name].target, self._statuses[name], attempt=attempt, dead_budget=budget
             )
+            if self._has_hung_lately(run.status) and not self._job.targets:
+                run.first_row_deadline = run.started_at + max(SLOW_FAILURE, self._measure_time_to_next_run())
             self._running[asyncio.create_task(run.run())] = run
+
+    def _has_hung_lately(self, status: TargetStatus) -> bool:
+        return bool(status.hung_ms) and self._plugins.process_host.clock() - status.hung_ms / 1000 < HANG_MEMORY
+
+    def _has_hung(self, run: TargetRun) -> bool:
+        return bool(run.failures) and not run.totals.read and self._now() - run.started_at >= SLOW_FAILURE
+
+    def _measure_time_to_next_run(self) -> float:
+        """Return seconds; infinity without a schedule."""
+        spec = self._plugins.facts.spec
+        if not spec.schedule:
+            return math.inf
+        due = find_next_instant(spec.schedule, spec.timezone, datetime.fromtimestamp(self._job.load_ms / 1000, UTC))
+        return due.timestamp() - self._plugins.process_host.clock()
 
     async def _await_targets(self, stop_reason: StopReason | None) -> None:
         """Wait until a target ends, or for one tick."""
@@ -159,6 +179,10 @@ class TargetShard:
             status = replace(status, error=failure.error, fault=failure.fault or Fault(code=failure.code))
         else:
             status = replace(status, success_ms=self._job.load_ms, error="", fault=None)
+        if not self._has_hung(run):
+            status = replace(status, hung_ms=0)
+        elif self._now() < run.first_row_deadline:
+            status = replace(status, hung_ms=int(self._plugins.process_host.clock() * 1000))
         self._statuses[name] = status
         if not any(failure.code == "superseded" for failure in run.failures):  # the status of the newer run stays
             self._unsaved[name] = status
@@ -183,12 +207,8 @@ class TargetShard:
 
     def _choose_attempts(self, run: TargetRun) -> int:
         """The next run waits for this one. So a hanging target is left to it, if another attempt would delay it."""
-        spec = self._plugins.facts.spec
-        seconds = self._now() - run.started_at
-        if not spec.schedule or run.totals.read or seconds < SLOW_FAILURE:
-            return DEFAULT_ATTEMPTS
-        due = find_next_instant(spec.schedule, spec.timezone, datetime.fromtimestamp(self._job.load_ms / 1000, UTC))
-        return DEFAULT_ATTEMPTS if self._plugins.process_host.clock() + seconds < due.timestamp() else 1
+        is_late = self._has_hung(run) and self._now() - run.started_at >= self._measure_time_to_next_run()
+        return 1 if is_late else DEFAULT_ATTEMPTS
 
     def _count_end(self, status: TargetStatus) -> None:
         self._ended += 1

@@ -23,6 +23,7 @@ from node.execution.host.plugin_host import Cadence
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import JobRun
 from node.targets.planning import cut_shards
+from node.targets.shards import HANG_MEMORY, TICK_INTERVAL
 from plugins.files.outputs import MANIFEST_FILE
 from plugins.http.session import SessionPool
 from plugins.network.net import NetworkRules
@@ -378,6 +379,29 @@ async def test_retries_of_a_hanging_target_do_not_delay_the_next_run(shops: Shop
         shops.spec |= {"source": source, "schedule": "every 1h"}
         await shops.run("a")
     assert len(requests) == attempts
+
+
+async def test_a_target_that_has_hung_gives_way_to_the_next_run(shops: Shops) -> None:
+    requests = []
+    may_answer = asyncio.Event()
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        requests.append(request.path)
+        await may_answer.wait()
+        return web.Response(status=500)
+
+    shops.host = dataclasses.replace(shops.host, monotonic=lambda: 15.0 * len(requests), clock=lambda: 3590.0)
+    shops.write_list("a")
+    async with RawTestServer(answer) as server:
+        source = {"plugin": "http", "url": f"http://127.0.0.1:{server.port}/{{target.db}}"}
+        shops.spec |= {"source": source, "schedule": "every 1h"}
+        may_answer.set()
+        await shops.run("a")
+        may_answer.clear()
+        assert "the next run is due" in (await shops.run("a")).errors[0][1]
+        shops.host = dataclasses.replace(shops.host, clock=lambda: 3590.0 + HANG_MEMORY)
+        asyncio.get_running_loop().call_later(3 * TICK_INTERVAL, may_answer.set)
+        assert "500" in (await shops.run("a")).errors[0][1]
 
 
 async def test_a_command_does_not_run_the_list_of_another(shops: Shops) -> None:
