@@ -72,7 +72,8 @@ class Quotas:
 
     def find_exhausted_quota(self, tenant: str) -> QuotaExcess | None:
         """Return the quota that keeps the tenant from collecting anything now, if any."""
-        policy = self.tenants.get(tenant, NO_LIMITS)
+        if (policy := self.tenants.get(tenant)) is None:
+            return None
         for quota in ("storage", "records_per_day", "bytes_per_day"):
             limit = getattr(policy, quota)
             if limit is not None and (used := self.used[tenant][quota]) >= limit:
