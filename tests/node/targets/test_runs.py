@@ -355,8 +355,8 @@ async def test_an_interrupted_target_resumes_and_delays_no_other(shops: Shops, a
     assert api.requests.count("a1") == (1 if is_same_run else 2), api.requests  # the new run asks for newer rows
 
 
-@pytest.mark.usefixtures("api")
-async def test_a_timeout_fails_the_target_and_not_its_shard(shops: Shops) -> None:
+async def test_a_timeout_fails_the_target_and_not_its_shard(shops: Shops, api: Api) -> None:
+    shops.host = dataclasses.replace(shops.host, monotonic=lambda: float("a3" in api.requests))
     shops.write_list("a")
     shops.spec |= {"limits": {"timeout": 0.1}, "retry": {"attempts": 1}}
     assert "limits.timeout" in (await shops.run("a")).errors[0][1]

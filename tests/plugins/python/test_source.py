@@ -269,7 +269,8 @@ def test_an_applied_edit_keeps_the_state(route: Route, running: RunningNode) -> 
     route.run("edited.py:read", mode="incremental")
     route.run_again()
     digest = route.client.get_task(route.name).spec["source"]["digest"]
-    (running.root / "edited.py").write_text(EDITED.replace("old", "new"))
+    (draft := running.root / "edited.new").write_text(EDITED.replace("old", "new"))
+    draft.replace(running.root / "edited.py")  # the node must never offer the digest of an empty file
     asyncio.run(wait_until(lambda: digest not in repr(running.app.core.steward.leasing.node_facts)))
     route.client.start_run(route.name)
     asyncio.run(wait_until(lambda: "has other code" in str(route.client.get_task(route.name).reason)))
