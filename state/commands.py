@@ -148,10 +148,11 @@ class StartRun(RunCommand, frozen=True):
 
 
 class RetryRun(RunCommand, frozen=True):
-    """Starts a run that retries an earlier one. `origin`: the run that the new run continues."""
+    """Starts a run that retries an earlier one. `origin`: the run that it continues. `targets`: those of that run."""
 
     kind = "retry"
     origin: str = ""
+    targets: tuple[str, ...] = ()
 
 
 class ReplayLetters(RunCommand, frozen=True):

@@ -266,6 +266,11 @@ class Totals(Fact, frozen=True, array_like=True):
     writes: SinkWrites | None = None
     targets: TargetTotals | None = None
 
+    @property
+    def lacks_targets(self) -> bool:
+        """Whether a listed target has failed or has never run, even if this run has left it out."""
+        return self.targets is not None and self.targets.succeeded < self.targets.listed
+
     def add(self, other: "Totals") -> "Totals":
         return Totals(
             self.read + other.read,

@@ -466,7 +466,11 @@ class ResultRecorder:
         state = "cancelled" if restarts else state
         if run.loaded is None:
             self._finish_load(task, run, state)
-            if run.effective.spec.steps and state in GOOD_STATES and not error:
+            if (
+                run.effective.spec.steps
+                and state in GOOD_STATES
+                and not (error or run.shards.sum_totals().lacks_targets)
+            ):
                 run.begin_steps(model.FinishedLoad(run.name, state, run.shards.sum_totals().written))
                 self.scheduler.unrecorded[task.id] = task
                 self.scheduler.schedule_wakeup(task, self.scheduler.now)
@@ -495,14 +499,8 @@ class ResultRecorder:
         self._record_ended_shards(task, run)
         if state == "partial":
             _add_unreported_letters(task, run)
-        if (
-            good
-            and _has_read_all_targets(run)
-            and (replaced := run.list_replaced_streams() | _list_restarted_streams(task, run))
-        ):
-            if run.effective.spec.targets:  # the shard of such a dead letter is the id of its target
-                replaced = {split_shard_key(letter.shard)[0] for _, letter in merge.list_dead_letters(task.facts)}
-            old = find_superseded_letter_ids(task.facts, run.name, run.origin or run.name, replaced)
+        if good and (replaced := run.list_replaced_streams() | _list_restarted_streams(task, run)):
+            old = _list_superseded_letters(task, run, replaced)
             for start in range(0, len(old), MAX_CLEARED_PER_FACT):
                 ids = old[start : start + MAX_CLEARED_PER_FACT]
                 self.scheduler.queue_run_fact(task, "x", run.name, ClearedLetters(ids), numbered=True)
@@ -609,10 +607,19 @@ def _pick_success_state(task: LiveTask, run: LiveRun) -> str:
     return "partial" if has_letters else "succeeded"
 
 
-def _has_read_all_targets(run: LiveRun) -> bool:
-    """If not, earlier dead letters may still stand for missing rows."""
-    targets = run.effective.spec.targets and run.shards.sum_totals().targets
-    return not (targets and (targets.failed or run.request.targets))
+def _list_superseded_letters(task: LiveTask, run: LiveRun, replaced: set[str]) -> list[str]:
+    """Return their ids. The `shard` of a target's letter is its id.
+
+    If the run has not read all targets, only a new letter proves that it has read one.
+    """
+    root = run.origin or run.name
+    if not (targets := run.effective.spec.targets and run.shards.sum_totals().targets):
+        return find_superseded_letter_ids(task.facts, run.name, root, replaced)
+    letters = merge.list_dead_letters(task.facts)
+    has_read_all = not (targets.failed or targets.missing or run.request.targets)
+    read = {letter.shard for name, letter in letters if has_read_all or name == run.name}
+    old = {*find_superseded_letter_ids(task.facts, run.name, root, {split_shard_key(target)[0] for target in read})}
+    return [letter.id for _, letter in letters if letter.id in old and letter.shard in read]
 
 
 def _list_restarted_streams(task: LiveTask, run: LiveRun) -> set[str]:

@@ -15,7 +15,7 @@ from gossip.identity import NodeId
 from node.core.protocol.messages import NodeFacts
 from node.core.scheduling.eligibility import TaskRequirements, explain_placement_mismatch
 from node.core.scheduling.task import derive_requirements
-from node.spec.effective import get_placement, list_sources
+from node.spec.effective import get_placement
 from node.spec.streams import list_all_transforms
 
 _NO_FOLDER = "?"
@@ -53,13 +53,12 @@ def derive_sides(
     uses = [inspect("sink", table) for table in spec.sink]
     bare = {"plugin": spec.source["plugin"]}
     sinks = [
-        derive_side(table, [use], source=bare, sink=[table], transform=[], streams={}, targets=None)
+        derive_side(table, [use], source=bare, sink=[table], transform=[], streams={})
         for table, use in zip(spec.sink, uses, strict=True)
     ]
     if needs.steps is not None:
         return [_derive_step_side(needs.steps, sinks, uses, has_sql=any(step.sql for step in spec.steps))]
-    reading = [inspect("source", table) for table in list_sources(spec)]
-    reading += [inspect("transform", table) for table in list_all_transforms(spec)]
+    reading = [inspect("source", spec.source), *(inspect("transform", table) for table in list_all_transforms(spec))]
     return [derive_side(spec.source, reading, sink=[{"plugin": table["plugin"]} for table in spec.sink]), *sinks]
 
 

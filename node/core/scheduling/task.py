@@ -414,7 +414,8 @@ class LiveTask:
                 instants = [ms for ms in instants if wall_ms - ms <= MISSED_AFTER_MS]
             if spec.catch_up != "all":
                 instants = instants[-1:]
-        if spec.overlap == "skip" and spec.catch_up != "all" and (self.run is not None or self.due_times):
+        is_running = self.run is not None and not self.run.request.targets  # the other targets need their run
+        if spec.overlap == "skip" and spec.catch_up != "all" and (is_running or self.due_times):
             return
         self.due_times.extend(instants)
 

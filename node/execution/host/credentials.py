@@ -134,10 +134,11 @@ class JobCredentials:
             return name
 
         if connections.has_moved(dict(table), info) and self._facts.keeps_state:
+            refresh = self._facts.suggest_rerun(all_targets=True)
             raise Permanent(
                 f"the connection {info.name!r} now leads to {info.url}, but the task has its position from "
                 f"{table['connection_url'].partition('#')[0]}",
-                remedy=("change the connection back, or ", self._facts.suggest_rerun(), " to collect everything again"),
+                remedy=("change the connection back, or ", refresh, " to collect everything again"),
                 code="connection",
             )
         if 0 < self._facts.job.load_ms < info.moved_ms and not self._facts.keeps_state:

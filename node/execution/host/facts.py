@@ -169,12 +169,12 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         quotas = (policy.storage, policy.bytes_per_day)
         return min((quota for quota in quotas if quota is not None), default=None)
 
-    def suggest_rerun(self, action: str = FULL_REFRESH, stream: str = "") -> Rerun:
+    def suggest_rerun(self, action: str = FULL_REFRESH, stream: str = "", *, all_targets: bool = False) -> Rerun:
         """Return the remedy of running the task again. The task of a site is run from the main mesh."""
         spec = self.spec
         tenant = f" --tenant {spec.tenant}" if spec.name and spec.tenant not in ("default", UPSTREAM) else ""
         task = spec.name or (name_main_task(self.job.key.task) if self.job.target else self.job.key.task)
-        if self.job.target and action not in ("accept-new", "reload"):
+        if self.job.target and not all_targets and action not in ("accept-new", "reload"):
             return Rerun(action, f"{task}{tenant} --target {shlex.quote(self.job.target)}", is_whole=True)
         at_site = spec.tenant == UPSTREAM and action != "accept-new"
         return Rerun(action, f"{task}{tenant}", (stream,) if stream else (), at_site)

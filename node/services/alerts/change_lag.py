@@ -136,6 +136,11 @@ def _find_target_lag(task: LiveTask, slots: list[TargetSlot], *, now_ms: int, li
         yield Symptom(
             task.tenant, "replication_slot", cause, AlertExample(name, text[:MAX_TEXT_LENGTH], str(task.id)), "critical"
         )
+    if problem := next((slot.problem for slot in slots if slot.is_missing and slot.problem), ""):
+        cause = "a target has left the list, and its replication slot cannot be checked"
+        yield Symptom(
+            task.tenant, "replication_slot", cause, AlertExample(name, problem[:MAX_TEXT_LENGTH], str(task.id))
+        )
     totals = task.find_target_totals()
     changes = ChangeStatus(lag_s=(now_ms - ((totals and totals.oldest_success_ms) or now_ms)) / 1000)
     if sizes := [

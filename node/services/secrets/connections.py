@@ -3,7 +3,7 @@
 import contextlib
 import uuid
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated
 
 import msgspec
@@ -44,6 +44,7 @@ from node.spec.connections import (
     patch_connection,
 )
 from node.spec.problems import MASK, suggest_closest_word
+from node.spec.target_templates import match_names
 from node.spec.tenant_grants import DEFAULT, UPSTREAM
 from plugins.options.masking import MIN_LENGTH_IN_DATA
 
@@ -321,7 +322,7 @@ class ConnectionRoutes:
     async def _map_dependent_tasks_here(self, call: MapDependentTasks) -> dict[str, list[str]]:
         users: dict[str, list[str]] = {key: [] for key in call.keys}
         for task in self._host.core.scheduler.tasks.values():
-            for key in task.needs.secrets:
+            for key in task.needs.secrets.union(_match_source_connections(task, users)):
                 has_room = key in users and len(users[key]) <= MAX_NAMED_TASKS
                 if has_room and (not call.only_full_copies or self._has_full_copy(task, key)):
                     users[key].append(task.effective.spec.name or str(task.id))
@@ -330,7 +331,7 @@ class ConnectionRoutes:
     def _has_full_copy(self, task: LiveTask, key: str) -> bool:
         """A task with a cursor stops by itself if its connection leads elsewhere, and a queue replaces nothing."""
         spec = task.effective.spec
-        if spec.mode != "full" or make_connection_key(spec.tenant, spec.source.get("connection", "")) != key:
+        if spec.mode != "full" or not _match_source_connections(task, [key]):
             return False
         sinks = map(self._host.registry.find_sink_traits, spec.sink)
         can_replace = not all(sink and sink.is_append_only for sink in sinks)
@@ -400,6 +401,13 @@ def _hide_input() -> Iterator[None]:
     except InvalidOption as error:
         item = ProblemItem(pointer=f"/{error.field}", message=error.message, allowed=error.allowed, remedy=error.remedy)
         raise build_validation_error([item], "the connection") from None
+
+
+def _match_source_connections(task: LiveTask, keys: Iterable[str]) -> list[str]:
+    """Return the keys of the connections that the source uses, or that a list of targets may choose."""
+    spec = task.effective.spec
+    name = spec.source.get("connection")
+    return [*match_names(make_connection_key(spec.tenant, name), keys)] if name else []
 
 
 def _format_task_names(names: Sequence[str]) -> str:

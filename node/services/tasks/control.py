@@ -719,7 +719,7 @@ def _restart_open_run(reader: TaskReader, start: StartRun) -> list[Command]:
     task = reader.live_task
     for request in task.list_run_requests():
         if request.kind != "letters" and not (task.has_run_ended(request.run) or task.is_cancelled(request)):
-            accept_sink = start.accept_sink or request.accept_sink
+            accept_sink = start.accept_sink or (request.accept_sink and not start.targets)
             return [AbandonRun(request.run), msgspec.structs.replace(start, accept_sink=accept_sink)]
     return []
 
@@ -884,7 +884,8 @@ def _retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> lis
         for request in reader.desired.requests:
             if request.kind == "letters" and request.run == origin and not _has_loaded(reader, origin):
                 return [*commands, ReplayLetters(name_run("letters", reader, run_key), request.letters)]
-        return [*commands, RetryRun(name_run("retry", reader, run_key), origin)]
+        targets = next((request.targets for request in reader.desired.requests if request.run == origin), ())
+        return [*commands, RetryRun(name_run("retry", reader, run_key), origin, targets)]
     if not policy:
         raise build_refusal(409, "not-failed", f"the task is {state}; only failed or cancelled runs are retried")
     return commands
@@ -1034,7 +1035,7 @@ def _restart_corrected_run(reader: TaskReader, run_key: str) -> list[Command]:
         return []
     if not any(known.kind == "replace" and known.at_ms > request.at_ms for known in reader.facts.commands):
         return []
-    return [AbandonRun(request.run), RetryRun(name_run("retry", reader, run_key), origin=request.run)]
+    return [AbandonRun(request.run), RetryRun(name_run("retry", reader, run_key), request.run, request.targets)]
 
 
 def _mark_run_verdict(reader: TaskReader, verdict: str, run: str | None) -> Command:

@@ -129,7 +129,7 @@ class UpstreamReader:
         if reader.effective.spec.sites is not None:
             return UpstreamTask(name, after, AT_SITES)
         for run, fact in list_current_runs(reader.group, reader.facts):
-            if fact is not None and fact.state == "succeeded":
+            if fact is not None and fact.state == "succeeded" and not fact.totals.lacks_targets:
                 return UpstreamTask(name, after, status, run, fact.finished_ms)
             if fact is None and (outcome := reader.group.find_outcome(0)) and outcome.group.state == "succeeded":
                 return UpstreamTask(name, after, status, run, outcome.at_ms)

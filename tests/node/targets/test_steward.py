@@ -34,3 +34,62 @@ def test_a_run_is_partial_and_its_retry_skips_what_is_published(node: RunningNod
         assert client.wait(client.control_task("meters", "retry")).state == "succeeded"
     with closing(sqlite3.connect(node.root / "out.db")) as db:
         assert sorted(db.execute("SELECT _target, n FROM t")) == [("a", 1), ("b", 1), ("c", 1)]
+
+
+def test_a_run_of_one_target_leaves_the_others_alone(node: RunningNode) -> None:
+    spec = {
+        "name": "gauges",
+        "targets": {"values": [{"id": name} for name in "xyz"]},
+        "source": {"plugin": "jsonl", "path": "{target.id}.jsonl"},
+        "sink": {"plugin": "sql", "url": "sqlite:gauges.db", "table": "t", "mode": "append"},
+        "retry": {"attempts": 1},
+        "steps": [{"sql": "UPDATE t SET n = n + 1"}],
+    }
+
+    def read_rows() -> list[tuple[str, int]]:
+        with closing(sqlite3.connect(node.root / "gauges.db")) as db:
+            return sorted(db.execute("SELECT _target, n FROM t"))
+
+    (node.root / "x.jsonl").write_text('{"n": 1}\n')
+    with Client(node.url) as client:
+        client.run(spec, check=False)
+        assert client.wait(client.start_run("gauges", targets=["y"]), check=False).state == "failed"
+        for name in "yz":
+            (node.root / f"{name}.jsonl").write_text('{"n": 1}\n')
+        client.wait(client.control_task("gauges", "retry"))
+        assert read_rows() == [("x", 1), ("y", 1)]
+        client.wait(client.start_run("gauges", targets=["z"]))
+    assert read_rows() == [("x", 2), ("y", 2), ("z", 2)]
+
+
+def test_a_missing_target_keeps_its_dead_letters(node: RunningNode) -> None:
+    spec = {
+        "name": "scales",
+        "targets": {"source": {"plugin": "csv", "path": "scales.csv"}},
+        "source": {"plugin": "jsonl", "path": "{target.id}.jsonl"},
+        "sink": {"plugin": "sql", "url": "sqlite:scales.db", "table": "t"},
+    }
+    for name in "pq":
+        (node.root / f"{name}.jsonl").write_text('{"n": 1}\n{broken\n')
+    (node.root / "scales.csv").write_text("id\np\nq\n")
+    with Client(node.url) as client:
+        client.run(spec, check=False)
+        (node.root / "scales.csv").write_text("id\np\n")
+        client.run("scales", check=False)
+        assert sorted(letter.shard for letter in client.list_dead_letters("scales").items) == ["p", "q"]
+
+
+def test_a_connection_that_the_list_may_choose_is_in_use(node: RunningNode) -> None:
+    spec = {
+        "name": "accounts",
+        "schedule": "every 365d",
+        "targets": {"values": [{"id": "acme"}]},
+        "source": {"connection": "shop-{target.id}", "table": "orders"},
+        "sink": {"plugin": "sql", "url": "sqlite:accounts.db", "table": "t"},
+    }
+    with Client(node.url) as client:
+        for name in ("shop-acme", "crm"):
+            client.add_connection(name, f"postgresql://me@db.example.org/{name}")
+        client.submit_task(spec)
+        assert not client.remove_connection("crm").warnings
+        assert "accounts" in client.remove_connection("shop-acme", force=True).warnings[0]
