@@ -76,7 +76,7 @@ def copy_data(
         collect copy orders.csv shop.db --compute "total = price * qty"
         collect copy postgresql://me@localhost/shop lake/
         collect copy mysql://me@db/shop postgresql://me@dwh/reports --table orders --incremental updated_at
-        collect copy 'postgresql://me@db/{target.db}' all.db --table orders --targets customers.csv
+        collect copy 'mysql://me@db/{target.db}' all.db --targets customers.csv
         collect copy https://api.example.org/items - | jq .
         collect copy task.toml
     """
