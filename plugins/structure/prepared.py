@@ -15,7 +15,7 @@ from plugins.structure.inventory import Inventory, choose_schema, quote_table
 from plugins.structure.plan import Finding, SequencePair, StructurePlan, TablePair, format_exclusion
 from plugins.structure.postgresql_rights import find_default_privileges
 from plugins.structure.row_checks import Reference, find_orphans
-from plugins.structure.rule_trial import RuleTrial
+from plugins.structure.rule_trial import RuleTrial, read_rules
 from plugins.structure.same_postgresql import SEQUENCES, build_refresh, report_unreadable_sequence
 from plugins.structure.sequences import read_table_counters
 from plugins.structure.sink_rows import find_changed_references, find_sink_rows
@@ -64,8 +64,7 @@ async def plan_prepared(
             message = "the sink's user does not own this table, and so cannot suspend its foreign keys and triggers"
             remedy = f"connect as its owner, or run `ALTER TABLE {name} OWNER TO` the sink's user"
             plan.findings.append(Finding("obstacle", "owner", name, message, remedy))
-    for pair in plan.tables:
-        plan.findings += await find_sink_rows(source, sink, pair, described[pair.sink])
+    plan.findings += await find_sink_rows(source, sink, plan.tables, described)
     if not loaded.issuperset(sink_tables):
         await _check_kept_tables(source, sink, plan, partners, sink_tables)
     await _pair_sequences(source, sink, plan)
@@ -121,6 +120,8 @@ async def try_prepared_values(
 ) -> None:
     """Choose the conversions for the tables of a plan, and add what the load would change or reject."""
     partners = await sink.catalog.describe_tables(choose_schema(sink), [pair.sink for pair in plan.tables])
+    sink_rules = await read_rules(sink, [pair.sink for pair in plan.tables])
+    source_rules = await read_rules(source, [pair.source for pair in plan.tables])
     for index, pair in enumerate(plan.tables):
         described = inventory.tables[pair.source]
         relation = await describe_values(source, pair.source, described)
@@ -130,7 +131,8 @@ async def try_prepared_values(
             for name, other in pair.columns.items()
         }
         async with contextlib.aclosing(RuleTrial(sink, pair, columns)) as rules:
-            await rules.choose_rules(source, described, [name for name in trials if trials[name].keeps_values_apart])
+            unchanged = [name for name in trials if trials[name].keeps_values_apart]
+            rules.choose_rules(sink_rules[index], source_rules[index], described, unchanged)
             plan.findings += [*await try_columns(source, relation, [*trials.values()], rules), *rules.findings]
         conversions = {name: trial.choose_conversion() for name, trial in trials.items()}
         plan.tables[index] = replace(pair, conversions=(*filter(None, conversions.values()),))

@@ -22,7 +22,7 @@ MISFIT = object()
 """Takes the place of a value that the load would reject before it reaches the server."""
 
 
-class _Rule(NamedTuple):
+class Rule(NamedTuple):
     """A rule on some `columns`. `kind`: "index", "constraint" or "type". A user's type has no `definition`."""
 
     kind: str
@@ -39,16 +39,18 @@ class RuleTrial:
         self._pair = pair
         self._columns = columns
         self._origins = {other: name for name, other in pair.columns.items()}
-        self._rules = dict[str, _Rule]()
+        self._rules = dict[str, Rule]()
         """Those that no row has broken so far, by the name of the temporary table."""
         self._created = list[str]()
         self.findings = list[Finding]()
 
-    async def choose_rules(self, source: Database, table: TableSchema, unchanged: Collection[str]) -> None:
+    def choose_rules(
+        self, rules: Sequence[Rule], source_rules: Sequence[Rule], table: TableSchema, unchanged: Collection[str]
+    ) -> None:
         """`table`: that of the source. `unchanged`: its columns in which different values stay different."""
-        enforced = [(rule.columns, rule.definition) for rule in await _read_rules(source, self._pair.source)]
+        enforced = [(rule.columns, rule.definition) for rule in source_rules]
         keys = [table.key, *(index.columns for index in table.indexes if index.unique)]
-        for number, rule in enumerate(await _read_rules(self._sink, self._pair.sink)):
+        for number, rule in enumerate(rules):
             if not rule.columns or not self._origins.keys() >= {*rule.columns}:
                 continue
             names = {self._origins[name] for name in rule.columns}
@@ -77,7 +79,7 @@ class RuleTrial:
         if self._created:
             await self._sink.execute(f"DROP TABLE {', '.join(f'pg_temp.{table}' for table in self._created)}")
 
-    async def _insert_rows(self, table: str, rule: _Rule, rows: Sequence[Sequence[Any]]) -> None:
+    async def _insert_rows(self, table: str, rule: Rule, rows: Sequence[Sequence[Any]]) -> None:
         sink = self._sink
         if table not in self._created:
             select = f"SELECT {sink.quote_columns(rule.columns)} FROM {quote_table(sink, self._pair.sink)}"
@@ -92,7 +94,7 @@ class RuleTrial:
         async with sink.transaction():
             await sink.writer.insert_rows("pg_temp", table, encoded)
 
-    def _report_error(self, table: str, rule: _Rule, error: Permanent | ValueError) -> Finding:
+    def _report_error(self, table: str, rule: Rule, error: Permanent | ValueError) -> Finding:
         subject = f"{self._pair.source}.{','.join(self._origins[name] for name in rule.columns)}"
         reason = explain_refusal(error).replace(table, self._pair.sink)
         if isinstance(error, Permanent) and (table not in self._created or error.code not in ("value", "refused")):
@@ -103,27 +105,31 @@ class RuleTrial:
         return Finding("obstacle", "refused", subject, message, advise_correction(self._pair.source))
 
 
-async def _read_rules(db: Database, table: str) -> list[_Rule]:
-    rows = await db.fetch_rows(_RULES, quote_table(db, table)) if isinstance(db, Postgresql) else ()
-    return [_Rule(*row) for row in rows]
+async def read_rules(db: Database, tables: Sequence[str]) -> list[list[Rule]]:
+    """Return the rules of each table. Only those of PostgreSQL are read."""
+    rules: list[list[Rule]] = [[] for _ in tables]
+    if isinstance(db, Postgresql):
+        for place, *rule in await db.fetch_rows(_RULES, [quote_table(db, table) for table in tables]):
+            rules[place - 1].append(Rule(*rule))
+    return rules
 
 
 _RULES = f"""
-WITH own(id) AS (SELECT {PLACEHOLDER}::text::regclass),
-rules(kind, name, numbers, index, definition) AS (
-  SELECT 'constraint', conname, conkey, conindid, pg_get_constraintdef(oid)
+WITH own(id, place) AS (SELECT * FROM unnest({PLACEHOLDER}::text[]::regclass[]) WITH ORDINALITY),
+rules(id, place, kind, name, numbers, index, definition) AS (
+  SELECT own.*, 'constraint', conname, conkey, conindid, pg_get_constraintdef(oid)
   FROM own JOIN pg_constraint ON conrelid = id AND contype IN ('c', 'x')
   UNION ALL
-  SELECT 'index', relname, indkey::int2[], oid, substring(pg_get_indexdef(oid) FROM ' USING (.*)')
+  SELECT own.*, 'index', relname, indkey::int2[], oid, substring(pg_get_indexdef(oid) FROM ' USING (.*)')
   FROM own JOIN pg_index ON indrelid = id AND indisunique JOIN pg_class ON oid = indexrelid
   UNION ALL
-  SELECT 'type', attname, ARRAY[attnum], 0,
+  SELECT own.*, 'type', attname, ARRAY[attnum], 0,
          CASE WHEN atttypid < {FIRST_USER_OID} THEN format_type(atttypid, atttypmod) ELSE '' END
   FROM own JOIN pg_attribute ON attrelid = id AND attnum > 0 JOIN pg_type ON oid = atttypid
   WHERE typtype = 'd' OR typname = 'timetz'
      OR typcategory NOT IN ('B', 'D', 'N', 'S') AND typname NOT IN ('bytea', 'uuid', 'json', 'jsonb'))
-SELECT kind, name::text, ARRAY(
-  SELECT attname::text FROM own JOIN pg_attribute ON attrelid = id WHERE attnum = ANY(numbers) OR attnum IN (
-    SELECT refobjsubid FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = index AND refobjid = id)
+SELECT place, kind, name::text, ARRAY(
+  SELECT attname::text FROM pg_attribute WHERE attrelid = id AND (attnum = ANY(numbers) OR attnum IN (
+    SELECT refobjsubid FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = index AND refobjid = id))
   ORDER BY attname), definition
-FROM rules ORDER BY 1, 2"""
+FROM rules ORDER BY 1, 2, 3"""

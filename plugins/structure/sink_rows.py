@@ -14,13 +14,15 @@ yet refer to other rows than before.
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from collect_node.grouping import chunk_by_count
 from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.plurals import format_count
 from plugins.mysql.dialect import Mysql
 from plugins.sql.database import EVERY_ROW, PLACEHOLDER, Database, TableSchema
+from plugins.sql.writing.verify import count_rows
 from plugins.structure.inventory import choose_schema, quote_table
 from plugins.structure.plan import Finding, TablePair, format_exclusion
 from plugins.structure.row_checks import Reference
@@ -28,6 +30,7 @@ from plugins.structure.row_checks import Reference
 MAX_SEED_ROWS = 10_000
 """How many rows of a table are searched in the source. One statement has a parameter for each."""
 ROWS_PER_FETCH = 2_000
+TABLES_PER_COUNT = 100
 _HISTORY_TABLE = re.compile(r"migrat|schema(?!s)|version(?!s)|changelog|updatelog|upgrade|(\b|_)patch", re.IGNORECASE)
 _HISTORY_COLUMN = re.compile(r"migration|(is_?)?applied(_?at|_?on)?", re.IGNORECASE)
 _STEP_COLUMN = re.compile(r"version|migration|name|file|script|checksum|hash", re.IGNORECASE)
@@ -48,11 +51,22 @@ class _Selection(NamedTuple):
         return f"SELECT {', '.join(_cast_to_text(self.db, self.columns))} FROM {quote_table(self.db, self.table)}"
 
 
-async def find_sink_rows(source: Database, sink: Database, pair: TablePair, table: TableSchema) -> list[Finding]:
-    """Report the rows of the sink's `table` that have no counterpart in the source."""
-    first_rows = await sink.fetch_rows(f"SELECT 1 FROM {quote_table(sink, pair.sink)} LIMIT 2")
-    if not first_rows:
-        return []
+async def find_sink_rows(
+    source: Database, sink: Database, pairs: Sequence[TablePair], tables: Mapping[str, TableSchema]
+) -> list[Finding]:
+    """Report the rows of the sink's `tables` that have no counterpart in the source."""
+    findings = []
+    for chunk in chunk_by_count(pairs, TABLES_PER_COUNT):
+        counts = await count_rows(sink, choose_schema(sink), [pair.sink for pair in chunk])
+        for pair in chunk:
+            if rows := counts[pair.sink]:
+                findings += await _judge_rows(source, sink, pair, tables[pair.sink], is_single=rows == 1)
+    return findings
+
+
+async def _judge_rows(
+    source: Database, sink: Database, pair: TablePair, table: TableSchema, *, is_single: bool
+) -> list[Finding]:
     is_linked = await _has_foreign_keys(sink, pair.sink)
     is_history = not is_linked and _is_named_like_history(pair.sink, table.columns)
     comparable = _list_comparable_columns(sink, pair, table)
@@ -62,7 +76,7 @@ async def find_sink_rows(source: Database, sink: Database, pair: TablePair, tabl
     if is_history:
         key += [name for name in comparable if _STEP_COLUMN.search(name) and name not in key]
     missing = await _find_missing_keys(source, sink, pair, key)
-    if missing and len(first_rows) == 1 and not is_history:  # a single row of settings or counters may have been edited
+    if missing and is_single and not is_history:  # a single row of settings or counters may have been edited
         identity = [name for name in table.primary_key or _select_texts(table, key) if name in comparable]
         if not await _find_missing_keys(source, sink, pair, identity):
             return []
