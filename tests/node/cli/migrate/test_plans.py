@@ -89,7 +89,7 @@ def test_each_loss_needs_its_name_and_replaced_rows_need_a_yes(postgresql: str) 
 
 def test_what_cannot_be_proven_is_an_obstacle(postgresql: str) -> None:
     source = create_database(postgresql, "CREATE TABLE files (name bytea, content int, id bytea)")
-    run_psql(source, r"INSERT INTO files VALUES ('\xff', 1, uuid_send(gen_random_uuid()))")
+    run_psql(source, r"INSERT INTO files VALUES ('\xff', 1, '\x0102')")
     sink = create_sink(postgresql, "CREATE TABLE files (name text, content bytea, id uuid)")
     report = read_report(source, sink, "--accept", "*", code=1)
     assert list_problems(report) == ["bytes:files.name", "bytes:files.content", "bytes:files.id"]
