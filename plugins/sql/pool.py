@@ -26,7 +26,7 @@ IDLE_TIMEOUT = 30.0
 LINGER = 0.75
 """Seconds for which the connections stay after the last task. Servers allow few, and opening one takes milliseconds."""
 SCOPE_LINGER = 0.05
-"""The same for the source of a scope. Hundreds of them may follow each other, each with a database on one server."""
+"""Both limits for the source of a scope. Hundreds may follow each other, each with a database on one server."""
 MAX_LIFETIME = 300.0
 """Seconds after which a connection is not used again, so that a changed DNS record or a revoked user takes effect."""
 MAX_WAIT = 120.0
@@ -91,7 +91,8 @@ class ConnectionPool:
         self._free_place()
         if connection.db.is_reusable and len(self._idle) < MAX_CONNECTIONS:
             loop = asyncio.get_running_loop()
-            self._idle[connection] = loop.call_later(IDLE_TIMEOUT, self._discard_connection, connection)
+            timeout = self._linger_seconds or IDLE_TIMEOUT
+            self._idle[connection] = loop.call_later(timeout, self._discard_connection, connection)
         else:
             self._discard_connection(connection)
 
