@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import uuid
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +10,7 @@ import pytest
 
 from tests.node.targets.test_following import Tenants, tenants
 from tests.plugins.databases import ScratchDatabase
-from tests.scenarios.mesh import Mesh, list_executors, submit_task, wait_until
+from tests.scenarios.mesh import Mesh, Node, fetch_shards, list_executors, submit_task, wait_for_end, wait_until
 
 __all__ = ["tenants"]
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -34,6 +35,21 @@ async def write_rows(tenants: Tenants, stop: asyncio.Event) -> None:
         await asyncio.sleep(0.3)
 
 
+async def has_spread_work(node: Node) -> bool:
+    """A node gets no work until its first heartbeat after joining, and an endless shard stays where it is."""
+    probe = {
+        "targets": {"values": [{"id": "a"}, {"id": "b"}]},
+        "source": {"plugin": "jsonl", "path": "absent-{target.id}.jsonl"},
+        "sink": {"plugin": "jsonl", "path": f"probe-{uuid.uuid4()}"},
+        "retry": {"attempts": 1},
+    }
+    async with node.open_client() as client:
+        task = await wait_for_end(node, (await client.submit_task(probe)).id)
+        shards = await fetch_shards(node, task.id)
+        await client.delete_task(task.id)
+    return len({shard.node for shard in shards if shard.node}) == 2
+
+
 async def test_the_mirror_of_several_databases_survives(tenants: Tenants, tmp_path: Path) -> None:
     async def wait_for_mirror(names: str) -> None:
         await wait_until(lambda: asyncio.to_thread(tenants.is_mirrored, sink, names), f"rows of {names}", every=1)
@@ -50,6 +66,7 @@ async def test_the_mirror_of_several_databases_survives(tenants: Tenants, tmp_pa
     mesh = Mesh(tmp_path, ["x", "y"])
     mesh.config.write_text(mesh.config.read_text() + '[network]\nallow = ["127.0.0.0/8"]\n')
     async with mesh, mesh.nodes[0].open_client() as client:
+        await wait_until(lambda: has_spread_work(mesh.nodes[0]), "work on both nodes", every=1)
         await client.change_settings({"alerts.wait": 0})
         writer = asyncio.create_task(write_rows(tenants, stop := asyncio.Event()))
         await submit_task(mesh.nodes[0], build_spec(tenants, sink, "abc"))
