@@ -511,10 +511,11 @@ def test_a_first_run_without_end_holds_back_a_renamed_field(origin: Origin, redi
     sink = {"plugin": "sql", "path": f"{origin.name}/copy.db", "table": "people"}
     origin.write_task(sink, mode="incremental", transform=[MASK])
     origin.is_submitted = True
-    origin.collect("submit task.json")
     with Redis.from_url(redis) as client:
-        for count, column in enumerate(("email", "mail"), 1):
-            client.xadd(origin.name, {"id": count, column: SECRET})
-            origin.wait_for_records("written", count)
+        client.xadd(origin.name, {"id": 1, "email": SECRET})
+        origin.collect("submit task.json")
+        origin.wait_for_records("written", 1)
+        client.xadd(origin.name, {"id": 2, "mail": SECRET})
+        origin.wait_for_records("written", 2)
     assert "held back: mail" in origin.collect("show NAME")
     assert not origin.has_leaked()
