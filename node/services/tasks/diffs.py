@@ -15,7 +15,7 @@ from collect_node.schema.losses import Loss
 from collect_node.schema.spec import Name, PerSecond
 from collect_node.schema.tasks import TERMINAL, Run, Shard
 from node.api.context import record_change
-from node.api.request import Confirmed, IdempotencyKey
+from node.api.request import Confirmed, IdempotencyKey, TargetId
 from node.api.response import Reply, respond_json
 from node.api.route import delete, get, post
 from node.api.signature import Param
@@ -71,7 +71,7 @@ class DiffBody(RequestBody):
     ] = []
     rate: PerSecond | None = None
     site: Name | None = None
-    target: Annotated[str, msgspec.Meta(min_length=1, max_length=255)] | None = None
+    target: TargetId | None = None
 
     def __post_init__(self) -> None:
         check_patterns(self.streams)

@@ -177,7 +177,7 @@ class TaskLosses:
         if replays := [command for command in commands if isinstance(command, ReplayLetters)]:
             return self._list_replay_losses({letter["id"] for replay in replays for letter in replay.letters})
         if any(isinstance(command, CommandSites) and command.action == "replay" for command in commands):
-            return self._list_overwrites(self._list_site_streams(["*"]), None)
+            return self._list_overwrites(self._list_scope_streams(["*"]), None)
         if refreshes := [run for run in commands if isinstance(run, StartRun) and run.refreshes_targets]:
             return self._list_target_losses(refreshes[0].targets)
         after = self._find_new_spec(commands)
@@ -188,7 +188,7 @@ class TaskLosses:
     def _list_target_losses(self, targets: Sequence[str]) -> list[Loss]:
         kept = [
             stream
-            for stream in self._list_site_streams(["*"])
+            for stream in self._list_scope_streams(["*"])
             if self._has_rows(stream) and self._keeps_old_rows(stream)
         ]
         effect = (
@@ -359,7 +359,7 @@ class TaskLosses:
         if not (sinks and (patterns or takes_over or rereads or after.source != self._spec.source)):
             return []
         lacks_streams = self._spec.sites is not None or (self._spec.targets and self._spec.streams | after.streams)
-        known = self._list_site_streams(patterns or ["*"]) if lacks_streams else self._list_streams()
+        known = self._list_scope_streams(patterns or ["*"]) if lacks_streams else self._list_streams()
         restarted = {stream.name for stream in self._list_restarted_streams(known, commands, after)}
         asked: dict[PlannedWrite, list[StreamDetail]] = {}
         taken = []
@@ -449,7 +449,7 @@ class TaskLosses:
         known = [stream for stream in described if stream.state not in ("missing", "dropped")]
         return known if described else [StreamDetail(name="", state="pending", mode=self._get_task_mode())]
 
-    def _list_site_streams(self, patterns: Sequence[str]) -> list[StreamDetail]:
+    def _list_scope_streams(self, patterns: Sequence[str]) -> list[StreamDetail]:
         """Only the sites or targets know the streams, so each pattern and each table of `[streams]` stands for one."""
         names = dict.fromkeys(["" if pattern == "*" else pattern for pattern in patterns] + [*self._spec.streams])
         described = []
