@@ -111,7 +111,7 @@ def _render_node(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         view.build_task_rows(snapshot, ui),
         ui,
         height=lines_left - len(facts) - 2 - BORDER_LINES,
-        title="tasks stewarded here",
+        title="tasks that this node schedules",
     )
 
 
@@ -131,12 +131,12 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
     row = view.build_task_row(task, snapshot.node_names)
     lag = "" if task.lag_s is None or task.changes else f"   lag {view.format_duration(task.lag_s)}"
     facts = {
-        "state": render_state(row.state),
+        "status": render_state(row.state),
         "copies": f"{row.source}  →  {row.sink}",
         "progress": render_bar(row.progress, 40),
-        "records": f"{row.records}   rate {row.rate}   eta {row.eta}{lag}",
+        "rows": f"{row.records}   rate {row.rate}   eta {row.eta}{lag}",
         **view.describe_forecast(task),
-        "kind": f"{row.mode}   priority {row.priority}   tenant {task.tenant}   steward {row.steward}",
+        "kind": f"{row.mode}   priority {row.priority}   tenant {task.tenant}   scheduled by {row.steward}",
         "note": row.note or "-",
     }
     if task.targets is not None:
@@ -144,7 +144,7 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         facts["targets"] = f"the key a lists them{failed}"
     if task.sites is not None:
         del facts["progress"]
-        facts["records"] = f"{row.records} delivered   backlog {view.format_number(task.sites.backlog_records)}"
+        facts["rows"] = f"{row.records} delivered   backlog {view.format_number(task.sites.backlog_records)}"
         facts["keys"] = "p r n act on all sites; after Tab, on the selected site"
     yield _render_details(f"{task.name or ''}  {task.id}".strip(), facts)
     if task.sites is not None:

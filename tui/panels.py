@@ -74,16 +74,14 @@ VERY_WIDE_SCREEN = 170
 """Terminal widths from which more columns are shown."""
 ROUTE_COLUMN = "source → sink"
 MIN_SCREEN_WIDTHS = {
-    **dict.fromkeys(
-        ("region", "memory", "slots", "queued", "steward", "attempt", "position", "key", "buffer"), WIDE_SCREEN
-    ),
+    **dict.fromkeys(("region", "memory", "slots", "queued", "attempt", "position", "key", "buffer"), WIDE_SCREEN),
     **dict.fromkeys(("source", "sink"), VERY_WIDE_SCREEN),
-    **dict.fromkeys(("mode", "pr"), 150),
+    **dict.fromkeys(("mode", "pr", "scheduled by"), 150),
 }
 """Column -> the terminal width from which it is shown. `ROUTE_COLUMN` stands in for source and sink."""
 MAX_ENDPOINT_WIDTH = 28
 NUMERIC_COLUMNS = frozenset(
-    {"memory", "slots", "running", "queued", "records/s", "pr", "records", "rate", "eta", "attempt"}
+    {"memory", "slots", "running", "queued", "rows/s", "pr", "rows", "rate", "eta", "attempt"}
     | {"last seen", "backlog", "data age", "buffer", "dead"}
 )
 
@@ -123,7 +121,7 @@ def render_header(row: Header) -> RenderableType:
     line.add_row(
         Text(row.health, style="bold red" if row.unhealthy else "bold green"),
         f"{row.tasks_per_s} tasks/s",
-        f"{row.records_per_s} records/s",
+        f"{row.records_per_s} rows/s",
         f"backlog {row.backlog}",
         f"eta {row.eta}",
         Text(row.age, style="bold yellow" if row.stale else "bright_black"),
@@ -203,8 +201,8 @@ def _shorten_middle(name: Text | str, width: int) -> Text | str:
 
 
 def render_members(rows: Sequence[MemberRow], ui: UiState, *, height: int) -> Listing[MemberRow]:
-    columns = ("name", "state", "region", "cpu", "memory", "slots", "running", "queued", "records/s", "")
-    title = f"members  {format_counts(row.state for row in rows)}"
+    columns = ("name", "state", "region", "cpu", "memory", "slots", "running", "queued", "rows/s", "")
+    title = f"nodes  {format_counts(row.state for row in rows)}"
     return Listing(columns, rows, _render_member_cells, ui.cursor if ui.focus == "members" else None, title, height)
 
 
@@ -216,17 +214,17 @@ def _render_member_cells(row: MemberRow) -> Cells:
 def render_tasks(rows: Sequence[TaskRow], ui: UiState, *, height: int, title: str) -> Listing[TaskRow]:
     columns = (
         "task",
-        "state",
+        "status",
         ROUTE_COLUMN,
         "source",
         "sink",
         "mode",
         "pr",
         "progress",
-        "records",
+        "rows",
         "rate",
         "eta",
-        "steward",
+        "scheduled by",
         "",
     )
     cursor = ui.cursor if ui.focus == "tasks" else None
@@ -242,8 +240,8 @@ def _render_task_cells(row: TaskRow, marks: frozenset[str]) -> Cells:
 
 
 def render_streams(rows: Sequence[StreamRow], *, height: int, cursor: int | None) -> Listing[StreamRow]:
-    columns = ("stream", "state", "read", "key", "cursor", "records", "lag", "")
-    title = f"streams  {format_counts(row.state for row in rows)}"
+    columns = ("table", "status", "read", "key", "cursor", "rows", "lag", "")
+    title = f"tables  {format_counts(row.state for row in rows)}"
     return Listing(columns, rows, _render_stream_cells, cursor, title, height)
 
 
@@ -256,7 +254,7 @@ def render_shards(
     rows: Sequence[ShardRow], states: Mapping[str, int], *, height: int, cursor: int | None
 ) -> Listing[ShardRow]:
     """Render the list of shards. `states`: the counts over all shards. `rows` may hold only the first shards."""
-    columns = ("shard", "state", "node", "attempt", "from .. to", "position", "records", "")
+    columns = ("shard", "state", "node", "attempt", "from .. to", "position", "rows", "")
     title = "  ".join(["shards", *(f"{count:,} {name}" for name, count in states.items())])
     return Listing(columns, rows, _render_shard_cells, cursor, title, height)
 

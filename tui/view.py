@@ -451,7 +451,7 @@ def describe_forecast(task: Task) -> dict[str, str]:
     if (forecast := task.forecast) is None:
         return {}
     details = {
-        "expected": f"{format_band(forecast.records, format_number)} records "
+        "expected": f"{format_band(forecast.records, format_number)} rows "
         f"in {format_band(forecast.seconds, format_duration)}"
     }
     return details | ({"ends in": format_band(forecast.ends_in, format_duration)} if forecast.ends_in else {})

@@ -141,7 +141,7 @@ async def check_task_list(tab: BrowserTab) -> None:
 
 async def use_keyboard(tab: BrowserTab) -> None:
     await tab.page.keyboard.press("2")
-    await tab.wait_for_text("Source and destination")
+    await tab.wait_for_text("Source and sink")
     await tab.page.keyboard.press("?")
     await tab.wait_for_text("Keyboard shortcuts")
     await tab.check_accessibility()

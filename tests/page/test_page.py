@@ -139,7 +139,7 @@ async def test_a_record_that_was_set_aside_is_shown_as_text_and_corrected(node: 
     await tab.visit("#/dead-letters")
     await tab.click("Correct")
     await tab.page.fill("textarea", '{"n": 2}')
-    await tab.click("Replay the corrected record")
+    await tab.click("Replay the corrected row")
     await tab.wait_for_text("No dead letters")
     await tab.visit("#/tasks/aside")
     await tab.wait_for_text("succeeded")
@@ -156,13 +156,13 @@ async def test_a_task_is_submitted_by_form_and_as_text(node: RunningNode, tab: B
     await tab.page.get_by_role("button", name="CSV").click()
     await tab.fill("/sink/path", "../by-form")
     await tab.click("Test and continue")
-    await tab.wait_for_text("Destination › Path")  # noqa: RUF001 -- as the page writes it
+    await tab.wait_for_text("Sink › Path")  # noqa: RUF001 -- as the page writes it
     assert await tab.page.get_attribute("[aria-invalid]", "data-pointer") == "/sink/path"
     tab.complaints.clear()  # the browser notes the refusal
     await tab.fill("/sink/path", "out/by-form")
     await tab.click("Test and continue")
     await tab.wait_for_text("1\t1\ta\n2\t2\tb")
-    await tab.wait_for_text(f"Destination: csv {node.root}/out/by-form")
+    await tab.wait_for_text(f"Sink: csv {node.root}/out/by-form")
     await tab.click("Continue")
     await tab.fill("/name", "by-form")
     await tab.click("Start the task")

@@ -180,8 +180,8 @@ async def test_a_database_is_copied_and_its_password_repaired(
     await review(tab, "new-source")
     await connect_to_shop(tab, shop)
     await pick_tables(tab)
-    await review(tab, "new-destination")
-    await refuse_destinations(tab)
+    await review(tab, "new-sink")
+    await refuse_sinks(tab)
     await choose(tab, "Where should the data go?", "PostgreSQL")
     await tab.page.get_by_label("Connection", exact=True).select_option(label="New connection: PostgreSQL")
     await enter(tab, "URL", warehouse)
@@ -249,7 +249,7 @@ async def pick_tables(tab: BrowserTab) -> None:
     await tab.wait_for_text("Where should the data go?")
 
 
-async def refuse_destinations(tab: BrowserTab) -> None:
+async def refuse_sinks(tab: BrowserTab) -> None:
     await choose(tab, "Where should the data go?", "shop")
     for schema, refusal in (
         ("public", "This would overwrite the table countries of the source"),
@@ -259,7 +259,7 @@ async def refuse_destinations(tab: BrowserTab) -> None:
         await enter(tab, "Schema", schema)
         await tab.click("Test and continue")
         await tab.wait_for_text(refusal)
-    await tab.click("Change destination")
+    await tab.click("Change sink")
 
 
 async def mask_columns(tab: BrowserTab) -> None:
@@ -451,7 +451,7 @@ async def test_an_api_on_a_private_address_is_copied_to_duckdb(site: Site, tab: 
         await enter(tab, "Path", "stores")
         await tab.click("Show the response")
         await tab.wait_for_text('[{"id":1,"city":"Oslo"}]')
-        await tab.click("Use as records")
+        await tab.click("Use as rows")
         await tab.click("Use as next page")
         await tab.wait_for_text('next = "meta.next"')
         await review(tab, "new-api")

@@ -322,18 +322,18 @@ async def test_dead_letters_are_corrected_replayed_and_discarded(
     assert {json.loads(line)["record"]["id"] for line in lines} == {91, LONG_ID}
 
     await shop.press("Replay", amount)
-    await shop.tab.wait_for_text("2 records were rejected again")
+    await shop.tab.wait_for_text("2 rows were rejected again")
     await shop.press("Correct", f'tr:has-text("{LONG_ID}")')
     await shop.tab.page.get_by_role("textbox", name="amount").fill("19.90")
-    await shop.inspect("task-correct", "Correct the record")
-    await shop.press("Replay the corrected record", "dialog")
+    await shop.inspect("task-correct", "Correct the row")
+    await shop.press("Replay the corrected row", "dialog")
     await shop.tab.wait_for_text("8 dead letters")
     await shop.press("Discard", amount)
     await shop.press("Continue", "dialog")
     await shop.tab.wait_for_text("7 dead letters")
     await shop.press("Correct all", method)
     await shop.tab.page.get_by_role("textbox", name="method").fill("unknown")
-    await shop.press("Replay 7 records with this value", "dialog")
+    await shop.press("Replay 7 rows with this value", "dialog")
     await shop.tab.wait_for_text("No dead letters")
     await shop.wait_until_equal(
         "SELECT id, coalesce(method, 'unknown') AS method, abs(amount) AS amount, currency FROM payments "
@@ -388,7 +388,7 @@ async def test_a_viewer_is_offered_no_action(shop: Shop) -> None:
         await tab.sign_in(shop.url, reader)
         for part in ("", "streams?name=orders", "runs", "compare", "dead-letters", "definition", "edit"):
             await tab.visit(f"#/tasks/shop/{part}")
-            await tab.wait_for_text("Destination")
+            await tab.wait_for_text("Sink")
             labels = await tab.page.locator("main button, main .button").all_inner_texts()
             assert all(label.startswith("Download") for label in labels), part
         assert tab.complaints == []

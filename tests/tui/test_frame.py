@@ -53,7 +53,7 @@ def test_the_cluster_view_shows_nodes_rates_tasks_and_events() -> None:
     text = "\n".join(render_lines(make_snapshot(), UiState()))
     for part in (
         "1/2 nodes",
-        "120.0k records/s",
+        "120.0k rows/s",
         "1 s ago",
         "n1",
         "dead",
@@ -134,7 +134,7 @@ def test_a_task_shows_its_forecast() -> None:
     text = "".join(
         render_lines(make_snapshot(task=make_task("a", forecast=forecast)), UiState(screen="task", ref="local-a"))
     )
-    assert "9 (8 to 12) records in 0:00:05" in text
+    assert "9 (8 to 12) rows in 0:00:05" in text
     assert "0:00:02 (0:00:01 to 0:00:03)" in text
 
 

@@ -1,4 +1,4 @@
-// The sources and destinations of the gallery, and the kinds of connections. The node describes the databases and
+// The sources and sinks of the gallery, and the kinds of connections. The node describes the databases and
 // other servers, in `GET /v1/systems`. Any other plugin gets a generic entry.
 
 import { get } from './api.js';
@@ -100,7 +100,7 @@ const SOURCES = [
   describeFile('parquet', 'Parquet', 'columns blue', 'Files or partitioned folders'),
   describeFile('excel', 'Excel', 'grid green', 'Sheets of Excel and LibreOffice workbooks', ['sheet']),
   describeFile('json', 'JSON', 'braces amber', 'Arrays, or lists within documents', ['records']),
-  describeFile('jsonl', 'JSON Lines', 'braces violet', 'One record on each line'),
+  describeFile('jsonl', 'JSON Lines', 'braces violet', 'One row on each line'),
   describeFile('xml', 'XML', 'tags red', 'Elements of documents', ['records']),
   describeFile('avro', 'Avro', 'file blue', 'Container files with their schema'),
   describeFile('lines', 'Text and logs', 'file grey', 'Lines, optionally split by a pattern', ['pattern']),
@@ -117,16 +117,16 @@ const SOURCES = [
   describeProgram('singer', 'Singer tap', 'A tap that is installed on the nodes'),
   describeProgram('exec', 'Program', 'The JSON lines that a program prints'),
   describeProgram('python', 'Python function', 'A generator that is installed on the nodes'),
-  { ...describeProgram('bench', 'Sample data', 'Generated records, to try things out'), logo: 'grid grey' },
+  { ...describeProgram('bench', 'Sample data', 'Generated rows, to try things out'), logo: 'grid grey' },
 ];
 
-const DESTINATIONS = [
+const SINKS = [
   describeFile('parquet', 'Parquet', 'columns blue', 'Typed files in a folder or a bucket'),
   describeFile('delta', 'Delta Lake', 'delta teal', 'Lake tables with upserts and deletes'),
   describeFile('iceberg', 'Iceberg', 'iceberg blue', 'Lake tables with upserts and deletes'),
   describeFile('csv', 'CSV', 'grid teal', 'Text files in a folder or a bucket'),
-  describeFile('jsonl', 'JSON Lines', 'braces violet', 'One record on each line'),
-  describeService('http', 'Webhook', 'globe violet', 'Posts the records in batches', 'http', ['url']),
+  describeFile('jsonl', 'JSON Lines', 'braces violet', 'One row on each line'),
+  describeService('http', 'Webhook', 'globe violet', 'Posts the rows in batches', 'http', ['url']),
   describeService('rabbitmq', 'RabbitMQ', 'queue amber', 'Messages to an exchange', 'rabbitmq', ['exchange']),
   describeService('redis', 'Redis', 'layers red', 'Hashes, a stream or a list', 'redis', ['hash', 'stream', 'list']),
   describeProgram('singer', 'Singer target', 'A target that is installed on the nodes'),
@@ -136,7 +136,7 @@ const DESTINATIONS = [
 
 /** List the gallery for 'source' or 'sink'. Each entry has the `info` of its plugin, from `GET /v1/plugins`. */
 export function listEntries(role, plugins) {
-  const listed = role === 'source' ? SOURCES : DESTINATIONS;
+  const listed = role === 'source' ? SOURCES : SINKS;
   const described = systems.map(([name, system]) => describeSystem(role, name, system))
     .filter(({ plugin }) => plugin && !listed.some((entry) => entry.plugin === plugin));
   const known = [...described.filter(({ tableOption }) => tableOption), ...listed,

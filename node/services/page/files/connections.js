@@ -185,12 +185,12 @@ function drawTest(connection, tasks, mesh) {
 
 function drawTasks(connection, tasks) {
   if (!tasks.length) {
-    return emptyState('tasks', 'No task uses this connection', 'Choose it as the source or the destination of a task.',
+    return emptyState('tasks', 'No task uses this connection', 'Choose it as the source or the sink of a task.',
       hasRole('operator') && h('a.button', { href: '#/new' }, 'New task'));
   }
   const describeUse = ({ source, sink }) => [
     source.connection === connection.name && 'Source',
-    sink.some((each) => each.connection === connection.name) && 'Destination',
+    sink.some((each) => each.connection === connection.name) && 'Sink',
   ].filter(Boolean).join(', ');
   return table([['Task'], ['Used as'], ['State'], ['Last error', 'wide']], tasks.map((task) => ({
     key: task.id ?? task.name,

@@ -72,7 +72,7 @@ async function replayLetters(task, letters, correction = {}) {
     runs.push((await post(taskPath(task.id, 'retry'), { letters: chunk })).started_run);
   }
   if (!runs.length) return;
-  const closeMessage = say(`Replaying ${count(letters.length, 'record')}…`);
+  const closeMessage = say(`Replaying ${count(letters.length, 'row')}…`);
   const run = await waitForRun(task, runs.at(-1)).finally(closeMessage);
   if (run) await reportReplay(task, letters, run);
   else say('The replay has not ended yet. You can follow it under Runs.');
@@ -81,10 +81,10 @@ async function replayLetters(task, letters, correction = {}) {
 async function reportReplay(task, letters, run) {
   const ids = new Set(letters.map(({ id }) => id));
   const left = (await readLetters(task)).filter(({ id }) => ids.has(id)).length;
-  const replayed = `${count(letters.length - left, 'record')} replayed.`;
+  const replayed = `${count(letters.length - left, 'row')} replayed.`;
   if (left === 0) say(replayed);
   else if (run.error) say(`The replay failed: ${run.error}`, { bad: true });
-  else say(`${replayed} ${count(left, 'record was', 'records were')} rejected again.`, { bad: true });
+  else say(`${replayed} ${count(left, 'row was', 'rows were')} rejected again.`, { bad: true });
 }
 
 /** Replay the dead letters with the cause of this group, or all, as they are. */
@@ -140,18 +140,18 @@ export async function correctLetter(task, letter) {
   const inputs = Object.entries(letter.record)
     .map(([name, value]) => makeValueInput(name, value, name === letter.column));
   const fields = h('div.letter-fields', null, inputs.map(({ element }) => element));
-  if (!(await askForCorrection('Correct the record', letter.reason, fields, 'Replay the corrected record'))) return;
+  if (!(await askForCorrection('Correct the row', letter.reason, fields, 'Replay the corrected row'))) return;
   const edited = inputs.map(({ name, read }) => [name, read()]).filter(([, value]) => value !== undefined);
   await replayLetters(task, [letter], { set: Object.fromEntries(edited) });
 }
 
 async function correctText(task, letter) {
-  const oninput = () => input.setCustomValidity(holdsTable(input.value) ? '' : 'Write the record as {"name": value}.');
+  const oninput = () => input.setCustomValidity(holdsTable(input.value) ? '' : 'Write the row as {"name": value}.');
   const input = h('textarea', { rows: 6, value: formatValue(letter.record), oninput });
   oninput();
-  const help = h('small', null, 'Write the record as a JSON object: {"id": 7, "name": "Ada"}');
-  const field = h('label', null, 'Record', input, help);
-  if (!(await askForCorrection('Correct the record', letter.reason, field, 'Replay the corrected record'))) return;
+  const help = h('small', null, 'Write the row as a JSON object: {"id": 7, "name": "Ada"}');
+  const field = h('label', null, 'Row', input, help);
+  if (!(await askForCorrection('Correct the row', letter.reason, field, 'Replay the corrected row'))) return;
   await replayLetters(task, [letter], { json: input.value }); // the node parses it, and so keeps all digits
 }
 
@@ -167,7 +167,7 @@ function holdsTable(text) {
 export async function correctGroup(task, { cause, column, reason, examples, count: total }) {
   const before = examples[0].record[column];
   const { element, read } = makeValueInput(column, before, true);
-  const subject = count(total, 'record');
+  const subject = count(total, 'row');
   if (!(await askForCorrection(`Set ${column} in ${subject}`, reason, element, `Replay ${subject} with this value`))) {
     return;
   }

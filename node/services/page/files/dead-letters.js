@@ -13,10 +13,10 @@ const TASKS_PER_PAGE = 10;
 const LETTERS_PER_PAGE = 50;
 const GROUPS_PER_TASK = 5;
 const MAX_TEXT_LENGTH = 160;
-const EXPLANATION = 'Records that could not be stored. They are missing from the destination until you replay them.';
+const EXPLANATION = 'Rows that could not be stored. They are missing from the sink until you replay them.';
 
 const renderEmpty = (...actions) => card(null, emptyState('letters', 'No dead letters',
-  'If a record cannot be read or stored, it is kept here, so that you can correct it and replay it.', ...actions));
+  'If a row cannot be read or stored, it is kept here, so that you can correct it and replay it.', ...actions));
 
 /** Show the dead letters of all tasks. */
 export async function deadLetters({ query }) {
@@ -82,8 +82,8 @@ async function renderWholeGroup(task, group, cursor) {
 function renderGroup(task, group, letters, footer = renderMoreLink(task, group, letters)) {
   const title = h('span.task-name', null,
     h('span', null, nameStream(task, group.stream), group.column && [h('span.quiet', null, ' › '), group.column]),
-    state('warning', count(group.count, 'record')));
-  const step = group.step.replace(/^sink .*/, 'destination');
+    state('warning', count(group.count, 'row')));
+  const step = group.step.replace(/^sink .*/, 'sink');
   const origin = [`Rejected by the ${step}${group.count > 1 ? ', most recently' : ''} `, when(group.last_at), '.'];
   return h('section.card', { 'data-key': group.cause },
     renderCardTitle(title, origin, renderGroupButtons(task, group)),
@@ -137,6 +137,6 @@ function renderLetters(task, group, letters) {
         group.count > 1 && operate('Discard', () => discardLetters(task, { ids: letter.id, count: 1 }))),
     ],
   }));
-  const columns = group.column ? [[`Value of ${group.column}`, 'letter-value'], ['Rest of the record']] : [['Record']];
+  const columns = group.column ? [[`Value of ${group.column}`, 'letter-value'], ['Rest of the row']] : [['Row']];
   return table([...columns, ['', 'number']], rows, 'These dead letters are gone.');
 }

@@ -28,7 +28,7 @@ export function saveDraft(wizard) {
     user,
     reached,
     source: packEndpoint(draft.source, wizard.hasCompleted('connect')),
-    sink: packEndpoint(draft.sink, wizard.hasCompleted('destination')),
+    sink: packEndpoint(draft.sink, wizard.hasCompleted('sink')),
     columns: packMaps(draft.columns),
     rules: packMaps(draft.rules),
     expressions: [...draft.expressions],

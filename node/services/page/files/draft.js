@@ -58,12 +58,12 @@ function nameSource({ source: { connection, options, entry } }) {
 
 /** Propose a name for the task, such as "shop-to-parquet". */
 export function proposeName(draft) {
-  const destination = draft.sink && (draft.sink.connection?.name ?? draft.sink.entry.title);
-  const words = [nameSource(draft), destination].filter(Boolean).join('-to-');
+  const sink = draft.sink && (draft.sink.connection?.name ?? draft.sink.entry.title);
+  const words = [nameSource(draft), sink].filter(Boolean).join('-to-');
   return words.toLowerCase().replace(/[^a-z0-9]+/g, '-').slice(0, 58);
 }
 
-/** Propose the table or the folder of a destination. */
+/** Propose the table or the folder of a sink. */
 export function proposeSinkOptions(draft, entry) {
   const name = nameSource(draft);
   if (entry.tableOption) {
@@ -75,7 +75,7 @@ export function proposeSinkOptions(draft, entry) {
   return { path: hasStreams(draft) ? `${folder}/${STREAM}` : folder };
 }
 
-/** Return a table of the source that the destination would overwrite, if there is one. */
+/** Return a table of the source that the sink would overwrite, if there is one. */
 export function findOverwrittenTable(draft) {
   const { source, sink, listing } = draft;
   const locate = ({ connection, options, entry }) =>
@@ -87,7 +87,7 @@ export function findOverwrittenTable(draft) {
   return listWrittenTables(draft).find((written) => names.includes(written));
 }
 
-/** List the tables that the task would write, if its destination is a database. */
+/** List the tables that the task would write, if its sink is a database. */
 export function listWrittenTables(draft) {
   const pattern = draft.sink.options[draft.sink.entry.tableOption];
   if (!pattern) return [];
@@ -150,7 +150,7 @@ function followChanges(task, draft) {
   if (draft.run.publication) task.source.publication = draft.run.publication;
 }
 
-/** Whether the destination can hold a mirror. Others get a history of the changes. */
+/** Whether the sink can hold a mirror. Others get a history of the changes. */
 export const mirrorsDeletes = ({ sink }) =>
   'on_delete' in (sink.entry.info.options.properties ?? {}) && sink.options.mode !== 'append';
 

@@ -27,7 +27,7 @@ const LABELS = {
   params: 'Query parameters',
   quotechar: 'Quote character',
   replace_by: 'Replace by column',
-  sink: 'Destination',
+  streams: 'Tables',
   tls: 'Encryption (TLS)',
 };
 

@@ -1,4 +1,4 @@
-// The steps of the wizard that choose a source or a destination from a gallery, and connect to it.
+// The steps of the wizard that choose a source or a sink from a gallery, and connect to it.
 
 import { Problem, post } from './api.js';
 import { CONNECTION_KINDS, drawGalleryCard, drawLogo, findKind, listEntries } from './catalog.js';
@@ -50,8 +50,8 @@ export function drawConnectStep(wizard) {
   return drawEndpointForm(wizard, 'source', check, h('a.button.small', { href: '#/new' }, 'Change source'));
 }
 
-/** Draw the gallery of destinations, or the form of the chosen one. */
-export function drawDestinationStep(wizard) {
+/** Draw the gallery of sinks, or the form of the chosen one. */
+export function drawSinkStep(wizard) {
   const { draft } = wizard;
   const setSink = (sink) => {
     draft.sink = sink;
@@ -66,17 +66,17 @@ export function drawDestinationStep(wizard) {
   }
   const check = async () => {
     await connect(wizard, draft.sink);
-    await checkDestination(draft);
+    await checkSink(draft);
     await storeSecrets(buildTask(draft), wizard.ownTenant);
     await post('/v1/tasks/plan', buildTask(draft));
     await refuseOccupiedTables(wizard);
   };
-  const change = h('button.small', { type: 'button', onclick: () => setSink(null) }, 'Change destination');
+  const change = h('button.small', { type: 'button', onclick: () => setSink(null) }, 'Change sink');
   return drawEndpointForm(wizard, 'sink', check, change);
 }
 
-/** Refuse a destination that would overwrite the source, or in which no table can be created. */
-async function checkDestination(draft) {
+/** Refuse a sink that would overwrite the source, or in which no table can be created. */
+async function checkSink(draft) {
   const { connection, entry, options } = draft.sink;
   const overwritten = findOverwrittenTable(draft);
   if (overwritten) {

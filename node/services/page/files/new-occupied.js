@@ -1,4 +1,4 @@
-// Tells the user of the wizard that tables of the destination already have rows.
+// Tells the user of the wizard that tables of the sink already have rows.
 
 import { Problem } from './api.js';
 import { h } from './dom.js';
@@ -53,7 +53,7 @@ export function drawOccupiedTables({ occupied, place }, endpoint) {
   const modes = endpoint.entry.info.modes.filter((mode) => mode in ADDING_MODES);
   return [
     h('div.notice', { role: 'alert' },
-      h('p', null, h('strong', null, `The destination already has rows in ${named.join(', ')}${more}.`)),
+      h('p', null, h('strong', null, `The sink already has rows in ${named.join(', ')}${more}.`)),
       h('p', null, 'A full copy fails rather than delete rows that it has not written. A task with a cursor, or a '
         + `continuous one, may overwrite rows with the same key. To keep them apart, choose another ${noun} name.`)),
     h('div.actions', null, modes.map(drawMode), h('button', { type: 'button', onclick: accept }, 'Continue anyway')),

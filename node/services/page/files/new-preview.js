@@ -16,7 +16,7 @@ export function drawPreviewStep(wizard) {
     onchange: (isExpression) => (isExpression ? wizard.invalidate() : wizard.update()),
   });
   const heading = wizard.drawHeading('Check the first rows',
-    'This is what the destination will get. Nothing has been written yet.');
+    'This is what the sink will get. Nothing has been written yet.');
   const check = () => preview.checkStreams(
     [...draft.expressions].filter(([, options]) => Object.keys(options).length > 0).map(([stream]) => stream));
   preview.load();

@@ -64,7 +64,7 @@ function drawPaths(wizard, { fields, records: [record = {}] }) {
   };
   const drawChoice = (path, value) => {
     if (!path) return h('span.quiet', null, 'Leave Records empty');
-    if (value.startsWith('[')) return drawButton('records', 'Use as records', path);
+    if (value.startsWith('[')) return drawButton('records', 'Use as rows', path);
     const isFlag = ['true', 'false'].includes(value);
     if (isFlag) return /more|next/i.test(path) && drawButton('has_more', 'Use as “more pages”', path);
     return /next|cursor|token|after|continu/i.test(path) && drawButton('next', 'Use as next page', path);

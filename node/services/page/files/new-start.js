@@ -182,7 +182,7 @@ function describeRuns(draft, task) {
 
 function drawContinuous(wizard) {
   const { draft } = wizard;
-  if (!hasTables(draft)) return [h('p.notice.info', null, 'The task reads new records until you pause it.')];
+  if (!hasTables(draft)) return [h('p.notice.info', null, 'The task reads new rows until you pause it.')];
   const result = h('div.stack', { 'aria-live': 'polite' });
   const check = async () => {
     result.replaceChildren(h('p.waiting', null, 'Checking the settings of the server…'));
@@ -190,8 +190,8 @@ function drawContinuous(wizard) {
   };
   check();
   const effect = mirrorsDeletes(draft)
-    ? 'The destination becomes a mirror: all rows are loaded, and then every insert, update and delete is applied.'
-    : 'The destination gets a history: all rows, and then a record for every insert, update and delete.';
+    ? 'The sink becomes a mirror: all rows are loaded, and then every insert, update and delete is applied.'
+    : 'The sink gets a history: all rows, and then a row for every insert, update and delete.';
   return [h('p.quiet', null, effect), result];
 }
 

@@ -6,7 +6,7 @@ import { h } from './dom.js';
 import { restoreDraft, saveDraft } from './draft-storage.js';
 import { buildTask, createDraft, hasTables } from './draft.js';
 import { drawSubmitForm, formatTask } from './form.js';
-import { drawConnectStep, drawDestinationStep, drawSourceStep } from './new-endpoints.js';
+import { drawConnectStep, drawSinkStep, drawSourceStep } from './new-endpoints.js';
 import { drawPreviewStep } from './new-preview.js';
 import { drawStartStep } from './new-start.js';
 import { drawTablesStep } from './new-tables.js';
@@ -19,7 +19,7 @@ const STEPS = [
   { name: '', title: 'Source', draw: drawSourceStep, isWide: true },
   { name: 'connect', title: 'Connect', draw: drawConnectStep },
   { name: 'tables', title: 'Tables', draw: drawTablesStep, applies: (draft) => !draft.source || hasTables(draft) },
-  { name: 'destination', title: 'Destination', draw: drawDestinationStep },
+  { name: 'sink', title: 'Sink', draw: drawSinkStep },
   { name: 'preview', title: 'Preview', draw: drawPreviewStep, isWide: true },
   { name: 'start', title: 'Start', draw: drawStartStep },
 ];

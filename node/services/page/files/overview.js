@@ -124,7 +124,7 @@ const renderNodes = (mesh) => {
   const sickFirst = mesh.nodes.toSorted((one, other) => (one.state === 'alive') - (other.state === 'alive'));
   return card(null,
     renderCardTitle('Nodes', h('a.state', { href: '#/mesh', 'data-state': tone }, label)),
-    table([['Node'], ['State'], ['CPU', 'wide'], ['Records/s', 'number']], sickFirst.slice(0, MAX_ROWS).map(toRow)),
+    table([['Node'], ['State'], ['CPU', 'wide'], ['Rows/s', 'number']], sickFirst.slice(0, MAX_ROWS).map(toRow)),
     renderConcerns(concerns),
     mesh.nodes.length === 1 && renderHints(mesh));
 };

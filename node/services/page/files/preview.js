@@ -186,13 +186,13 @@ export class Preview {
       this.#drawRows(sample, stream, rules, key),
       sample.records.length === 0 && h('p.quiet', null, 'There are no rows to show.'),
       key.some((name) => rules.has(name)) && h('p.notice', null,
-        'With a masked or dropped key, single rows of this table cannot be updated in the destination.'),
+        'With a masked or dropped key, single rows of this table cannot be updated in the sink.'),
       Object.entries(sample.left_out).map(([reason, rows]) => (reason === FILTERED
         ? h('p.quiet', null, `${count(rows, 'row')} of the sample ${rows === 1 ? 'is' : 'are'} filtered out.`)
         : h('p.notice', null, `${count(rows, 'row')} left out: ${reason}`))),
       [sample.note, ...sample.warnings].filter(Boolean).map((text) => h('p.notice', null, prose(capitalize(text)))),
       this.subject.showsSinks && sample.sinks.map((sink) =>
-        h('p.quiet', null, 'Destination: ', h('span.address', null, sink))),
+        h('p.quiet', null, 'Sink: ', h('span.address', null, sink))),
     ];
   }
 

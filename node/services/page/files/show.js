@@ -46,8 +46,7 @@ export const duration = (seconds) => {
 export const capitalize = (text) => (/^\w+[_.]\w/.test(text) ? text : text.charAt(0).toUpperCase() + text.slice(1));
 
 /** Put the error of a run into the words of the page, which names no plugins. */
-export const formatError = (text) => capitalize(text
-  .replace(/^(source|sink) [\w-]+: /, (_, side) => (side === 'sink' ? 'destination: ' : 'source: ')));
+export const formatError = (text) => capitalize(text.replace(/^(source|sink) [\w-]+: /, '$1: '));
 
 /** Format an instant in full, in the user's time zone. */
 export const formatExactTime = (instant) => exactTime.format(new Date(instant));

@@ -63,7 +63,7 @@ const relabelSite = async (site) => {
 };
 
 const revokeSite = async ({ name, backlog_records: backlog }) => {
-  const left = backlog ? ` It has not yet delivered ${count(backlog, 'record')}.` : '';
+  const left = backlog ? ` It has not yet delivered ${count(backlog, 'row')}.` : '';
   if (await confirmed(`Revoke ${name}? It is refused from now on, and its rows stay.${left}`, 'Revoke it')) {
     await remove(sitePath(name));
   }
@@ -174,7 +174,7 @@ const renderSite = (site) => {
     card(null, facts([
       ['Status', renderStatus(site)],
       ['Last seen', renderLastSeen(site)],
-      ['Backlog', count(site.backlog_records, 'record')],
+      ['Backlog', count(site.backlog_records, 'row')],
       ['Data age', formatAge(site.data_age)],
       ['Buffer', site.buffer_limit > 0 && `${bytes(site.buffer_bytes)} of ${bytes(site.buffer_limit)}`],
       ['Address', site.address],

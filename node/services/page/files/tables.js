@@ -13,7 +13,7 @@ const TONES = {
 };
 const ORDERS = { status: 'Problems first', age: 'Oldest data first', name: 'By name' };
 const COLUMNS = [
-  ['Table', 'col-name'], ['Source', 'col-end'], ['Destination', 'col-end'], ['Status', 'col-status'],
+  ['Table', 'col-name'], ['Source', 'col-end'], ['Sink', 'col-end'], ['Status', 'col-status'],
   ['Data as of', 'col-freshness'],
 ];
 

@@ -1,4 +1,4 @@
-// The parts of a task's row: source and destination, schedule, status, freshness, and the last runs.
+// The parts of a task's row: source and sink, schedule, status, freshness, and the last runs.
 
 import { h } from './dom.js';
 import { icon } from './icons.js';
@@ -35,7 +35,7 @@ export const renderTaskName = (task) => [
   task.tenant !== 'default' && renderNote(task.tenant),
 ];
 
-/** Show a source or a destination. `more`: the number of further destinations. */
+/** Show a source or a sink. `more`: the number of further sinks. */
 export const renderEndpoint = ({ system, place, objects }, more = 0) => {
   const detail = [place, objects].filter(Boolean).join(' · ');
   return h('div.endpoint', { title: `${system} ${detail}` },
@@ -119,7 +119,7 @@ export const renderStatus = (task, mesh) => {
       task.state === 'running' && ['failing', 'late'].includes(task.status) && state('running'),
       differs && state('different', 'differs'),
       isLate && state('late'),
-      stopped > 0 && state('stopped', `${count(stopped, 'stream')} stopped`),
+      stopped > 0 && state('stopped', `${count(stopped, 'table')} stopped`),
       task.targets?.states.failed > 0 && state('failed', `${count(task.targets.states.failed, 'target')} failed`),
       task.run?.anomalies.length > 0 && state('unusual'),
       task.dead_letters > 0 && state('warning', count(task.dead_letters, 'dead letter')),

@@ -120,7 +120,7 @@ function widenTask(task, noun, isMirror) {
   if (transform) setStream(task, name, { transform });
 }
 
-/** Put `{stream}` where the destination has the name of the table, so that this table is written to the same place. */
+/** Put `{stream}` where the sink has the name of the table, so that this table is written to the same place. */
 function separateStreams(sink, name, noun) {
   const option = PLACE_OPTIONS.find((each) => typeof sink[each] === 'string');
   if (!option || JSON.stringify(sink).includes(STREAM)) return;

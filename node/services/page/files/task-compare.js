@@ -111,7 +111,7 @@ function renderVerdict(task, comparison) {
 
 function labelStream(task, { name, sink, site }) {
   const place = site ? ` at ${site}` : '';
-  return nameStream(task, name) + place + (task.spec.sink.length > 1 ? ` (destination ${sink + 1})` : '');
+  return nameStream(task, name) + place + (task.spec.sink.length > 1 ? ` (sink ${sink + 1})` : '');
 }
 
 function listRemarks(stream) {
@@ -135,7 +135,7 @@ function renderStreamResults(task, comparison) {
     ],
   }));
   const counts = ['Missing', 'Extra', 'Changed'].map((title) => [title, 'number wide']);
-  return table([['Stream'], ['Result'], ['Source', 'number'], ['Copy', 'number'], ...counts], rows);
+  return table([['Table'], ['Result'], ['Source', 'number'], ['Copy', 'number'], ...counts], rows);
 }
 
 function renderDifferences(task, comparison) {
@@ -158,5 +158,5 @@ function renderDifferences(task, comparison) {
   const extent = total > rows.length && `The first ${number(rows.length)} of ${count(total, 'row')}.`;
   return card(null,
     renderCardTitle(comparison.state === 'repaired' ? 'Rows that differed' : 'Rows that differ', extent, download),
-    table([['Stream'], ['Key'], ['Difference'], ['State', 'wide']], rows));
+    table([['Table'], ['Key'], ['Difference'], ['State', 'wide']], rows));
 }

@@ -53,7 +53,7 @@ export class DataEditor {
     });
     const { streamChoice, expressionForm, content } = this.preview;
     this.previewCard = card(null,
-      renderCardTitle('Filters and masks', 'The first rows, as the destination will get them.'),
+      renderCardTitle('Filters and masks', 'The first rows, as the sink will get them.'),
       streamChoice, expressionForm, content, this.#cursorFields);
     this.root.replaceChildren(...this.noun ? [this.#tablesCard] : [], this.previewCard);
     this.#showColumnCursor();

@@ -139,7 +139,7 @@ function renderPlugin({ plugins, data }, kind, values, pointer) {
   if (kind === 'source' && data.noun) hidden.push('tables'); // they are picked from the list
   const link = values.connection && h('a', { href: `#/connections/${values.connection}` }, values.connection);
   return card(null,
-    renderCardTitle(kind === 'sink' ? 'Destination' : 'Source', link && ['It uses the connection ', link, '.']),
+    renderCardTitle(kind === 'sink' ? 'Sink' : 'Source', link && ['It uses the connection ', link, '.']),
     drawFields(plugin.options, values, { pointer, hidden, first: [] }));
 }
 
@@ -186,7 +186,7 @@ function renderPlan(plan, isOutdated, buttons) {
     return /^\d+$/.test(part) ? Number(part) + 1 : formatLabel(part);
   };
   const formatPointer = (pointer) =>
-    pointer.replace('/sink/0', '/destination').split('/').slice(1).map(formatPart).join(' › ');
+    pointer.replace('/sink/0', '/sink').split('/').slice(1).map(formatPart).join(' › ');
   const rows = Object.entries(plan.changes).map(([pointer, values]) => ({
     key: pointer,
     cells: [formatPointer(pointer), ...values.map(renderChangedValue)],

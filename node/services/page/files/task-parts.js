@@ -38,7 +38,7 @@ export const renderCardTitle = (title, description, ...actions) =>
 /** Return what to call a stream. The only stream of a task has no name of its own. */
 export function nameStream({ spec: { source } }, name) {
   const schema = source.schema && !source.query && `schema ${source.schema}`;
-  const names = [name, source.table, source.collection, source.stream, source.path, schema, 'records'];
+  const names = [name, source.table, source.collection, source.stream, source.path, schema, 'rows'];
   return names.find((each) => each && typeof each === 'string');
 }
 
@@ -49,8 +49,8 @@ export const readComparison = (task, query = {}) => get(taskPath(task.id, 'diff'
 export async function reloadStream(task, stream) {
   const label = nameStream(task, stream.name);
   const isHistory = stream.mode === 'changes' && !stream.write_modes.includes('upsert');
-  const effect = isHistory ? 'added to its history, after a reload record' : 'replace its copy in the destination';
-  const others = stream.name ? ' The other streams continue as usual.' : '';
+  const effect = isHistory ? 'added to its history, after a row that marks the reload' : 'replace its copy in the sink';
+  const others = stream.name ? ' The other tables continue as usual.' : '';
   const { range } = task.spec;
   const rows = range ? `Only its rows with ${range.field} from ${range.from} up to ${range.to}` : 'All its rows';
   const loss = range ? ' Rows outside that range, such as those of earlier backfills, may be removed.' : '';

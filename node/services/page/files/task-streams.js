@@ -29,7 +29,7 @@ export async function renderStreams({ task, query, refresh }) {
   if (!chosen) return card(null, renderStreamTable(task, streams, comparison));
   tableSources ??= (await get('/v1/plugins')).filter((plugin) => plugin.reads_tables).map(({ name }) => name);
   return [
-    streams.length > 1 && h('a', { href: taskAddress(task, 'streams') }, '← All streams'),
+    streams.length > 1 && h('a', { href: taskAddress(task, 'streams') }, '← All tables'),
     renderStream(task, chosen, comparison),
     renderSchemaChanges(chosen),
     renderSchema(task, chosen, refresh),
@@ -40,8 +40,8 @@ export async function renderStreams({ task, query, refresh }) {
 export function renderStreamTable(task, streams, comparison) {
   const hasCursors = streams.some((stream) => stream.cursor_field);
   const columns = [
-    ['Stream'],
-    ['State'],
+    ['Table'],
+    ['Status'],
     ['Rows written', 'number wide'],
     ['Data as of'],
     hasCursors && ['Cursor', 'wide'],
@@ -54,7 +54,7 @@ export function renderStreamTable(task, streams, comparison) {
     cells: listCells(task, stream, comparison, hasCursors),
     remark: stream.error ?? stream.warnings[0],
   }));
-  return table(columns.filter(Boolean), rows, 'The streams appear here when the first run has started.');
+  return table(columns.filter(Boolean), rows, 'The tables appear here when the first run has started.');
 }
 
 function listCells(task, stream, comparison, hasCursors) {
@@ -167,6 +167,6 @@ function renderColumns(stream, types, storedTypes) {
 
 function renderSchemaChanges({ schema_changes: changes }) {
   const rows = changes.map(({ at, text }) => ({ key: `${at} ${text}`, cells: [capitalize(text), localTime(at)] }));
-  const empty = 'None. When a run adds or widens a column in the destination, it is listed here.';
+  const empty = 'None. When a run adds or widens a column in the sink, it is listed here.';
   return card('Schema changes', table([['Change'], ['In the run of', 'number']], rows, empty));
 }

@@ -49,7 +49,7 @@ function renderNotices(task, why, comparison) {
       'The copy differed from the source ', when(comparison.finished_at), '. ',
       link('compare', 'See the rows'), hasRole('operator') && ', and repair them or compare again.'),
     task.dead_letters > 0 && h('p.notice', null,
-      `${count(task.dead_letters, 'record')} could not be stored, and ${lost} missing from the destination. `,
+      `${count(task.dead_letters, 'row')} could not be stored, and ${lost} missing from the sink. `,
       link('dead-letters', 'See the dead letters')),
     anomalies && h('p.notice', null,
       `The last run was unusual: ${anomalies}.`, hasRole('operator') && normalButton(task.id, task.run.id)),
@@ -77,7 +77,7 @@ function renderStoppedTables(task) {
     h('p.notice.bad', null, renderSentence(`table ${name} is stopped: ${reason}`)));
 }
 
-/** Link to the connection of the source or the destination that has failed. It can be tested and repaired there. */
+/** Link to the connection of the source or the sink that has failed. It can be tested and repaired there. */
 function linkCulprit({ spec, tenant }, side) {
   const { connection } = { source: spec.source, sink: spec.sink.length === 1 && spec.sink[0] }[side] || {};
   const href = `#/connections/${connection}?tenant=${tenant}`;
@@ -95,9 +95,9 @@ function renderStreamsCard(task, streams, comparison) {
   const needsAttention = (stream) => Number(Boolean(stream.error || stream.dead_letters));
   const first = streams.toSorted((one, other) => needsAttention(other) - needsAttention(one)).slice(0, MAX_STREAMS);
   const isCut = streams.length > MAX_STREAMS;
-  const all = isCut && h('a', { href: taskAddress(task, 'streams') }, `Show all ${count(streams.length, 'stream')}`);
+  const all = isCut && h('a', { href: taskAddress(task, 'streams') }, `Show all ${count(streams.length, 'table')}`);
   return card(null,
-    renderCardTitle('Streams', null, all),
+    renderCardTitle('Tables', null, all),
     renderStreamTable(task, isCut ? first : streams, comparison));
 }
 

@@ -41,7 +41,7 @@ function listParts({ dead_letters: letters, sites, targets }) {
   if (sites) return [['', 'Sites', renderTaskSites], ['compare', 'Compare', renderComparison], ...common];
   return [
     ['', 'Summary', renderSummary],
-    targets ? ['targets', 'Targets', renderTaskTargets] : ['streams', 'Streams', renderStreams],
+    targets ? ['targets', 'Targets', renderTaskTargets] : ['streams', 'Tables', renderStreams],
     ['runs', 'Runs', renderRuns],
     ['compare', 'Compare', renderComparison],
     ['dead-letters', ['Dead letters', letters > 0 && h('span.tab-count', null, number(letters))], renderTaskLetters],
@@ -60,7 +60,7 @@ function renderHead(current, mesh) {
       h('div.actions', null, hasRole('operator') && [renderAcceptButton(current), renderButtons(current)])),
     facts([
       ['Source', renderEndpoint(current.source, current.spec.source, current.sites)],
-      ['Destination', current.sinks.map((sink, index) => renderEndpoint(sink, current.spec.sink[index]))],
+      ['Sink', current.sinks.map((sink, index) => renderEndpoint(sink, current.spec.sink[index]))],
       ['Schedule', schedule],
       ['Next run', current.next_run_at && when(current.next_run_at)],
     ]));

@@ -12,7 +12,7 @@ import { countTasks } from './verdict.js';
 
 const COLUMNS = [
   { title: 'Task', order: 'name', kind: 'col-name', render: renderTaskName },
-  { title: 'Source and destination', kind: 'col-route', render: renderRoute },
+  { title: 'Source and sink', kind: 'col-route', render: renderRoute },
   { title: 'Schedule', order: 'next', kind: 'col-schedule', render: renderSchedule },
   { title: 'Status', order: 'state', kind: 'col-status', render: renderStatus },
   { title: 'Data as of', order: '-lag', kind: 'col-freshness', render: renderFreshness },
@@ -31,7 +31,7 @@ const marked = new Set();
 /** Say that there are no tasks, and how to create the first. */
 export const renderNoTasks = () => card(null, hasRole('operator')
   ? emptyState('tasks', 'There are no tasks yet',
-    'A task copies data from a database, an API or files to a destination: once, on a schedule, or continuously.',
+    'A task copies data from a database, an API or files to a sink: once, on a schedule, or continuously.',
     h('a.button.primary', { href: '#/new' }, 'Create your first task'))
   : emptyState('tasks', 'There are no tasks yet', 'Your role can only look. Ask an operator to create a task.'));
 

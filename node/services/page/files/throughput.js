@@ -6,14 +6,14 @@ import { h } from './dom.js';
 import { card } from './show.js';
 
 const SERIES = {
-  records: 'Records', bytes: 'Bytes', runs: 'Runs', failed_runs: 'Failed runs', dead_letters: 'Dead letters',
+  records: 'Rows', bytes: 'Bytes', runs: 'Runs', failed_runs: 'Failed runs', dead_letters: 'Dead letters',
 };
 const SPANS = { hour: 'Hour', day: 'Day', month: 'Month' };
 const MIN_STEPS = 24; // a young mesh shows at least this many steps
 
 const renderTenantChart = ({ tenant, history, history_step: step }) => {
   const start = Date.now() - history.length * step * 1000;
-  return card('Records a second', lines('Records a second', [[tenant, history]], start, step));
+  return card('Rows a second', lines('Rows a second', [[tenant, history]], start, step));
 };
 
 const renderChoice = (key, titles, chosen) => {
