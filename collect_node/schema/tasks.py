@@ -552,11 +552,13 @@ class StreamPage(ResultPage, kw_only=True):
     """A page of the streams of all tasks.
 
     - `tones`: the number of streams with each tone, among all that match the search.
+    - `statuses`: the same for each status, problems first.
     - `unsorted`: streams are absent, because a node has more than 2000 tasks. Filter them by `task`.
     """
 
     items: list[StreamSummary]
     tones: dict[StreamTone, int] = {}
+    statuses: dict[str, int] = {}
 
 
 class EditPlan(msgspec.Struct, kw_only=True):

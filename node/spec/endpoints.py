@@ -28,7 +28,16 @@ _URL = re.compile(r"(?P<scheme>[a-z0-9.-]+)[\w+]*://(?:[^/]*@)?(?P<place>[^?#]*)
 def add_endpoints(task: Task) -> None:
     """Fill `source` and `sinks` of the task from its spec."""
     task.source = describe_endpoint(task.spec["source"])
-    task.sinks = [describe_endpoint(sink) for sink in task.spec["sink"]]
+    task.sinks = [describe_sink(sink) for sink in task.spec["sink"]]
+
+
+def describe_sink(table: Mapping[str, Any]) -> TaskEndpoint:
+    """Describe a sink, with its schema before the name of its table."""
+    schema = table.get("schema") or ALL_SCHEMAS
+    name = table.get("table") or STREAM_PLACEHOLDER
+    if schema == ALL_SCHEMAS or name == STREAM_PLACEHOLDER:
+        return describe_endpoint(table)
+    return describe_endpoint({**table, "table": f"{schema}.{name}"})
 
 
 def describe_endpoint(table: Mapping[str, Any]) -> TaskEndpoint:

@@ -132,9 +132,9 @@ async def check_task_list(tab: BrowserTab) -> None:
     await tab.take_picture("tasks-light")
     await tab.visit("#/tables")
     await tab.take_picture("tables-light")
-    await tab.click("Failed 2")
-    await tab.page.locator("tbody tr[data-key]").nth(2).wait_for(state="detached")
     for table, status in (("payments", "failed"), ("products", "differs")):
+        await tab.click(f"{status} 1")
+        await tab.page.locator("tbody tr[data-key]").nth(1).wait_for(state="detached")
         row = tab.page.locator("tr", has_text=f"warehouse · {table}")
         await row.locator("[data-state=failed]", has_text=status).wait_for()
 

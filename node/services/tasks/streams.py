@@ -54,7 +54,7 @@ from node.services.tasks.site_summaries import add_site_summaries
 from node.services.tasks.store import TaskStore
 from node.source_slots import SLOT_LAG
 from node.spec.companions import DIFFERENT
-from node.spec.endpoints import describe_endpoint
+from node.spec.endpoints import describe_endpoint, describe_sink
 from node.spec.streams import add_subfolder, fill_stream_name, hash_stream_rules
 from plugins.registry import Registry
 from sharding.ids import TaskId, parse_task_id
@@ -79,9 +79,9 @@ TONES: dict[str, StreamTone] = {
 """The status of a stream or a site -> its tone. All others are "idle"."""
 _TONE_RANKS = {tone: rank for rank, tone in enumerate(get_args(StreamTone))}
 SORT_KEYS: dict[str, Callable[[StreamSummary], Any]] = {
-    "status": lambda stream: (_TONE_RANKS[stream.tone], *_order_by_name(stream)),
+    "status": lambda stream: (_rank_status(stream.status), *_order_by_name(stream)),
     "name": lambda stream: (0, *_order_by_name(stream)),
-    "age": lambda stream: (stream.copied_at or "", *_order_by_name(stream)),
+    "age": lambda stream: (stream.status == "skipped", stream.copied_at or "", *_order_by_name(stream)),
 }
 
 _NAME_MARK = "STREAM-NAME"
@@ -102,10 +102,11 @@ class FoundStreams(msgspec.Struct):
     streams: list[StreamSummary]
     tones: dict[StreamTone, int]
     more: bool
+    statuses: dict[str, int] = {}
 
 
 class SearchStreams(TaskSearch[FoundStreams], name="search-streams", kw_only=True):
-    """Any node -> all nodes: list the first streams by `sort` that have this tone, and all `words`.
+    """Any node -> all nodes: list the first streams by `sort` that have this tone and status, and all `words`.
 
     `differing`: the id of a task that differs from its source -> the streams that differ; empty if they are unknown.
     """
@@ -114,6 +115,7 @@ class SearchStreams(TaskSearch[FoundStreams], name="search-streams", kw_only=Tru
     tone: StreamTone | None
     sort: str
     differing: dict[str, list[str]]
+    status: str = ""
 
 
 class StreamRun(NamedTuple):
@@ -160,6 +162,7 @@ class StreamLists:
     async def list_streams(
         self, tenant: TenantFilter, *, search: _SearchText = "", task: _SearchText = "", tone: StreamTone | None = None,
         sort: Literal["status", "name", "age"] = "status", limit: PageSize = 100, cursor: PageCursor = None,
+        status: _SearchText = "",
     ) -> StreamPage:  # fmt: skip
         """List the streams (tables) of all tasks with their source, sinks, status and freshness.
 
@@ -168,6 +171,7 @@ class StreamLists:
             task: The task name. `*` matches any text, as in `feed-*`.
             tone: Only streams with this tone.
             sort: status: problems first; age: the oldest data first.
+            status: Only tables with this status, such as `failed`.
 
         """
         start = parse_offset(cursor or "0")
@@ -179,11 +183,13 @@ class StreamLists:
             name=task or None,
             words=search.lower().split(),
             tone=tone,
+            status=status,
             sort=sort,
             differing=await self._find_differences(tenant),
         )
         answers, missing = await self.lists.search_mesh(call)
         streams = sorted((stream for answer in answers for stream in answer.streams), key=SORT_KEYS[sort])
+        statuses = sum((Counter(answer.statuses) for answer in answers), Counter[str]())
         return StreamPage(
             items=streams[start:end],
             next=str(end) if len(streams) > end else None,
@@ -191,6 +197,7 @@ class StreamLists:
             missing=missing,
             unsorted=any(answer.more for answer in answers),
             tones=dict(sum((Counter(answer.tones) for answer in answers), Counter[StreamTone]())),
+            statuses={word: statuses[word] for word in sorted(statuses, key=lambda word: (_rank_status(word), word))},
         )
 
     async def _find_differences(self, tenant: str | None) -> dict[str, list[str]]:
@@ -216,9 +223,16 @@ class StreamLists:
             if time.thread_time() - began > YIELD_AFTER:
                 await asyncio.sleep(0)
                 began = time.thread_time()
-        wanted = (stream for stream in streams if call.tone in (None, stream.tone))
+        wanted = (
+            stream for stream in streams if call.tone in (None, stream.tone) and call.status in ("", stream.status)
+        )
         first = heapq.nsmallest(call.limit + 1, wanted, key=SORT_KEYS[call.sort])
-        return FoundStreams(first, dict(Counter(stream.tone for stream in streams)), task_count > MAX_SORTED_TASKS)
+        return FoundStreams(
+            first,
+            dict(Counter(stream.tone for stream in streams)),
+            task_count > MAX_SORTED_TASKS,
+            dict(Counter(stream.status for stream in streams)),
+        )
 
     async def _summarize_task(self, reader: TaskReader, differing: list[str] | None) -> list[StreamSummary]:
         task = describe_with_streams(reader)
@@ -254,7 +268,7 @@ def _summarize_streams(task: Task, streams: list[StreamDetail], registry: Regist
     sinks = task.spec["sink"]
     if not task.spec.get("combine_streams") and any(stream.name not in ("", source.objects) for stream in streams):
         sinks = [add_subfolder(sink, registry) for sink in sinks]
-    templates = [describe_endpoint(fill_stream_name(sink, _NAME_MARK)) for sink in sinks]
+    templates = [describe_sink(fill_stream_name(sink, _NAME_MARK)) for sink in sinks]
     return [
         StreamSummary(
             name=stream.name,
@@ -291,6 +305,11 @@ def _has_words(stream: StreamSummary, words: list[str]) -> bool:
     ends = (f"{end.system} {end.place} {end.objects}" for end in (stream.source, *stream.sinks))
     text = " ".join([stream.task_name or stream.task, *ends]).lower()
     return all(word in text for word in words)
+
+
+def _rank_status(status: str) -> int:
+    """Put problems first, and the streams that their task leaves out last."""
+    return len(_TONE_RANKS) if status == "skipped" else _TONE_RANKS[TONES.get(status, "idle")]
 
 
 def _order_by_name(stream: StreamSummary) -> tuple[str, str, str]:

@@ -302,6 +302,20 @@ async def test_the_streams_of_all_tasks_are_listed_problems_first(node: RunningN
     assert [row.name for row in (await client.list_streams(search="sqlite listed bee")).items] == ["bee"]
 
 
+async def test_skipped_tables_come_last_and_each_status_is_a_filter(
+    node: RunningNode, client: AsyncClient, http: ClientSession
+) -> None:
+    with closing(sqlite3.connect(node.root / "picked.db")) as db:
+        db.executescript("CREATE TABLE ant AS SELECT 1 AS id; CREATE TABLE bee AS SELECT 1 AS id")
+    source = {"plugin": "sql", "url": "sqlite:picked.db"}
+    sink = {"plugin": "csv", "path": "picked"}
+    await client.run({"name": "picked", "source": source, "sink": sink, "streams": {"ant": {"skip": True}}})
+    for query, names in {"sort=status": ["bee", "ant"], "sort=age": ["bee", "ant"], "status=skipped": ["ant"]}.items():
+        page = await (await http.get(f"/v1/streams?task=picked&{query}")).json()
+        assert [row["name"] for row in page["items"]] == names
+        assert [*page["statuses"].items()] == [("succeeded", 1), ("skipped", 1)]
+
+
 async def test_a_table_is_green_only_if_its_copy_is_whole_and_as_the_task_says(
     node: RunningNode, client: AsyncClient
 ) -> None:

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from node.spec.endpoints import describe_endpoint
+from node.spec.endpoints import describe_endpoint, describe_sink
 
 
 @pytest.mark.parametrize(
@@ -27,3 +27,11 @@ from node.spec.endpoints import describe_endpoint
 def test_an_endpoint_has_its_place_and_no_credentials(table: dict[str, Any], words: tuple[str, str, str]) -> None:
     endpoint = describe_endpoint(table)
     assert (endpoint.system, endpoint.place, endpoint.objects) == words
+
+
+@pytest.mark.parametrize(
+    ("schema", "table", "objects"),
+    [("raw", "orders", "raw.orders"), ("raw", "{stream}", "schema raw"), ("*", "a.b", "a.b"), (None, "b", "b")],
+)
+def test_a_sink_has_its_schema(schema: str | None, table: str, objects: str) -> None:
+    assert describe_sink({"plugin": "sql", "connection": "dwh", "schema": schema, "table": table}).objects == objects

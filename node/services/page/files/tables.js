@@ -2,15 +2,12 @@
 
 import { get } from './api.js';
 import { h } from './dom.js';
-import { card, count, emptyState, number, pageTitle, state, table } from './show.js';
+import { capitalize, card, count, emptyState, number, pageTitle, state, table } from './show.js';
 import { renderCopyAge, renderEndpoint } from './task-cells.js';
 import { changeQuery, renderChip, renderNoTasks, renderPaging, renderSearch } from './tasks.js';
 import { countTasks } from './verdict.js';
 
 const PAGE_SIZE = 50;
-const TONES = {
-  failed: 'Failed', warning: 'Warning', paused: 'Paused', running: 'Running', idle: 'Idle', good: 'Healthy',
-};
 const ORDERS = { status: 'Problems first', age: 'Oldest data first', name: 'By name' };
 const COLUMNS = [
   ['Table', 'col-name'], ['Source', 'col-end'], ['Sink', 'col-end'], ['Status', 'col-status'],
@@ -19,15 +16,17 @@ const COLUMNS = [
 
 const renderFilters = (page, filter, go) => {
   const total = Object.values(page.tones).reduce((sum, tables) => sum + tables, 0);
-  const tones = Object.entries(TONES).filter(([tone]) => page.tones[tone] || tone === filter.tone);
-  const renderToneChip = ([tone, label]) =>
-    renderChip([label, ' ', h('b', null, number(page.tones[tone] ?? 0))], tone === filter.tone, () => go({ tone }));
+  const statuses = new Set([...Object.keys(page.statuses), filter.status].filter(Boolean));
+  const renderStatusChip = (status) => renderChip(
+    [capitalize(status), ' ', h('b', null, number(page.statuses[status] ?? 0))],
+    status === filter.status,
+    () => go({ status }));
   const renderOrder = ([sort, label]) => h('option', { value: sort, selected: sort === filter.sort }, label);
   return h('div.filters', null,
     renderSearch('Search tables', filter.search, (search) => go({ search })),
     (page.unsorted || filter.task) && renderSearch('Task', filter.task, (task) => go({ task })),
-    renderChip(['All ', h('b', null, number(total))], !filter.tone, () => go({ tone: '' })),
-    tones.map(renderToneChip),
+    renderChip(['All ', h('b', null, number(total))], !filter.status, () => go({ status: '' })),
+    [...statuses].map(renderStatusChip),
     h('select', { 'aria-label': 'Order', onchange: ({ target }) => go({ sort: target.value }) },
       Object.entries(ORDERS).map(renderOrder)));
 };
@@ -43,7 +42,7 @@ const renderName = ({ name, source, task, task_name: taskName, tenant }, mesh) =
 };
 
 const renderStatus = ({ status, tone, dead_letters: letters }) => h('div.badges', null,
-  !(status === 'partial' && letters > 0) && state(tone, status),
+  state(tone, status),
   letters > 0 && state('warning', count(letters, 'dead letter')));
 
 const renderList = (page, mesh) => {
@@ -52,7 +51,7 @@ const renderList = (page, mesh) => {
     cells: [
       renderName(stream, mesh),
       renderEndpoint({ ...stream.source, objects: '' }),
-      stream.sinks.map((sink) => renderEndpoint(sink)),
+      (stream.status !== 'skipped' || stream.copied_at) && stream.sinks.map((sink) => renderEndpoint(sink)),
       renderStatus(stream),
       renderCopyAge(stream),
     ],
@@ -66,7 +65,7 @@ const renderList = (page, mesh) => {
 /** The view `#/tables`. Its filters, its order and its page are kept in the address. */
 export const tables = async ({ mesh, query }) => {
   const title = pageTitle('Tables', 'Every table of every task: where it is copied to, and how fresh the copy is.');
-  const filter = Object.fromEntries(['search', 'task', 'tone', 'sort'].map((key) => [key, query.get(key)]));
+  const filter = Object.fromEntries(['search', 'task', 'status', 'sort'].map((key) => [key, query.get(key)]));
   const page = await get('/v1/streams', { ...filter, limit: PAGE_SIZE, cursor: query.get('cursor') });
   if (!page.items.length && !countTasks(mesh)) return [title, renderNoTasks()];
   const go = (changes) => changeQuery('tables', query, changes);

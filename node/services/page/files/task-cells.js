@@ -8,7 +8,9 @@ import { findTasksOfCheck } from './verdict.js';
 const STRIP_LENGTH = 12;
 const WEEKDAYS = ['Sun', 'Mon', 'Tue', 'Wed', 'Thu', 'Fri', 'Sat', 'Sun'];
 const INTERVAL_UNITS = { s: 's', m: 'min', h: 'h', d: 'd', w: 'weeks' };
-const UNKNOWN_AGES = { partial: 'Incomplete', stopped: 'Not current', dropped: 'Not current', loading: 'Not current' };
+const UNKNOWN_AGES = {
+  partial: 'Incomplete', stopped: 'Not current', dropped: 'Not current', loading: 'Not current', skipped: 'Not copied',
+};
 
 /** The statuses of a site, in the order in which they need attention, and their colours in style.css. */
 export const SITE_TONES = {
@@ -109,13 +111,12 @@ export const renderStatus = (task, mesh) => {
   const differs = findTasksOfCheck(mesh, 'different').has(task.id);
   const isLate = task.status !== 'late' && (task.late_s > 0 || findTasksOfCheck(mesh, 'late').has(task.id));
   const isOutdated = ['healthy', 'streaming'].includes(task.status) && (differs || isLate);
-  const isExplained = task.status === 'partial' && task.dead_letters > 0;
   const stopped = task.changes?.tables.filter((table) => table.state === 'stopped').length;
   const warnings = listWarnings(task).length;
   const hasReason = task.reason && task.reason_code !== 'last-run' && task.reason !== findRemark(task);
   return [
     h('div.badges', null,
-      !isOutdated && !isExplained && state(task.status),
+      !isOutdated && state(task.status),
       task.state === 'running' && ['failing', 'late'].includes(task.status) && state('running'),
       differs && state('different', 'differs'),
       isLate && state('late'),

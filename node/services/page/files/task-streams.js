@@ -36,7 +36,10 @@ export async function renderStreams({ task, query, refresh }) {
   ];
 }
 
-/** Show a row for each stream. */
+/** Whether the task leaves this stream out. */
+export const isSkipped = ({ status }) => status === 'skipped';
+
+/** Show a row for each stream, the skipped ones last. */
 export function renderStreamTable(task, streams, comparison) {
   const hasCursors = streams.some((stream) => stream.cursor_field);
   const columns = [
@@ -49,7 +52,7 @@ export function renderStreamTable(task, streams, comparison) {
     ['Last comparison', 'wide'],
     ['', 'number wide'],
   ];
-  const rows = streams.map((stream) => ({
+  const rows = streams.toSorted((one, other) => isSkipped(one) - isSkipped(other)).map((stream) => ({
     key: stream.name,
     cells: listCells(task, stream, comparison, hasCursors),
     remark: stream.error ?? stream.warnings[0],

@@ -9,7 +9,7 @@ import { isStreaming } from './task-cells.js';
 import { renderCoverage } from './task-coverage.js';
 import { readComparison, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
 import { listChangedValues, renderRunCharts, renderRunFacts } from './task-runs.js';
-import { renderStreamTable } from './task-streams.js';
+import { isSkipped, renderStreamTable } from './task-streams.js';
 import { renderTargetsCard } from './task-targets.js';
 
 const MAX_STREAMS = 12;
@@ -92,7 +92,7 @@ function renderWaiting(task, why) {
 }
 
 function renderStreamsCard(task, streams, comparison) {
-  const needsAttention = (stream) => Number(Boolean(stream.error || stream.dead_letters));
+  const needsAttention = (stream) => (stream.error || stream.dead_letters ? 1 : -isSkipped(stream));
   const first = streams.toSorted((one, other) => needsAttention(other) - needsAttention(one)).slice(0, MAX_STREAMS);
   const isCut = streams.length > MAX_STREAMS;
   const all = isCut && h('a', { href: taskAddress(task, 'streams') }, `Show all ${count(streams.length, 'table')}`);
