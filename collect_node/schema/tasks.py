@@ -510,6 +510,7 @@ class StreamDetail(StreamStatus, kw_only=True):
     - `columns`: the fields of the source that runs have recorded, with their types if those were recorded too.
     - `schema_changes`: what runs have changed in the sinks, the newest first. `at` is the start of the run. With change
       data capture, a change whose text names no table is listed for all tables.
+    - `can_replay`: false if a replay of its dead letters could overwrite newer changes.
     """
 
     status: str = ""
@@ -519,6 +520,7 @@ class StreamDetail(StreamStatus, kw_only=True):
     lag_s: float | None = None
     columns: dict[str, str | None] = {}
     schema_changes: list[LogEntry] = []
+    can_replay: bool = True
 
 
 StreamTone = Literal["failed", "warning", "paused", "running", "idle", "good"]

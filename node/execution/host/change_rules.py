@@ -34,6 +34,14 @@ def holds_mirror(spec: TaskSpec, registry: PluginRegistry) -> bool:
     )
 
 
+def can_replay_letters(spec: TaskSpec, registry: PluginRegistry) -> bool:
+    """Check whether the dead letters of changes may be sent late. In a mirror or as events they replace newer rows."""
+    return not any(
+        table.get("mode") == "upsert" or registry.get_sink_traits(table).publishes_changes
+        for table in choose_change_modes(spec, registry).sink
+    )
+
+
 def publishes_changes(spec: TaskSpec, registry: PluginRegistry) -> bool:
     """Check whether all sinks make events of the changes."""
     return bool(spec.sink) and all(registry.get_sink_traits(table).publishes_changes for table in spec.sink)

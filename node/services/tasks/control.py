@@ -50,7 +50,7 @@ from node.core.scheduling.past import is_starting_over
 from node.core.scheduling.run_start import OUTDATED_REPLAY, find_cursor
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.task_view import TaskReader
-from node.execution.host.change_rules import choose_change_modes
+from node.execution.host.change_rules import can_replay_letters, choose_change_modes
 from node.problems import Refused, build_parameter_error, build_refusal, require_confirmation
 from node.security.keyring import KeyRing
 from node.services.tasks.backfill import choose_backfill_range
@@ -696,10 +696,7 @@ def _extract_retry_policy(options: ControlOptions) -> dict[str, Any]:
 
 def _check_replay(reader: TaskReader, registry: Registry) -> None:
     """Raise Refused if a replay would take the place of the published records. A queue or a webhook keeps them."""
-    if _captures_changes(reader, registry) and any(
-        table.get("mode") == "upsert" or registry.get_sink_traits(table).publishes_changes
-        for table in choose_change_modes(reader.effective.spec, registry).sink
-    ):
+    if _captures_changes(reader, registry) and not can_replay_letters(reader.effective.spec, registry):
         ref = (reader.group.tenant == "default" and reader.group.name) or str(reader.id)
         raise build_refusal(409, "mirror", f"a replay could overwrite newer rows of the copy; {explain_reload(ref)}")
     can_replace = not all(registry.get_sink_traits(table).is_append_only for table in reader.effective.spec.sink)

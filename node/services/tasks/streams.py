@@ -38,7 +38,7 @@ from node.core.scheduling.bound_names import collect_bound_names
 from node.core.status_view import choose_stream_status
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader, format_timestamp
-from node.execution.host.change_rules import choose_change_modes
+from node.execution.host.change_rules import can_replay_letters, choose_change_modes
 from node.service import ServiceHost
 from node.services.tasks.listing import (
     MAX_NAME_PATTERN,
@@ -488,7 +488,9 @@ def _add_table_details(reader: TaskReader, tables: list[StreamDetail], registry:
         for text in run.schema_changes
     ]
     sinks = choose_change_modes(reader.effective.spec, registry).sink
+    can_replay = can_replay_letters(reader.effective.spec, registry)
     for table in tables:
+        table.can_replay = can_replay
         table.write_modes = [sink.get("mode") or "append" for sink in sinks]
         table.schema_changes = [change for changed, change in changes if changed in (table.name, None)]
 

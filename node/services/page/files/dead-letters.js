@@ -13,7 +13,7 @@ const TASKS_PER_PAGE = 10;
 const LETTERS_PER_PAGE = 50;
 const GROUPS_PER_TASK = 5;
 const MAX_TEXT_LENGTH = 160;
-const EXPLANATION = 'Rows that could not be stored. They are missing from the sink until you replay them.';
+const EXPLANATION = 'Rows that could not be stored. They are missing from the sink.';
 
 const renderEmpty = (...actions) => card(null, emptyState('letters', 'No dead letters',
   'If a row cannot be read or stored, it is kept here, so that you can correct it and replay it.', ...actions));
@@ -59,13 +59,13 @@ export async function renderTaskLetters({ task, query }) {
   ];
 }
 
-/** `mirror` is the stream of a group if it follows a change log by key. A replay could overwrite its newer rows. */
+/** `mirror` is the stream of a group if a replay could overwrite its newer changes, in a table or in a topic. */
 async function readGroups(task) {
   const [groups, streams] = await Promise.all([
     get(taskPath(task.id, 'dead-letters/causes')),
     task.changes ? get(taskPath(task.id, 'streams')) : [],
   ]);
-  const mirrors = streams.filter((stream) => stream.write_modes.includes('upsert'));
+  const mirrors = streams.filter((stream) => !stream.can_replay);
   return groups.map((group) => ({ ...group, mirror: mirrors.find(({ name }) => name === group.stream) ?? mirrors[0] }));
 }
 
