@@ -671,6 +671,7 @@ class TaskExplanation(msgspec.Struct, kw_only=True):
     nodes: list[dict[str, Any]]
     errors: list[str] = []
     failed_sides: list[str] = []
+    status: str = ""
 
 
 class Finding(msgspec.Struct, kw_only=True, omit_defaults=True):

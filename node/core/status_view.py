@@ -1,4 +1,4 @@
-"""Says in one word how a task or a stream is doing. The web page, `collect top` and `collect show` all use this word.
+"""Says in one word how a task or a stream is doing. The web page, `collect top` and the commands all use this word.
 
 The state alone would mislead: a task is "scheduled" whether its runs succeed or fail, and a stream keeps the state of
 its last run while its task is paused.

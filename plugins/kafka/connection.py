@@ -312,6 +312,6 @@ def _explain_login_error(error: "KafkaError", options: KafkaOptions) -> Permanen
             f"{server} offers {offered}; choose one with ?sasl.mechanism= in {THE_URL}", code="credentials"
         )
     return Permanent(
-        f"{server} refused the login of {options.user}: check the user in {THE_URL}, the password and sasl.mechanism",
+        f"{server} refused the login of {options.user}: check the user, the password and sasl.mechanism",
         code="credentials",
     )

@@ -297,7 +297,7 @@ def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
         case errors.OperationFailure(code=code) if code == AUTHENTICATION_FAILED:
             return Permanent(
                 f"{server} refused the login of {user or 'a user without name'}: "
-                f"check the user in {THE_URL}, the password, "
+                f"check the user, the password, "
                 "and authSource, the database that knows the user",
                 code="credentials",
             )

@@ -131,7 +131,7 @@ def _translate_error(error: Exception, options: RabbitOptions) -> CollectError:
     match error:
         case errors.AuthenticationError() | errors.ProbableAuthenticationError():
             return Permanent(
-                f"{server} refused the login of {user or 'guest'}: check the user in {THE_URL} and the password",
+                f"{server} refused the login of {user or 'guest'}: check the user and the password",
                 code="credentials",
             )
         case errors.InvalidFrameError() if "Connection.OpenOk" in str(error):

@@ -166,8 +166,7 @@ def _translate_error(error: Exception, options: RedisOptions) -> CollectError:
     match error:
         case errors.AuthenticationError():
             return Permanent(
-                f"{server} refused the login of {user or 'the default user'}: "
-                f"check the user in {THE_URL} and the password",
+                f"{server} refused the login of {user or 'the default user'}: check the user and the password",
                 code="credentials",
             )
         case errors.ResponseError() if str(error).startswith("no such key"):

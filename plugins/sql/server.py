@@ -40,7 +40,7 @@ TIMEOUT_GRACE = 5.0
 """Seconds for the server's own timeout error to arrive. That error tells a slow statement from a silent connection."""
 MAX_UNACKNOWLEDGED_MS = 60_000
 """Keepalive probes are not sent while data waits for its acknowledgement, so this limit covers that case."""
-CREDENTIALS_REMEDY = "check the user in the URL and the password"
+CREDENTIALS_REMEDY = "check the user and the password"
 
 
 class ServerDatabase(Database):

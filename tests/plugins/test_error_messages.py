@@ -202,16 +202,16 @@ async def test_an_unreachable_host_is_explained(
 
 # ---- a wrong password
 
-SQL = "{host}/…: …; check the user in the URL and the password"
+SQL = "{host}/…: …; check the user and the password"
 
 
 @for_each_plugin(
     {
         "mariadb": SQL,
         "postgresql": SQL,
-        "mongodb": "{host} refused the login of ann: check the user in url, the password, and authSource, …",
-        "rabbitmq": "{host} refused the login of guest: check the user in url and the password",
-        "redis": "{host} refused the login of ann: check the user in url and the password",
+        "mongodb": "{host} refused the login of ann: check the user, the password, and authSource, …",
+        "rabbitmq": "{host} refused the login of guest: check the user and the password",
+        "redis": "{host} refused the login of ann: check the user and the password",
         "s3": "bucket 'none' at http://{host}: access is refused…; check access_key and secret_key …",
         "api": "…: 401 Unauthorized…; check the credentials of the task",
         "url": "…: the server answers 401 Unauthorized; if it wants a token, set the option headers",

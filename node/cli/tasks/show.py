@@ -239,7 +239,7 @@ def explain_task(
     if output != "table":
         print_result(answer, [{**head, "reason": reason} for reason in answer.reasons], output)
         return
-    print(format_pairs(head, colour=should_use_colour()))
+    print(format_pairs({"task": answer.task, "status": answer.status or answer.state}, colour=should_use_colour()))
     for reason in answer.reasons:
         print(f"- {sanitize_text(reason)}")
     if any(node["reasons"] for node in answer.nodes):
@@ -340,7 +340,7 @@ def build_short_task_row(task: Task) -> dict[str, Any]:
     row = {
         "task": task.name or task.id,
         "tenant": None if task.tenant == "default" else task.tenant,
-        "state": task.state,
+        "status": task.status or task.state,
         "last run": task.last_run if scheduled else None,
         "progress": format_progress(task.run),
         "records": task.run.records.written if task.run else None,

@@ -57,6 +57,10 @@ from node.services.tasks.timeline import build_timeline, merge_logs
 from node.spec.endpoints import add_endpoints
 from plugins.registry import Registry
 
+_CONNECTION_CODES = frozenset(
+    {"credentials", "access", "sign-in", "http-401", "http-403", "unreachable", "tls", "ssh", "source-missing"}
+)
+"""The codes of the errors that a wrong address or login can cause."""
 NO_STEWARD = "its slot has no steward now: its replicas are gone or not ready; it continues when one is back"
 LetterCause = Annotated[str | None, Param("Only the dead letters with this `cause`.")]
 
@@ -377,7 +381,7 @@ def explain_task(placement: TaskPlacement) -> TaskExplanation:
     task = placement.task
     errors = placement.errors
     other_causes = summarize_errors(error for error in errors if error.reason not in (task.reason or ""))
-    reasons = [*_explain_state(task), *other_causes[:3]]
+    reasons = [*_explain_state(task), *other_causes[:3], *_name_connections(task, errors)]
     tables = task.changes.tables if task.changes else ()
     stops = [f"table {table.name} is stopped: {table.reason}" for table in tables if table.state == "stopped"]
     reasons += [stop for stop in stops if not any(stop in reason for reason in reasons)]
@@ -400,7 +404,7 @@ def explain_task(placement: TaskPlacement) -> TaskExplanation:
         reasons.append(f"it has {text}")
     return TaskExplanation(
         task=task.id, state=task.state, reasons=reasons + task.warnings, nodes=msgspec.to_builtins(placement.nodes),
-        errors=summarize_errors(errors),
+        errors=summarize_errors(errors), status=task.status,
         failed_sides=sorted({error.fault.side for error in errors if error.fault and error.fault.side}),
     )  # fmt: skip
 
@@ -412,7 +416,7 @@ def _explain_state(task: Task) -> list[str]:
         if reason and task.reason_code == "no-node" and task.next_run_at:
             return [reason, f"its next run is due at {task.next_run_at}"]
         next_run = task.next_run_at and f"it runs next at {task.next_run_at}"
-        reasons = (NO_STEWARD if task.steward is None else None, next_run, reason)
+        reasons = (NO_STEWARD if task.steward is None else None, reason, next_run)
         return [*filter(None, reasons), *_suggest_retry(task)]
     if state == "paused":
         return [f"it is {reason or 'paused'}; `collect task resume {_format_task_ref(task)}` continues it"]
@@ -421,6 +425,21 @@ def _explain_state(task: Task) -> list[str]:
     if task.steward is None:
         return [NO_STEWARD]
     return [reason] if reason else []
+
+
+def _name_connections(task: Task, errors: list[ErrorEntry]) -> list[str]:
+    """Name the connections that may have caused the errors. A plugin knows only the URL that it got from them."""
+    if task.status not in ("failed", "failing", "retrying", "partial"):
+        return []
+    sides = {error.fault.side for error in errors if error.fault and error.code in _CONNECTION_CODES}
+    tenant = "" if task.tenant == "default" else f" --tenant {task.tenant}"
+    return [
+        f"the {side} has its URL and login from the connection {name}; `collect connections test {name}{tenant}` "
+        f"tries it, and `collect connections add {name} URL{tenant}` replaces it"
+        for side, tables in (("source", [task.spec["source"]]), ("sink", task.spec["sink"]))
+        for table in tables
+        if side in sides and (name := table.get("connection"))
+    ]
 
 
 def _suggest_retry(task: Task) -> list[str]:

@@ -392,6 +392,26 @@ def test_why_names_the_remedy(capsys: Capture) -> None:
     assert "nothing to resume" in run_cli(capsys, "task", "resume", "bad", code=1)[1]
 
 
+@pytest.mark.usefixtures("mesh")
+def test_why_and_list_call_a_task_failing_and_name_its_connection(capsys: Capture) -> None:
+    run_cli(capsys, "connections", "add", "closed", "redis://ann:hunter2@127.0.0.1:9")
+    spec = {
+        "name": "shut-out",
+        "source": {"plugin": "bench", "records": 1},
+        "sink": {"connection": "closed", "list": "rows"},
+        "schedule": "0 0 1 1 *",
+        "retry": {"attempts": 1},
+    }
+    run_cli(capsys, "submit", write_spec(spec))
+    run_cli(capsys, "run", "shut-out", "--wait", code=1)
+    why = run_cli(capsys, "why", "shut-out")[0].splitlines()
+    listed = run_cli(capsys, "list", "--name", "shut-out")[0].splitlines()
+    run_cli(capsys, "task", "delete", "shut-out", "--yes")
+    assert why[1].split()[1] == listed[1].split()[1] == "failing"
+    assert why[2].startswith("- last run failed")
+    assert any("the sink has its URL and login from the connection closed" in line for line in why)
+
+
 @pytest.mark.usefixtures("mesh", "waiting")
 def test_why_explains_that_no_node_can_run_a_task(capsys: Capture) -> None:
     why = run_cli(capsys, "why", "waiting")[0]

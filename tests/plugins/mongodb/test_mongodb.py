@@ -130,7 +130,7 @@ async def test_a_refused_login_is_explained(tmp_path: Path) -> None:
         await source.check_connection()
         await source.shutdown()
         assert await run_until_error(context(url=named, password="wrong")) == (
-            f"credentials: {server} refused the login of ann: check the user in url, the password, and authSource, "
+            f"credentials: {server} refused the login of ann: check the user, the password, and authSource, "
             "the database that knows the user"
         )
         assert (await run_until_error(context(url=f"{url}/shop"))).startswith(

@@ -80,7 +80,7 @@ async def test_a_refused_login_is_explained(tmp_path: Path) -> None:
         assert (await check_until_error(url, password="right")).startswith("source-missing: ")
         for options in ({}, {"password": "wrong"}):
             assert await check_until_error(url, **options) == (
-                f"credentials: {server} refused the login of the default user: check the user in url and the password"
+                f"credentials: {server} refused the login of the default user: check the user and the password"
             )
 
 
