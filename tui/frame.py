@@ -10,6 +10,7 @@ from rich.text import Text
 from tui import view
 from tui.panels import (
     BORDER_LINES,
+    WrappedText,
     render_bar,
     render_events,
     render_header,
@@ -28,6 +29,8 @@ from tui.view import Snapshot, Tab, UiState
 
 SMALL_SCREEN_LINES = 20
 """With at most this many lines for tasks and events, the events panel is hidden."""
+NOTE_WIDTH = 56
+"""Characters of a task's note that fit one line of a terminal with 80 columns, when it is wrapped."""
 
 
 def render_frame(
@@ -116,10 +119,10 @@ def _render_node(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
 
 
 def _render_details(title: str, facts: Mapping[str, object]) -> Panel:
-    """Render a panel with one line per detail."""
+    """Render a panel with a row for each detail."""
     table = Table.grid(Column(no_wrap=True), Column(no_wrap=True, ratio=1), padding=(0, 3), expand=True)
     for name, value in facts.items():
-        table.add_row(name, value if isinstance(value, Text) else render_plain(str(value)))
+        table.add_row(name, value if isinstance(value, Text | WrappedText) else render_plain(str(value)))
     return Panel(table, title=render_plain(title), title_align="left")
 
 
@@ -130,6 +133,8 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         return
     row = view.build_task_row(task, snapshot.node_names)
     lag = "" if task.lag_s is None or task.changes else f"   lag {view.format_duration(task.lag_s)}"
+    note_height = max(1, min(len(row.note) // NOTE_WIDTH + 1, lines_left // 4))
+    lines_left -= note_height - 1
     facts = {
         "status": render_state(row.state),
         "copies": f"{row.source}  →  {row.sink}",
@@ -137,7 +142,7 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         "rows": f"{row.records}   rate {row.rate}   eta {row.eta}{lag}",
         **view.describe_forecast(task),
         "kind": f"{row.mode}   priority {row.priority}   tenant {task.tenant}   scheduled by {row.steward}",
-        "note": row.note or "-",
+        "note": WrappedText(render_plain(row.note or "-"), note_height),
     }
     if task.targets is not None:
         failed = f"; failed: {', '.join(task.targets.errors)}" if task.targets.errors else ""

@@ -134,10 +134,25 @@ def render_header(row: Header) -> RenderableType:
 
 
 @dataclass
+class WrappedText:
+    """A text that fills exactly `height` lines. If it needs more, the last one ends with an ellipsis."""
+
+    text: Text
+    height: int
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        lines = [*self.text.wrap(console, options.max_width, overflow="fold", no_wrap=False), *[Text()] * self.height]
+        last = Text(" ".join(line.plain.strip() for line in lines[self.height - 1 :]).rstrip())
+        last.truncate(options.max_width, overflow="ellipsis")
+        yield Text("\n").join([*lines[: self.height - 1], last])
+
+
+@dataclass
 class Listing(Generic[Row]):
     """A framed list that shows `height` of its rows, and at least one.
 
-    The column without a name takes the remaining width. Its text for the marked row is also shown in the lower border.
+    The column without a name takes the remaining width. Its text for the marked row is also shown in the lower border,
+    or wrapped below the rows if it is too long for that.
     `cursor`: the row to mark, None if this list does not have the focus.
     """
 
@@ -151,7 +166,11 @@ class Listing(Generic[Row]):
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         height = max(1, self.height)
         cursor = self.cursor and min(self.cursor, len(self.rows) - 1)
-        indexes = find_visible_rows(len(self.rows), cursor or 0, height)
+        note = Text.assemble(self.render_cells(self.rows[cursor])[-1] if self.rows and cursor is not None else "")
+        is_long = note.cell_len > options.max_width - 6
+        room = max(height // 2, height - len(self.rows))
+        note_height = min(room, len(note.wrap(console, options.max_width - 4))) if is_long else 0
+        indexes = find_visible_rows(len(self.rows), cursor or 0, height - note_height)
         rows = {index: self.render_cells(self.rows[index]) for index in indexes}
         widths = self._compute_widths(rows.values(), options.max_width)
         table = Table(box=None, pad_edge=False, header_style="bold")
@@ -161,10 +180,13 @@ class Listing(Generic[Row]):
         for index, cells in rows.items():
             visible = (cells[position] if position else _shorten_middle(cells[0], widths[0]) for position in widths)
             table.add_row(*visible, style="reverse" if index == cursor else "")
-        note = Text.assemble(rows[cursor][-1] if cursor in rows else "")
+        body = Group(table)
+        if note_height:
+            body = Group(table, *[""] * (height - note_height - len(rows)), WrappedText(note, note_height))
+            note = Text()
         note.truncate(options.max_width - 6, overflow="ellipsis")
         yield Panel(
-            table, title=render_plain(self.title), title_align="left", subtitle=note, subtitle_align="left",
+            body, title=render_plain(self.title), title_align="left", subtitle=note, subtitle_align="left",
             border_style="" if self.cursor is None else "cyan", height=height + BORDER_LINES,
         )  # fmt: skip
 

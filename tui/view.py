@@ -212,7 +212,7 @@ def build_header(snapshot: Snapshot, now: float) -> Header:
     unhealthy = cluster is None or any(
         node.state != "left" and not (node.state == "alive" and node.ready) for node in nodes
     )
-    verdict = f", {cluster.health.state}" if cluster and cluster.health and cluster.health.state != "good" else ""
+    verdict = f", {problem}" if cluster and (problem := _name_problem(cluster)) else ""
     hints = cluster.hints if cluster else []
     return Header(
         health=f"{alive}/{len(nodes)} nodes{verdict}" if cluster else "no answer yet",
@@ -229,6 +229,17 @@ def build_header(snapshot: Snapshot, now: float) -> Header:
         warnings=tuple(filter(None, [snapshot.trouble, *(cluster.warnings if cluster else [])])),
         hint_lines=tuple(line for hint in hints for line in (f"hint: {hint.what}", f"  {hint.remedy}")),
     )
+
+
+def _name_problem(cluster: Cluster) -> str:
+    """Say what is unwell, so that the problem of a task is not taken for one of the nodes."""
+    if (health := cluster.health) is None or health.state == "good":
+        return ""
+    if cluster.verdict is not None and cluster.verdict.tone == "failed":
+        return cluster.verdict.label.lower()
+    if health.concerns and all(concern.id.startswith("alert ") for concern in health.concerns):
+        return format_count(len(health.concerns), "alert")
+    return f"mesh {health.state}"
 
 
 def _format_states(cluster: Cluster) -> str:

@@ -124,6 +124,15 @@ def test_a_long_name_hides_no_number_and_no_failure_on_a_small_screen() -> None:
     assert "no such file" in lines[22]
 
 
+@pytest.mark.parametrize("looking", [UiState(), UiState(screen="task", ref="local-shop")])
+@pytest.mark.parametrize(("repeats", "end"), [(8, "the-remedy"), (200, "…")])
+def test_a_long_error_is_wrapped(looking: UiState, repeats: int, end: str) -> None:
+    task = make_task("shop", reason="the server refuses; " * repeats + "the-remedy")
+    lines = render_lines(make_snapshot(tasks=(task,) * 30, task=task), looking, width=80, height=24)
+    assert len(lines) == 24
+    assert any(line.rstrip(" │").endswith(end) for line in lines if "running" not in line)
+
+
 def test_a_task_shows_its_forecast() -> None:
     forecast = Forecast(
         records=ForecastRange(8, 9, 12),

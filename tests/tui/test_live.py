@@ -104,8 +104,8 @@ def test_several_meshes_in_one_view(node: RunningNode, tmp_path: Path) -> None:
 
     both = run_top("--also", "prod")
     assert (both.returncode, both.stderr) == (0, "")
-    assert both.stdout.count("1 lab: 1/1 nodes, impaired, 1 warning") == 2
-    assert both.stdout.count("2 prod: 1/1 nodes, impaired, 1 warning") == 2
+    assert both.stdout.count("1 lab: 1/1 nodes, mesh impaired, 1 warning") == 2
+    assert both.stdout.count("2 prod: 1/1 nodes, mesh impaired, 1 warning") == 2
     every = run_top("--all")
     assert every.returncode == 4, "one does not answer"
     assert every.stderr.startswith("away: no node answers")
@@ -219,7 +219,7 @@ async def test_a_summary_refresh_keeps_the_known_tasks(tmp_path: Path) -> None:
             clock.now = 110.0
             await watcher.refresh_snapshot()
             mesh_tab = build_tab(2, watcher.name, watcher.snapshot, clock.now, active=False)
-            assert mesh_tab == ("2 lab: 1/1 nodes, impaired, 2 warnings", True, False)
+            assert mesh_tab == ("2 lab: 1/1 nodes, mesh impaired, 2 warnings", True, False)
 
 
 async def test_a_task_is_opened_and_controlled_from_the_view(node: RunningNode) -> None:

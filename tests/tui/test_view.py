@@ -2,7 +2,7 @@
 
 import pytest
 
-from collect_node.schema.cluster import MeshHealth
+from collect_node.schema.cluster import DataVerdict, MeshHealth
 from tests.tui.shapes import make_cluster, make_node, make_shard, make_snapshot, make_task
 from tui import view
 from tui.view import Snapshot, UiState
@@ -36,8 +36,10 @@ def test_a_mesh_that_a_node_left_is_not_sick() -> None:
 def test_failing_tasks_show_although_all_nodes_are_alive() -> None:
     health = MeshHealth(state="failing", summary="")
     feed = make_task("feed", "running", status="failing")
-    seen = make_snapshot(cluster=make_cluster(nodes=[make_node("n1")], health=health), tasks=(make_task("fine"), feed))
-    assert view.build_header(seen, now=100.0)[:2] == ("1/1 nodes, failing", True)
+    verdict = DataVerdict(tone="failed", label="1 task failing", headline="", detail="")
+    cluster = make_cluster(nodes=[make_node("n1")], health=health, verdict=verdict)
+    seen = make_snapshot(cluster=cluster, tasks=(make_task("fine"), feed))
+    assert view.build_header(seen, now=100.0)[:2] == ("1/1 nodes, 1 task failing", True)
     assert [row.state for row in view.build_task_rows(seen, UiState(filter="failed"))] == ["failing"]
 
 
