@@ -219,6 +219,7 @@ async def test_a_change_that_is_too_large_for_kafka_is_never_replayed(
     task = await run_task(client, mode="incremental", source=source, sink=sink)
     assert task.dead_letters == 1, task
     assert [message.key() for message in wait_for_messages(kafka, topic, 1)] == [b"2"]
+    assert [stream.can_replay for stream in await client.get_streams(task.id)] == [False]
     with pytest.raises(ProblemError, match="could overwrite newer rows"):
         await client.control_task(task.id, "retry", {"dead_letters": True}, yes=True)
 

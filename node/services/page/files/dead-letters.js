@@ -47,7 +47,7 @@ export async function renderTaskLetters({ task, query }) {
   const chosen = groups.find(({ cause }) => cause === query.get('cause'));
   if (chosen) return renderWholeGroup(task, chosen, query.get('cursor'));
   const all = { count: task.dead_letters };
-  const canReplay = groups.every((group) => !group.mirror);
+  const canReplay = groups.every((group) => group.canReplay);
   const actions = groups.length > 1 && [
     canReplay && button('Replay all', () => replayGroup(task, all), { role: 'operator' }),
     button('Download all', () => downloadLetters(task)),
@@ -66,7 +66,11 @@ async function readGroups(task) {
     task.changes ? get(taskPath(task.id, 'streams')) : [],
   ]);
   const mirrors = streams.filter((stream) => !stream.can_replay);
-  return groups.map((group) => ({ ...group, mirror: mirrors.find(({ name }) => name === group.stream) ?? mirrors[0] }));
+  return groups.map((group) => ({
+    ...group,
+    mirror: mirrors.find(({ name }) => name === group.stream) ?? mirrors[0],
+    canReplay: !mirrors.length && !task.targets,
+  }));
 }
 
 async function renderWholeGroup(task, group, cursor) {
@@ -90,6 +94,7 @@ function renderGroup(task, group, letters, footer = renderMoreLink(task, group, 
     h('p.letter-reason', null, renderSentence(group.reason)),
     group.mirror && h('p.quiet', null,
       'A replay could overwrite newer rows of this copy. Remove the cause, reload the table, then discard these.'),
+    task.targets && h('p.quiet', null, 'Remove the cause, reload the target, then discard these.'),
     renderLetters(task, group, letters),
     footer);
 }
@@ -101,11 +106,10 @@ function renderMoreLink(task, { cause, count: total }, letters) {
 
 function renderGroupButtons(task, group) {
   const operate = (label, work, kind = '') => button(label, work, { kind: `small ${kind}`, role: 'operator' });
-  const canCorrect = group.column && group.count > 1 && !group.mirror;
+  const canCorrect = group.column && group.count > 1 && group.canReplay;
   return [
-    group.mirror
-      ? operate('Reload the table', () => reloadStream(task, group.mirror))
-      : operate('Replay', () => replayGroup(task, group)),
+    group.mirror && operate('Reload the table', () => reloadStream(task, group.mirror)),
+    group.canReplay && operate('Replay', () => replayGroup(task, group)),
     canCorrect && operate('Correct all', () => correctGroup(task, group)),
     button('Download', () => downloadLetters(task, group.cause), { kind: 'small' }),
     operate('Discard', () => discardLetters(task, group), 'danger'),
@@ -133,7 +137,7 @@ function renderLetters(task, group, letters) {
       ...(group.column ? [renderValue(letter.record[group.column])] : []),
       h('span.reason', { title: letter.reason }, summarizeRecord(letter)),
       h('div.actions.end', null,
-        !group.mirror && operate('Correct', () => correctLetter(task, letter)),
+        group.canReplay && operate('Correct', () => correctLetter(task, letter)),
         group.count > 1 && operate('Discard', () => discardLetters(task, { ids: letter.id, count: 1 }))),
     ],
   }));

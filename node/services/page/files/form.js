@@ -26,6 +26,7 @@ const LABELS = {
   on_delete: 'Deleted rows',
   params: 'Query parameters',
   quotechar: 'Quote character',
+  records: 'Rows',
   replace_by: 'Replace by column',
   streams: 'Tables',
   tls: 'Encryption (TLS)',

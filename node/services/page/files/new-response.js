@@ -63,7 +63,7 @@ function drawPaths(wizard, { fields, records: [record = {}] }) {
     return h('button.small', { type: 'button', 'aria-label': `${label}: ${path}`, onclick }, label);
   };
   const drawChoice = (path, value) => {
-    if (!path) return h('span.quiet', null, 'Leave Records empty');
+    if (!path) return h('span.quiet', null, 'Leave Rows empty');
     if (value.startsWith('[')) return drawButton('records', 'Use as rows', path);
     const isFlag = ['true', 'false'].includes(value);
     if (isFlag) return /more|next/i.test(path) && drawButton('has_more', 'Use as “more pages”', path);
