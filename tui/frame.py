@@ -141,7 +141,7 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         "progress": render_bar(row.progress, 40),
         "rows": f"{row.records}   rate {row.rate}   eta {row.eta}{lag}",
         **view.describe_forecast(task),
-        "kind": f"{row.mode}   priority {row.priority}   tenant {task.tenant}   scheduled by {row.steward}",
+        "kind": f"{row.mode}   priority {row.priority}   tenant {task.tenant}   scheduler {row.steward}",
         "note": WrappedText(render_plain(row.note or "-"), note_height),
     }
     if task.targets is not None:

@@ -76,7 +76,7 @@ ROUTE_COLUMN = "source → sink"
 MIN_SCREEN_WIDTHS = {
     **dict.fromkeys(("region", "memory", "slots", "queued", "attempt", "position", "key", "buffer"), WIDE_SCREEN),
     **dict.fromkeys(("source", "sink"), VERY_WIDE_SCREEN),
-    **dict.fromkeys(("mode", "pr", "scheduled by"), 150),
+    **dict.fromkeys(("mode", "pr", "scheduler"), 150),
 }
 """Column -> the terminal width from which it is shown. `ROUTE_COLUMN` stands in for source and sink."""
 MAX_ENDPOINT_WIDTH = 28
@@ -246,7 +246,7 @@ def render_tasks(rows: Sequence[TaskRow], ui: UiState, *, height: int, title: st
         "rows",
         "rate",
         "eta",
-        "scheduled by",
+        "scheduler",
         "",
     )
     cursor = ui.cursor if ui.focus == "tasks" else None

@@ -118,7 +118,7 @@ function renderDetails({ spec, changes, ...task }, nameNode) {
     ['Waiting', task.run?.sink_wait],
     ['Priority', `${task.priority} of 9`],
     ['Rate limit', spec.limits?.rate && `${amount(spec.limits.rate)} a second`],
-    ['Scheduled by', task.steward && nameNode(task.steward)],
+    ['Scheduler', task.steward && nameNode(task.steward)],
     ['Created', when(task.created_at)],
     ['ID', task.id],
   ]));
