@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 
 def format_count(number: float, noun: str, plural: str = "") -> str:
-    """Format as "1 record" or "1,200 records". Give `plural` if it is not the noun with an s."""
+    """Format as "1 row" or "1,200 rows". Give `plural` if it is not the noun with an s."""
     text = f"{round(number):,}"
     return f"1 {noun}" if text == "1" else f"{text} {plural or noun + 's'}"
 

@@ -21,8 +21,8 @@ def collect_orders():
 
     @task
     def report(counts: dict[str, float]) -> None:
-        """Stands for the work that needs the new records."""
-        print(f"loaded {counts['records']} records in {counts['seconds']} s")
+        """Stands for the work that needs the new rows."""
+        print(f"loaded {counts['records']} rows in {counts['seconds']} s")
 
     report(load_orders())
 

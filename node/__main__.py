@@ -86,7 +86,7 @@ def _run_node(config: Config, flags: NodeFlags) -> int:
     except LogDamaged as error:
         print(
             f"collect-node: {error}.\nNothing was changed. If other nodes hold copies, start with --salvage: this node "
-            "keeps its intact records and fetches the rest from them. Without copies, the records in the damaged part "
+            "keeps its intact entries and fetches the rest from them. Without copies, the entries in the damaged part "
             "are lost.",
             file=sys.stderr,
         )

@@ -21,7 +21,7 @@ def describe_dead_letters(count: int, ref: str, *, captures_changes: bool = Fals
         return f"{format_count(count, 'dead letter')}; {explain_reload(ref, has_targets=has_targets)}"
     return (
         f"{format_count(count, 'dead letter')}; `collect task retry {ref} --dead-letters` delivers "
-        f"the records that were set aside, and `collect task errors {ref} --discard` deletes them"
+        f"the rows that were set aside, and `collect task errors {ref} --discard` deletes them"
     )
 
 
@@ -43,7 +43,7 @@ def _describe_error_location(group: list[ErrorEntry]) -> str:
         return "the run"
     count = sum(entry.count for entry in group)
     example = ", for example" if len(group) > 1 else ""
-    return f"{count:,} record{'s' if count > 1 else ''} set aside by {first.step}{example}"
+    return f"{format_count(count, 'row')} set aside by {first.step}{example}"
 
 
 def _describe_attempts(group: list[ErrorEntry]) -> str:

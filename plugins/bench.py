@@ -32,14 +32,14 @@ MAX_BATCH_BYTES = 16 << 20
 class BenchOptions(PluginOptions, kw_only=True):
     """With no records the task does nothing, which measures the cost of a task itself."""
 
-    records: Annotated[Count, about("How many records to make.", 1000)] = 0
-    record_bytes: Annotated[int, about("The approximate size of each record in bytes.", 200, ge=0, le=1 << 20)] = 92
-    columns: Annotated[int, about("The number of columns in each record.", 3, ge=1, le=1000)] = 19
+    records: Annotated[Count, about("How many rows to make.", 1000)] = 0
+    record_bytes: Annotated[int, about("The approximate size of each row in bytes.", 200, ge=0, le=1 << 20)] = 92
+    columns: Annotated[int, about("The number of columns in each row.", 3, ge=1, le=1000)] = 19
     payload: Annotated[str, about("Any text. It has no effect.", "x")] = ""
 
 
 class BenchSource(Source[BenchOptions]):
-    """Synthetic records, always the same. One shard; positions count records."""
+    """Synthetic rows, always the same. One shard; positions count rows."""
 
     defining_options = frozenset({"records", "record_bytes", "columns", "payload"})
     counted_positions = True
@@ -79,7 +79,7 @@ class DiscardOptions(PluginOptions, kw_only=True):
 
 
 class DiscardSink(AppendSink[DiscardOptions], Erasable):
-    """Accepts all records and stores nothing. It stores no position either, so a crash restarts the shard."""
+    """Accepts all rows and stores nothing. It stores no position either, so a crash restarts the shard."""
 
     modes = frozenset({"append", "replace", "upsert"})
     inline = True

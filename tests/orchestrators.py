@@ -18,7 +18,7 @@ COMMANDS = {
     "airflow": ["db migrate", f"dags test collect_orders -f {ROOT}/examples/airflow_dag.py"],
     "dagster": [f"asset materialize -f {ROOT}/examples/dagster_asset.py --select orders"],
 }
-SUCCESS = {"airflow": "loaded 3 records", "dagster": "ASSET_MATERIALIZATION"}
+SUCCESS = {"airflow": "loaded 3 rows", "dagster": "ASSET_MATERIALIZATION"}
 
 
 @pytest.mark.parametrize("tool", COMMANDS)

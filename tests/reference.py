@@ -262,7 +262,7 @@ def _render_plugin_list() -> str:
         )
         for info in _describe_plugins()
     ]
-    return _render_table(("plugin", "is a", "modes", "each record", "does"), rows)
+    return _render_table(("plugin", "is a", "modes", "each row", "does"), rows)
 
 
 def _render_capabilities() -> str:

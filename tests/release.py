@@ -230,4 +230,4 @@ def test_install_under_systemd(debian: Path) -> None:
     subprocess.run(["timeout", "600", *boot, "-D", debian, 'systemd.run="/bin/sh -e /steps"'], check=False)
     print(output := (debian / "said").read_text())
     assert re.search(r"first +alive", output)
-    assert re.search(r"succeeded +100% +26,115 records", output)
+    assert re.search(r"succeeded +100% +26,115 rows", output)

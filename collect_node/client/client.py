@@ -340,7 +340,7 @@ class AsyncClient(Connection):
         return await self.request("POST", "/v1/tasks/plan", list[SubmitPlan], json=spec, query={"force": force})
 
     async def try_task(self, spec: Any) -> dict[str, Any]:
-        """Read the first records of a spec on a node, and store nothing. Returns the answer of `POST /v1/tasks/try`."""
+        """Read the first rows of a spec on a node, and store nothing. Returns the answer of `POST /v1/tasks/try`."""
         return await self.request("POST", "/v1/tasks/try", dict[str, Any], json=spec)
 
     async def apply_task(
@@ -459,7 +459,7 @@ class AsyncClient(Connection):
         result so far, about twice a second. See `start_diff` for the other arguments.
 
         Raises:
-            Unconfirmed: A repair would destroy data, and `yes` is not set. The streams that it concerns are unchanged.
+            Unconfirmed: A repair would destroy data, and `yes` is not set. The tables that it concerns are unchanged.
 
         """
         streams = _list_strings(streams)
@@ -561,7 +561,7 @@ class AsyncClient(Connection):
         return await self._get(list[Shard], "tasks", ref, "shards", by_state=True)
 
     async def get_streams(self, ref: str, *, tenant: str | None = None) -> list[StreamDetail]:
-        """Return the streams of a task with their freshness, their rows and their schema changes."""
+        """Return the tables of a task with their freshness, their rows and their schema changes."""
         return await self._get(list[StreamDetail], "tasks", ref, "streams", tenant=tenant)
 
     async def get_coverage(self, ref: str, *, tenant: str | None = None) -> Coverage:
@@ -586,11 +586,11 @@ class AsyncClient(Connection):
     async def list_dead_letters(
         self, ref: str, *, tenant: str | None = None, cursor: str | None = None, limit: int = 1000
     ) -> DeadLetterPage:
-        """Return up to `limit` rejected records of a task. `cursor` is the field `next` of the previous page."""
+        """Return up to `limit` rejected rows of a task. `cursor` is the field `next` of the previous page."""
         return await self._get(DeadLetterPage, "tasks", ref, "dead-letters", tenant=tenant, cursor=cursor, limit=limit)
 
     async def group_dead_letters(self, ref: str, *, tenant: str | None = None) -> list[DeadLetterGroup]:
-        """Group the dead letters of a task by stream, column and cause, the largest group first."""
+        """Group the dead letters of a task by table, column and cause, the largest group first."""
         return await self._get(list[DeadLetterGroup], "tasks", ref, "dead-letters", "causes", tenant=tenant)
 
     async def list_streams(
@@ -601,11 +601,11 @@ class AsyncClient(Connection):
         limit: int | None = None,
         cursor: str | None = None,
     ) -> StreamPage:
-        """Return one page of the streams of all tasks, those with problems first.
+        """Return one page of the tables of all tasks, those with problems first.
 
         Args:
-            search: Words that must all occur in the name of the stream, of its task, its source or its sinks.
-            tenant: Only streams of this tenant.
+            search: Words that must all occur in the name of the table, of its task, its source or its sinks.
+            tenant: Only tables of this tenant.
             limit: The size of the page, at most 1000.
             cursor: The field `next` of the previous page.
 
@@ -637,7 +637,7 @@ class AsyncClient(Connection):
     async def export_records(
         self, ref: str, file: Path | str, *, tenant: str | None = None, stream: str | None = None
     ) -> None:
-        """Write the published records of a task, or of one `stream`, to `file`. The file is overwritten."""
+        """Write the published rows of a task, or of one `stream`, to `file`. The file is overwritten."""
         await self.download_file(
             _build_path("tasks", ref, "export"), Path(file), query={"tenant": tenant, "stream": stream}
         )
@@ -746,7 +746,7 @@ class AsyncClient(Connection):
         keep_slot: bool = False,
         yes: bool = False,
     ) -> Task:
-        """Delete a task and its history, and return it as it was. Its published records stay in the sink.
+        """Delete a task and its history, and return it as it was. Its published rows stay in the sink.
 
         Its replication slot is dropped, unless you set `keep_slot`. If that fails, the result has a warning.
         """
@@ -1222,7 +1222,7 @@ class AsyncClient(Connection):
         return await self.request("POST", "/v1/backup/drill", list[BackupStatus])
 
     async def restore_settings(self, backup: SettingsBackup) -> list[str]:
-        """Merge the settings and access tokens of a backup into the mesh. Return the kinds of records that changed."""
+        """Merge the settings and access tokens of a backup into the mesh. Return the kinds of entries that changed."""
         return await self.request("POST", "/v1/backup/settings", list[str], json=backup)
 
     async def get_task_history(self, ref: str, *, tenant: str | None = None) -> TaskHistory:
@@ -1260,7 +1260,7 @@ class AsyncClient(Connection):
         plan: bool = False,
         yes: bool = False,
     ) -> list[DeletionReport]:
-        """Permanently delete the records whose `field` equals one of `values` from sinks and dead letters.
+        """Permanently delete the rows whose `field` equals one of `values` from sinks and dead letters.
 
         Values are compared as exact text. See `apply_retention` for `task` and the timeout.
         """

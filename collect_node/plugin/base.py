@@ -333,7 +333,7 @@ class RecordSource(Source[OptionsT]):
             for _ in range(count):
                 checksum.update(to_json(await anext(records, None)))
             if count and checksum.hexdigest() != stored_checksum:
-                self.context.log("the source has changed since the interruption; all its records are read again")
+                self.context.log("the source has changed since the interruption; all its rows are read again")
                 restarts = restarts + 1
                 count = 0
                 checksum = hashlib.blake2b(digest_size=16)
@@ -372,7 +372,7 @@ class RecordSource(Source[OptionsT]):
 
 def _encode_record(record: object) -> bytes:
     if not isinstance(record, dict):
-        raise Permanent(f"read_records yields a {type(record).__name__}; yield one dict per record", code="plugin")
+        raise Permanent(f"read_records yields a {type(record).__name__}; yield one dict per row", code="plugin")
     try:
         return to_json(record)
     except (TypeError, UnicodeError) as error:

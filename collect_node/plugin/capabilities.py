@@ -47,7 +47,7 @@ def list_methods(capability: type[Capability]) -> list[str]:
 
 
 class Verifiable(Capability):
-    """The node notices if the sink has lost records, is ahead of the mesh, or belongs to another task.
+    """The node notices if the sink has lost rows, is ahead of the mesh, or belongs to another task.
 
     The node calls these methods without `open`, before a run begins and before it is published, and may go on to use
     the same instance. Keep their state next to the records, so that restoring a backup takes both back in time.
@@ -164,7 +164,7 @@ class Repairable(Comparable, Capability):
 
 
 class Erasable(Capability):
-    """`collect task erase` and retention rules can delete records from the sink."""
+    """`collect task erase` and retention rules can delete rows from the sink."""
 
     @abstractmethod
     async def erase_records(self, erasure: Erasure) -> int:

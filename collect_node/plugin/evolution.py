@@ -195,7 +195,7 @@ def build_same_column_error(first: str, second: str) -> Permanent:
     """Build the error for two fields that the destination would take for one column."""
     return Permanent(
         f"the fields {first!r} and {second!r} differ only in upper and lower case; "
-        "the destination cannot tell such columns apart, so rename one with the transform `fields`",
+        "the sink cannot tell such columns apart, so rename one with the transform `fields`",
         code="column",
     )
 

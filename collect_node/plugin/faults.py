@@ -14,7 +14,7 @@ REPLACE_SINK = "replace-sink"
 
 CHANGES_LOST = "changes may be lost"
 NO_PRIMARY_KEY = "has no primary key"
-OTHER_WRITER = "the sink has records that this task does not know"
+OTHER_WRITER = "the sink has rows that this task does not know"
 TABLE_STOPPED = "the table is no longer followed"
 WAITING = "another program is in the way"
 UNLISTED_FILE = "is in the folder and not in the manifest"

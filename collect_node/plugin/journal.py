@@ -126,7 +126,7 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
         """
         upserts = shard.mode == "upsert"
         if upserts and not (shard.key or shard.changes):
-            raise Permanent("mode upsert needs key, the fields that identify a record", code="options")
+            raise Permanent("mode upsert needs key, the fields that identify a row", code="options")
         this = (shard.generation, shard.run)
         if upserts or shard.changes:
             require_current_run(this, self.opened)
@@ -193,7 +193,7 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
             return None
         shards = [own.shards[key] for key in run.shards if key in own.shards]
         if len(shards) < len(run.shards) and sum(shard.records for shard in shards) < run.records:
-            raise Retryable("records that this run has committed are missing; run the task again", code="sink-lost")
+            raise Retryable("rows that this run has committed are missing; run the task again", code="sink-lost")
         self.bookmarks = advance_bookmarks(self.bookmarks, run)
         empties = publication is Publication.REPLACE and own.is_staged
         changes = _take_staged_rows(own, shards, [table] if empties and STREAM_PLACEHOLDER not in table else [])

@@ -66,7 +66,7 @@ async def refuse_outdated_records(
             *key, version = _list_values(row, [field.name for field in fields], fields)
             if to_json(key) in stored:  # a sink may yield its whole table
                 stored[to_json(key)] = version
-    reason = f"the table has a newer version of this record, by {version_field}"
+    reason = f"the table has a newer version of this row, by {version_field}"
     errors = [
         RecordError(record, reason, code="outdated")
         for record, (*key, version) in zip(records, given, strict=True)

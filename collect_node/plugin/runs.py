@@ -123,7 +123,7 @@ def build_superseded_error(run: str, newer: str = "") -> Permanent:
     """Build the error for a run that has come too late. `newer`: the id of the run that came first, if it is known."""
     other = f"run {newer}" if newer else "a newer run"
     return Permanent(
-        f"run {run} was superseded by {other}, so its unpublished records were discarded; "
+        f"run {run} was superseded by {other}, so its unpublished rows were discarded; "
         "to collect them, run the task again",
         code="superseded",
     )

@@ -22,12 +22,12 @@ def require_state_format(stored: int, *, place: str, state: str) -> None:
     if stored < STATE_FORMAT:
         raise Permanent(
             f"{place} was written by an older version of collect-node, whose state this version cannot use. Nothing "
-            f"was changed. Choose another destination, or delete {state} and collect the data again",
+            f"was changed. Choose another sink, or delete {state} and collect the data again",
             code="sink-format",
         )
     if stored > STATE_FORMAT:
         raise Permanent(
             f"{place} was written by a newer version of collect-node (state format {stored}, not {STATE_FORMAT}). "
-            "Nothing was changed. Upgrade this node, or choose another destination",
+            "Nothing was changed. Upgrade this node, or choose another sink",
             code="sink-format",
         )

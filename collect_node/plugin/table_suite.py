@@ -274,8 +274,8 @@ async def _check_late_run(driver: SinkDriver) -> None:
 async def _check_outdated_replay(driver: SinkDriver) -> None:
     await driver.load(_build_rows({1: 5, 2: 5}))
     await driver.load(_build_rows({1: 4, 2: 6, 3: 1}), version_field="v")
-    driver.expect_rows({1: 5, 2: 6, 3: 1}, "a replayed record must not overwrite a later version")
-    driver.expect_refused([1], "an outdated record is refused")
+    driver.expect_rows({1: 5, 2: 6, 3: 1}, "a replayed row must not overwrite a later version")
+    driver.expect_refused([1], "an outdated row is refused")
 
 
 async def _check_generated_history(driver: SinkDriver) -> None:
@@ -293,7 +293,7 @@ async def _check_generated_history(driver: SinkDriver) -> None:
             model |= {row["id"]: row["v"] for rows in batches for row in rows}
         await driver.publish_run(run)
         await driver.publish_run(run)
-        driver.expect_rows(model, f"after {run.run}, each key has its last record")
+        driver.expect_rows(model, f"after {run.run}, each key has its last row")
 
 
 # ---- deleted rows
@@ -406,7 +406,7 @@ async def _check_erasure(driver: SinkDriver) -> None:
     await driver.load(_build_rows({1: 7, 2: 8}))
     async with driver.connect() as sink:
         count = await sink.erase_records(Erasure(task=TASK_ID, field="v", values=("7",)))
-    assert count == 1, f"erase_records counts {count} records, not 1"
+    assert count == 1, f"erase_records counts {count} rows, not 1"
     driver.expect_rows({2: 8}, "an erasure deletes the matching rows")
 
 
@@ -418,7 +418,7 @@ async def _check_empty_stream(driver: SinkDriver) -> None:
         await sink.write(_build_batch([]))
         await sink.commit(None, Checkpoint())
     await driver.publish_run(run)
-    driver.expect_rows({}, "an empty stream replaces the earlier rows")
+    driver.expect_rows({}, "an empty source table replaces the earlier rows")
 
 
 # ---- several tasks in one table

@@ -11,6 +11,7 @@ from collect_node.plugin.errors import Permanent, Retryable
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin.remedies import Phrase, SetOption
 from collect_node.plugin.types import Field
+from collect_node.plurals import format_count
 
 RESERVED_NAME = "the name is reserved, so it was stored as {}"
 """What the user is told after `rename_reserved_field`."""
@@ -24,7 +25,7 @@ FoldCase = Callable[[str], str]
 TableName = Annotated[
     str,
     about(
-        "The table. It is created if it is missing. `{stream}` stands for the name of the stream.",
+        "The table. It is created if it is missing. `{stream}` stands for the name of the source table.",
         "orders",
         "shop_{stream}",
         min_length=1,
@@ -114,8 +115,8 @@ def build_foreign_rows_error(place: str) -> Permanent:
 def build_shared_expiry_error(place: str) -> Permanent:
     """Build the error for `Erasure.spares_shared`. `place`: such as "table 'orders'"."""
     return Permanent(
-        f"other jobs have written to {place} too, so no record was deleted; "
-        "to let the records of all of them expire, add shared = true to the retention rule",
+        f"other jobs have written to {place} too, so no row was deleted; "
+        "to let the rows of all of them expire, add shared = true to the retention rule",
         code="table-taken",
     )
 
@@ -172,7 +173,7 @@ def explain_kept_rows(place: str) -> str:
 
 def explain_missed_deletes(place: str, rows: int, remedy: str) -> str:
     """Return the warning of a sink whose first run with `on_delete` has left rows that its source does not have."""
-    count = "1 row" if rows == 1 else f"{rows:,} rows"
+    count = format_count(rows, "row")
     return (
         f"{place} keeps {count} that this source lacks: on_delete spares other writers' rows, and those "
         f"gone before it was set; delete the latter, or if nothing else writes there, {remedy}"

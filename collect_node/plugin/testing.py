@@ -159,11 +159,11 @@ async def check_source(
         whole = [await suite.check_shard(plan, size) for size in sizes]
         for size, records in zip(sizes, whole, strict=True):
             assert records == whole[0], (
-                f"shard {plan.key}: batch size {size} gives other records than batch size {sizes[0]}"
+                f"shard {plan.key}: batch size {size} gives other rows than batch size {sizes[0]}"
             )
         all_records += whole[0]
     if expected is not None:
-        assert count_records(all_records) == count_records(expected), "the records of all shards differ from `expected`"
+        assert count_records(all_records) == count_records(expected), "the rows of all shards differ from `expected`"
     if kind.limits_own_rate and all_records:
         assert suite.budget.taken, "collect: with limits_own_rate = True it must await context.budget.take()"
     return all_records
@@ -209,7 +209,7 @@ async def check_transform(make: Callable[[], Transform], options: Any, records: 
         transform = make()
         await transform.initialize(make_context(options))
         results.append(transform.apply(batch))
-        assert batch.records == list(records), "apply: it changes the records that it gets; it must make new ones"
+        assert batch.records == list(records), "apply: it changes the rows that it gets; it must make new ones"
     assert (results[0].start, results[0].end) == (batch.start, batch.end), "apply: it must keep the positions"
     assert results[0] == results[1], "apply: it gives something else the second time"
     return list(results[0].records)
@@ -259,7 +259,7 @@ class _SourceSuite:
         for batch in batches:
             rest = rest[len(batch.records) :]
             resumed = _list_records(await self.collect_batches(plan, _round_trip(batch.end, Any), size))
-            assert resumed == rest, f"shard {plan.key}: resuming from {batch.end!r} does not give the remaining records"
+            assert resumed == rest, f"shard {plan.key}: resuming from {batch.end!r} does not give the remaining rows"
         return records
 
     async def _check_cancellation(self, plan: ShardPlan, size: int) -> None:
@@ -273,9 +273,7 @@ class _SourceSuite:
     async def check_queue(self, plan: ShardPlan, size: int, expected: Sequence[Record] | None) -> list[Record]:
         """Return the records of a queue. Check that only unacknowledged records are delivered again."""
         records = _list_records(await self.collect_batches(plan, None, size))
-        assert expected is None or count_records(records) == count_records(expected), (
-            "the records differ from `expected`"
-        )
+        assert expected is None or count_records(records) == count_records(expected), "the rows differ from `expected`"
         second = await self.collect_batches(plan, None, size, acknowledged=1)
         assert count_records(_list_records(second)) == count_records(records), (
             "what is not acknowledged must come again"
@@ -301,9 +299,9 @@ class _SourceSuite:
                 f"shard {plan.key}: a batch starts at {batch.start!r}; it must start at {position!r}"
             )
             assert not (batch.records and _is_same_position(batch.end, batch.start)), (
-                f"shard {plan.key}: a batch has records but does not move the position {batch.end!r}"
+                f"shard {plan.key}: a batch has rows but does not move the position {batch.end!r}"
             )
-            assert all(isinstance(record, dict) for record in batch.records), "each record must be a dict"
+            assert all(isinstance(record, dict) for record in batch.records), "each row must be a dict"
             msgspec.json.encode(batch.records)
             position = batch.end
             batches.append(batch)
@@ -440,7 +438,7 @@ class _SinkSuite:
             cursor = self.checkpoint.max_cursor
             is_complete = None not in (count, cursor)
             assert is_complete or not isinstance(sink, Verifiable), "open: the checkpoint is incomplete"
-            assert count in (None, 25), f"open: committed_records is {count}; the sink stored 25 records"
+            assert count in (None, 25), f"open: committed_records is {count}; the sink stored 25 rows"
             assert cursor in (None, max_cursor), f"open: max_cursor is {cursor!r}, not {max_cursor!r}"
         await sink.write(_make_batch(self.records, 30, 40))
         await sink.commit(position, Checkpoint(40))
@@ -528,10 +526,10 @@ class _SinkSuite:
         stored = count_records(self._target.stored())
         wanted = count_records(expected)
         if self._make().effect is Effect.EXACTLY_ONCE:
-            assert stored == wanted, f"{name}: {sum(stored.values())} records stored, {len(expected)} written"
+            assert stored == wanted, f"{name}: {sum(stored.values())} rows stored, {len(expected)} written"
         else:
             missing = [record for record in wanted if record not in stored]
-            assert not missing, f"{name}: {len(missing)} records are missing"
+            assert not missing, f"{name}: {len(missing)} rows are missing"
 
 
 async def _expect_position_moved(sink: Sink, expected: Position, wanted: Position, *, to: Position) -> None:

@@ -21,7 +21,7 @@ class FrameKind(enum.IntEnum):
     """What a frame says.
 
     Attributes:
-        READY: The destinations were checked, so the caller may consume an iterable that it can read only once.
+        READY: The sinks were checked, so the caller may consume an iterable that it can read only once.
         ROWS: A list of dicts, as `collect_node.plugin.packing` encodes it.
         TABLE: An Arrow IPC stream.
         PAUSE: Sent instead of END by a copy with a limit, whose data may be endless. It has the `Schema` so far. The

@@ -193,12 +193,12 @@ class Cluster(msgspec.Struct, kw_only=True):
 
 
 class MeshOverview(Cluster, kw_only=True):
-    """The mesh and its recent past. `history`: records per second on all nodes together, oldest first, one value every
+    """The mesh and its recent past. `history`: rows per second on all nodes together, oldest first, one value every
     `history_step` seconds.
 
     - `role`: the role of your token.
     - `problems`: what the latest scan of all tasks has found, by cause. Besides the causes of alerts, it has
-      those that raise none: the rules "stopped" (streams), "warning" (of the last run), and "diff" for a requested
+      those that raise none: the rules "stopped" (tables), "warning" (of the last run), and "diff" for a requested
       comparison.
     - `scanned`: every live node has scanned its tasks and has answered, so `problems` is complete.
     """

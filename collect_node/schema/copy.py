@@ -41,7 +41,7 @@ class CopyResult(msgspec.Struct, kw_only=True):
     - `rows`: the rows that were written, including those of an interrupted call that this one has continued.
     - `dead_letters`: the number of rejected rows. `dead_letters_file` is a JSON Lines file that lists them.
     - `changed_values`: counts, by field and reason, of the values that could not be stored exactly.
-    - `left_out`: the objects of the source database that the destination lacks, by kind, such as
+    - `left_out`: the objects of the source database that the sink lacks, by kind, such as
       `{"view": ["totals"], "index": ["users(name)"]}`.
     - `replaced_types`: the columns that are stored as another type, such as `{"citext as text": ["users.handle"]}`.
     - `unlisted`: the kinds of objects that the source may hide from its user, so that `left_out` lacks them. Each has

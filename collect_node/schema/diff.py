@@ -25,7 +25,7 @@ class RowDifference(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class StreamDiff(msgspec.Struct, kw_only=True):
-    """The comparison of one table, collection or file with one sink. `name` is "" if the task has a single stream.
+    """The comparison of one table, collection or file with one sink. `name` is "" if the task has a single table.
 
     - `sink`: the index of the sink in the task. `site`: for a task with `sites`, the one that was compared.
     - `rows`, `sink_rows`: how many were read from the source, after the transforms, and from the sink.
@@ -37,8 +37,8 @@ class StreamDiff(msgspec.Struct, kw_only=True):
     - `examples`: a few rows of the kinds "kept" and "unsettled".
     - `rejected`: rows that cannot be read or transformed, so that a run makes them dead letters.
     - `differences`: the rows that differ, up to a limit. `truncated` says that there are more.
-    - `error`: why the stream, or a part of it, was not compared.
-    - `losses`: what a repair would destroy. The stream is then repaired only with a confirmation.
+    - `error`: why the table, or a part of it, was not compared.
+    - `losses`: what a repair would destroy. The table is then repaired only with a confirmation.
     """
 
     name: str = ""

@@ -19,9 +19,9 @@ class StreamResult(msgspec.Struct, kw_only=True):
 class RunResult(msgspec.Struct, kw_only=True):
     """What a run has done. If several tasks were awaited, such as those of `sinks`, the counts are their sums.
 
-    - `state`: "succeeded", "partial" (there are dead letters, or some streams failed), "failed" or "cancelled". Until
+    - `state`: "succeeded", "partial" (there are dead letters, or some tables failed), "failed" or "cancelled". Until
       the run ends it is "pending", "scheduled", "running" or "paused". Of several tasks, the worst state counts.
-    - `records`, `dead_letters`: the numbers of records that were written, and that were rejected.
+    - `records`, `dead_letters`: the numbers of rows that were written, and that were rejected.
     - `seconds`: the time from the start of the run to its end.
     - `changed_values`: counts, by field and reason, of the values that could not be stored exactly.
     - `error`, `code`, `remedy`: why the run did not succeed, a short and stable word for that, and what to do.
@@ -48,7 +48,7 @@ class RunResult(msgspec.Struct, kw_only=True):
 
 
 class TargetLatency(msgspec.Struct, kw_only=True):
-    """How long a run has waited for its source or its sinks, in milliseconds for 1,000 records.
+    """How long a run has waited for its source or its sinks, in milliseconds for 1,000 rows.
 
     `mean_ms` covers all shards, and `worst_ms` the slowest one. The sinks of one task are measured together.
     """
@@ -60,7 +60,7 @@ class TargetLatency(msgspec.Struct, kw_only=True):
 
 
 class NodeTime(msgspec.Struct, kw_only=True):
-    """The shards that a node has run, with the records that they have read and the seconds that they took."""
+    """The shards that a node has run, with the rows that they have read and the seconds that they took."""
 
     node: str
     shards: int
@@ -69,7 +69,7 @@ class NodeTime(msgspec.Struct, kw_only=True):
 
 
 class ShardTime(msgspec.Struct, kw_only=True):
-    """The records that a shard has read, and the seconds that its last attempt took."""
+    """The rows that a shard has read, and the seconds that its last attempt took."""
 
     shard: str
     attempts: int

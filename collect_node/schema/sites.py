@@ -45,8 +45,8 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     - `task`, `name`, `created_ms`: the id, the name and the submit time of the task in the main mesh.
     - `spec`: its canonical form, without the parts that concern the main mesh, such as `sink` and `placement`.
     - `generation`: rises when the site must start over, after an edit or `collect run --full-refresh`.
-    - `refreshes`: counts only the latter. It allows the site to discard undelivered records that the sink refuses.
-    - `stream_refreshes`: for each name or pattern of streams, a number that rises when they must start over.
+    - `refreshes`: counts only the latter. It allows the site to discard undelivered rows that the sink refuses.
+    - `stream_refreshes`: for each name or pattern of tables, a number that rises when they must start over.
     - `runs`, `retries`, `replays`, `accepts`: numbers that rise with each `collect run`, `collect task retry`, replay
       of dead letters and `collect run --accept-sink`. A site acts once on a number that it has not seen.
     - `admissions`: the same for `collect run --accept-new`. `reloads`: the same for `collect run --reload`.
@@ -77,7 +77,7 @@ class Backlog(msgspec.Struct, kw_only=True, omit_defaults=True):
     - `records`, `bytes`: in its buffer. The bytes are compressed.
     - `current_at`: the sink has everything that the site had collected at this time.
     - `delivered_records`, `delivered_at`: the total so far, and the time of the last delivery.
-    - `refused`: the records that the sink has refused so far. They are dead letters at the site.
+    - `refused`: the rows that the sink has refused so far. They are dead letters at the site.
     - `error`, `code`: why the delivery fails. `blocked`: it will not succeed until somebody acts.
     - `notice`, `notice_at`: the last event that the user must know of, such as a restore from an old disk image.
     - `sealed_error`: the reason for `error`, which the main mesh has encrypted for itself.
@@ -103,7 +103,7 @@ class Backlog(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """How one assignment is doing at a site. It contains no values of records.
+    """How one assignment is doing at a site. It contains no values of rows.
 
     - `task`: the id in the main mesh.
     - `state`: that of the task at the site, or "refused" if the site cannot or may not run it.

@@ -43,8 +43,8 @@ PluginTable = dict[str, Any]
 SinkTables = Annotated[
     list[PluginTable],
     about(
-        "Where the records go: `plugin`, its options, for some plugins `key` and `mode`, and optionally its own "
-        "`placement`. One table, or a list of tables. Required, unless there are `sinks`.",
+        "Where the rows go: `plugin`, its options, for some plugins `key` and `mode`, and optionally its own "
+        "`placement`. One section, or a list of them. Required, unless there are `sinks`.",
         [{"plugin": "jsonl", "path": "out/sales"}],
         max_length=MAX_SINKS,
         extra_json_schema={"type": ["object", "array"]},
@@ -55,7 +55,7 @@ SinkTables = Annotated[
 class RangeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Which part of the data to collect. Required if `mode` is `"range"`."""
 
-    field: Annotated[str, about("The field of a record that the range applies to.", "time_hour")]
+    field: Annotated[str, about("The field of a row that the range applies to.", "time_hour")]
     from_: Annotated[Bound, about("Where the range begins. This value is included.", "2013-03-01")] = msgspec.field(
         name="from"
     )
@@ -64,9 +64,9 @@ class RangeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_d
 
 
 class IncrementalSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """How to find the records that are new since the last run. Required if `mode` is `"incremental"`.
+    """How to find the rows that are new since the last run. Required if `mode` is `"incremental"`.
 
-    A queue and a change stream need no such table.
+    A queue and a change stream need no such section.
     """
 
     field: Annotated[str, about("A field that grows, such as a change time or an id.", "updated_at")]
@@ -76,7 +76,7 @@ class IncrementalSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, 
     lag: Annotated[
         Seconds | None,
         about(
-            "How far each run goes back before the last value, to find records that arrived late. "
+            "How far each run goes back before the last value, to find rows that arrived late. "
             "Every sink needs a `key`, unless the source is `sql` or `mongodb`.",
             "1m",
         ),
@@ -84,22 +84,22 @@ class IncrementalSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, 
 
 
 class StreamSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The settings of one stream, such as a table of a schema. The name may have wildcards: `[streams."audit_*"]`."""
+    """The settings of one table of the source. The name may have wildcards: `[streams."audit_*"]`."""
 
     cursor: Annotated[
-        str | None, about("The field that grows in this stream. By default `incremental.field`.", "id")
+        str | None, about("The field that grows in this table. By default `incremental.field`.", "id")
     ] = None
     key: Annotated[
         list[str] | None,
         about(
-            "The fields that identify a record, as they are named after the transforms. By default the primary key.",
+            "The fields that identify a row, as they are named after the transforms. By default the primary key.",
             ["tenant", "id"],
         ),
     ] = None
     mode: Annotated[
         Literal["full", "incremental", "append", "upsert", "replace"] | None,
         about(
-            "`full` and `incremental` say how the stream is read. `append` and `upsert` say how the sinks write it. "
+            "`full` and `incremental` say how the table is read. `append` and `upsert` say how the sinks write it. "
             "`replace` reads it in full and replaces the earlier result.",
             "full",
         ),
@@ -107,14 +107,12 @@ class StreamSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     transform: Annotated[
         list[PluginTable],
         about(
-            "Transforms for this stream only. They run after those of the task.",
+            "Transforms for this table only. They run after those of the task.",
             [{"plugin": "fields", "mask": {"email": "redact"}}],
             max_length=64,
         ),
     ] = []
-    skip: Annotated[bool | None, about("`true` leaves the stream out. It keeps its cursor and its result.", True)] = (
-        None
-    )
+    skip: Annotated[bool | None, about("`true` leaves the table out. It keeps its cursor and its result.", True)] = None
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -122,7 +120,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     rate: Annotated[
         PerSecond | None,
-        about("Records a second on all nodes together. The source `http` counts requests.", "50/s"),
+        about("Rows a second on all nodes together. The source `http` counts requests.", "50/s"),
     ] = None
     rate_key: Annotated[
         Name | None,
@@ -151,7 +149,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     batch_records: Annotated[
         Count | None,
         about(
-            "Records that are read and written together. By default 500 for CSV, JSON and SQL, otherwise 2000.",
+            "Rows that are read and written together. By default 500 for CSV, JSON and SQL, otherwise 2000.",
             500,
         ),
     ] = None
@@ -184,7 +182,7 @@ class PlacementSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Which nodes may run the task. By default every node that has its plugins, secrets and folders.
 
     `[source]` and each `[sink]` can have a `placement` with the same keys, which replaces this one for them. If no node
-    can run both, the records travel between two nodes.
+    can run both, the rows travel between two nodes.
     """
 
     region: Annotated[Region | None, about("Keep the task in this region and run it there.", "eu")] = None
@@ -196,10 +194,10 @@ class PlacementSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 class ErrorPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """What happens to a record that cannot be read or written."""
+    """What happens to a row that cannot be read or written."""
 
     dead_letters: Annotated[
-        bool, about("`true` puts the record aside as a dead letter. `false` makes the run fail.", False)
+        bool, about("`true` puts the row aside as a dead letter. `false` makes the run fail.", False)
     ] = True
     max: Annotated[int, about("The run fails if it has more dead letters than this.", 100, ge=0, le=100_000_000)] = (
         10_000
@@ -212,13 +210,13 @@ class Expectations(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     records: Annotated[
         Annotated[int, Meta(ge=0)] | None,
         about(
-            "The minimum number of records. A run with fewer fails, and the earlier result stays. Without this key, an "
+            "The minimum number of rows. A run with fewer fails, and the earlier result stays. Without this key, an "
             "empty file or response never replaces earlier rows; `0` allows that.",
             1000,
         ),
     ] = None
     max_records: Annotated[
-        Count | None, about("A run that reads more records is published, and raises an alert.", 50_000)
+        Count | None, about("A run that reads more rows is published, and raises an alert.", 50_000)
     ] = None
     deadline: Annotated[
         Timeout | None,
@@ -232,7 +230,7 @@ class Expectations(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     consumed: Annotated[
         bool,
         about(
-            "`true`: another program moves or deletes the published records, so the task does not stop if they are "
+            "`true`: another program moves or deletes the published rows, so the task does not stop if they are "
             "missing from its sink.",
             True,
         ),
@@ -269,7 +267,7 @@ class DiffSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class StepSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Something to do after a run has published its records. A step has either `sql` or `program`."""
+    """Something to do after a run has published its rows. A step has either `sql` or `program`."""
 
     sql: Annotated[
         str | None, about("SQL statements to run in the task's SQL sink, separated by semicolons.", "ANALYZE orders")
@@ -318,7 +316,7 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     source: Annotated[
         PluginTable,
         about(
-            "Where the records come from: `plugin`, the options of that plugin, and optionally its own `placement`.",
+            "Where the rows come from: `plugin`, the options of that plugin, and optionally its own `placement`.",
             {"plugin": "csv", "path": "sales.csv"},
         ),
     ]
@@ -376,7 +374,7 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     transform: Annotated[
         list[PluginTable],
         about(
-            "Plugins that change the records on their way, in order.",
+            "Plugins that change the rows on their way, in order.",
             [{"plugin": "fields", "drop": ["notes"]}],
             max_length=64,
         ),
@@ -395,7 +393,7 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     ] = {}
     combine_streams: Annotated[
         bool,
-        about("`true` collects all streams as one: with one cursor, key and mode, and published together.", True),
+        about("`true` collects all tables as one: with one cursor, key and mode, and published together.", True),
     ] = False
     after: Annotated[
         list[TaskName],
@@ -404,7 +402,7 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     steps: Annotated[
         list[StepSpec],
         about(
-            "SQL or programs to run, in order, after each run has published its records.",
+            "SQL or programs to run, in order, after each run has published its rows.",
             [{"sql": "ANALYZE orders"}],
             max_length=MAX_STEPS,
         ),
@@ -413,7 +411,7 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     sites: Annotated[
         dict[str, str] | None,
         about(
-            "Run the task at every site that has all these labels, and write its records to the sink from this mesh. "
+            "Run the task at every site that has all these labels, and write its rows to the sink from this mesh. "
             "`{}` selects all sites of the tenant.",
             {"kind": "shop"},
         ),
@@ -434,7 +432,7 @@ class TaskFile(NewTask, kw_only=True, forbid_unknown_fields=True, omit_defaults=
     sinks: Annotated[
         dict[Name, PluginTable],
         about(
-            "Instead of `sink`: a table for each of several sinks. Each gets all records, at its own pace.",
+            "Instead of `sink`: a section for each of several sinks. Each gets all rows, at its own pace.",
             {"archive": {"plugin": "jsonl", "path": "out/archive"}},
             max_length=MAX_SINKS,
         ),

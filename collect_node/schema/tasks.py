@@ -18,7 +18,7 @@ QUARANTINED = "quarantined"
 
 
 class RecordCounts(msgspec.Struct):
-    """What happened to the records of a run or shard.
+    """What happened to the rows of a run or shard.
 
     `skipped` were dropped by a transform. `dead` were rejected and kept as dead letters. `dropped` counts, by reason,
     those that the source left out. `changed_values` counts, by field and reason, values that were not stored exactly.
@@ -50,7 +50,7 @@ class ForecastRange(msgspec.Struct, frozen=True):
 class Forecast(msgspec.Struct, kw_only=True):
     """What earlier runs predict for the current run, or for the next one if none is running.
 
-    - `records`, `seconds`: how many records it reads from the source, and how long it takes.
+    - `records`, `seconds`: how many rows it reads from the source, and how long it takes.
     - `ends_in`: seconds from now until it ends, or null if no run is planned.
     - `learning`: there are too few runs yet to detect anomalies.
     """
@@ -65,9 +65,9 @@ class Run(msgspec.Struct, kw_only=True):
     """One execution of a task.
 
     - `shards`: the number of its shards in each state.
-    - `progress`, `rate`, `eta_s`: the share that is done (0 to 1), records per second, and estimated seconds left.
+    - `progress`, `rate`, `eta_s`: the share that is done (0 to 1), rows per second, and estimated seconds left.
       A run that has failed or never ends has no progress.
-    - `new_fields`: for each stream, the fields that no earlier run had. It needs the transform `schema`.
+    - `new_fields`: for each table, the fields that no earlier run had. It needs the transform `schema`.
     - `held_back`: the new tables and columns that it has left out, because the task masks or drops a field.
     - `schema_changes`: the columns that it has added to the sinks, or widened there.
     - `error_code`: a short, stable word for the cause of `error`, once the run has ended.
@@ -115,15 +115,15 @@ class PrunedRuns(msgspec.Struct):
 
 
 class StreamStatus(msgspec.Struct, kw_only=True):
-    """One stream of a task, such as a table, in the last run that was planned. `name` is "" if the task has only one.
+    """One table of a task, in the last run that was planned. `name` is "" if the task has only one.
 
-    - `state`: that of a run, or "skipped", or "missing" if the source does not have the stream.
+    - `state`: that of a run, or "skipped", or "missing" if the source does not have the table.
     - `mode`, `write_modes`: how it is read ("full" or "incremental"), and how each sink writes it.
-    - `key`: the fields by which the sinks recognise its records.
+    - `key`: the fields by which the sinks recognise its rows.
     - `cursor_field`, `cursor`: the field that grows, and the value after which the next run continues.
     - `label`: what stands for `{stream}` in the sinks, if that is not the name.
     - `warnings`: why it is collected differently from the rest of the task.
-    - `dead_letters`: its rejected records of all runs that still wait to be replayed or discarded.
+    - `dead_letters`: its rejected rows of all runs that still wait to be replayed or discarded.
     """
 
     name: str
@@ -193,7 +193,7 @@ MAX_RECENT_RUNS = 12
 
 
 class RecentRun(msgspec.Struct):
-    """How a run has ended, when, and how many records it has written."""
+    """How a run has ended, when, and how many rows it has written."""
 
     state: str
     finished_at: str
@@ -250,7 +250,7 @@ class Task(msgspec.Struct, kw_only=True):
       shards still commit), "retrying", "waiting", "last-run", or "" for any other.
     - `status`: how it is doing. This is the state, unless one of these says more: "healthy" (it waits for its next run,
       and the last one has copied everything), "streaming", "partial", "late", "retrying", "failing" or "blocked".
-    - `copied_at`: the start of the last run in which no stream has failed. A replay of dead letters does not count.
+    - `copied_at`: the start of the last run in which no table has failed. A replay of dead letters does not count.
     - `revision`: grows when the task is changed. Send it as If-Match to detect a concurrent change.
     - `steward`: the id of the node that schedules it.
     - `lag_s`: the age of a scheduled task's data, in seconds since its last good run began.
@@ -258,7 +258,7 @@ class Task(msgspec.Struct, kw_only=True):
     - `late_s`: the seconds by which a run is overdue.
     - `last_run`, `last_error`: the state and error of the last run that has ended, even while the next one runs.
       `last_fault`: that error as a value.
-    - `dead_letters`: the rejected records of all runs that still wait to be replayed or discarded.
+    - `dead_letters`: the rejected rows of all runs that still wait to be replayed or discarded.
     - `streams`: one entry for each table or collection. It is filled only when a single task is read.
     - `started_run`: in the answer to a run, a retry or a repeated submit, the id of the run that the request started.
     - `changes`: the lag and the tables of a task with change data capture, from its first checkpoint on.
@@ -343,10 +343,10 @@ class SubmitPlan(msgspec.Struct, kw_only=True):
     - `task`, `changes`: the id of the existing task, and its current and new values by JSON pointer.
     - `runs_at`: the time of the first run, or null for at once.
     - `ranges`, `since`: the parts of the range that are missing, or the cursor at which an incremental run begins.
-    - `sinks`: where the records would go.
+    - `sinks`: where the rows would go.
     - `streams`: those of the existing task, with the cursors at which the run begins.
     - `nodes`: the names of the live nodes that could run the task now.
-    - `shards`: the number of shards that the source is asked to cut a stream into. It decides when a run starts, and
+    - `shards`: the number of shards that the source is asked to cut a table into. It decides when a run starts, and
       makes fewer for little data. Null if `range.step` decides.
     - `limits`: those that the task sets.
     - `losses`: the rows of a deleted task of this name that the new one would replace. They need `yes=true`.
@@ -496,14 +496,14 @@ class LogEntry(msgspec.Struct):
 
 
 class StreamDetail(StreamStatus, kw_only=True):
-    """One stream of a task over all runs that are kept.
+    """One table of a task over all runs that are kept.
 
     With change data capture, `mode` is "changes", and `state` can be "streaming", "loading", "stopped" or "dropped".
 
     - `status`: how it is doing now. This is the state, unless it is "retrying", it is "partial" because dead letters
       wait, or its task is "paused", "blocked", "late" or "cancelled". It is "outdated" if an edit makes the next run
       start over, and "held back" until the user accepts the new table or its new columns.
-    - `rows`, `rows_since`: the records written since the stream was last loaded in full, and the start of the first
+    - `rows`, `rows_since`: the rows written since the table was last loaded in full, and the start of the first
       run that is counted. A row that was updated counts again.
     - `copied_at`: the copy has the source's data as of this time.
     - `lag_s`: with change data capture, the seconds by which the copy is behind the source.
@@ -528,9 +528,9 @@ StreamTone = Literal["failed", "warning", "paused", "running", "idle", "good"]
 
 
 class StreamSummary(msgspec.Struct, kw_only=True):
-    """One stream in the list of the streams of all tasks. A task with `sites`, or without a run, has one entry.
+    """One entry in the list of the tables of all tasks. A task with `sites`, or without a run, has one entry.
 
-    - `name`: "" if the task has only one stream.
+    - `name`: "" if the task has only one table.
     - `task`, `task_name`: the id and the name of its task.
     - `status`, `copied_at`, `lag_s`, `error`, `dead_letters`: as in `StreamDetail`. With `sites`, they are those of
       the worst site. The status is "differs" if the last comparison has found differences.
@@ -551,11 +551,11 @@ class StreamSummary(msgspec.Struct, kw_only=True):
 
 
 class StreamPage(ResultPage, kw_only=True):
-    """A page of the streams of all tasks.
+    """A page of the tables of all tasks.
 
-    - `tones`: the number of streams with each tone, among all that match the search.
+    - `tones`: the number of tables with each tone, among all that match the search.
     - `statuses`: the same for each status, problems first.
-    - `unsorted`: streams are absent, because a node has more than 2000 tasks. Filter them by `task`.
+    - `unsorted`: tables are absent, because a node has more than 2000 tasks. Filter them by `task`.
     """
 
     items: list[StreamSummary]
@@ -569,7 +569,7 @@ class EditPlan(msgspec.Struct, kw_only=True):
     - `revision`: that of the task with which the new spec was compared. Send it as If-Match to apply the change.
     - `changes`: the current and the new values by JSON pointer.
     - `effects`: what happens after the change, as sentences.
-    - `starts_over`: the task, or some of its streams, would be collected again from the beginning.
+    - `starts_over`: the task, or some of its tables, would be collected again from the beginning.
     - `losses`: what the change would destroy. If there are any, it needs `yes=true`.
     """
 
@@ -598,9 +598,9 @@ class FailureSummary(msgspec.Struct, kw_only=True):
 
 
 class DeadLetterItem(msgspec.Struct, kw_only=True):
-    """A record that was rejected. Edit `record` and replay it with `retry`.
+    """A row that was rejected. Edit `record` and replay it with `retry`.
 
-    `column` is the field of the record that `reason` names, if it names one. `cause` is the id of its group.
+    `column` is the field of the row that `reason` names, if it names one. `cause` is the id of its group.
     A value that the task masks or drops is shown as `***`. If you leave it so, a replay uses the stored value.
     """
 
@@ -622,7 +622,7 @@ class DeadLetterItem(msgspec.Struct, kw_only=True):
 
 
 class DeadLetterGroup(msgspec.Struct, kw_only=True):
-    """The dead letters of one stream and column that were rejected for one `cause`. `reason` is that of the first."""
+    """The dead letters of one table and column that were rejected for one `cause`. `reason` is that of the first."""
 
     cause: str
     stream: str
@@ -643,7 +643,7 @@ class Coverage(msgspec.Struct, kw_only=True):
     are sorted, include their start and exclude their end.
 
     `span` reaches over all that was collected or requested, and `missing` has the gaps in it.
-    `streams`: if each stream has a cursor of its own, these cursors by the name of the stream.
+    `streams`: if each table has a cursor of its own, these cursors by the name of the table.
     """
 
     task: str
@@ -677,7 +677,7 @@ class TaskExplanation(msgspec.Struct, kw_only=True):
 class Finding(msgspec.Struct, kw_only=True, omit_defaults=True):
     """One inconsistency that `collect cluster verify` found. If it was not `repaired`, `remedy` says what to do.
 
-    `kind` is log, archive, replica, content, part, manifest, records, coverage or store, or "unchecked" if something
+    `kind` is log, archive, replica, content, part, manifest, rows, coverage or store, or "unchecked" if something
     could not be read.
     """
 

@@ -53,7 +53,7 @@ groups:
         expr: sum by (tenant) (rate(collect_records_dead_total[15m])) > 0.01 * sum by (tenant) (rate(collect_records_read_total[15m]))
         labels: { severity: warning }
         annotations:
-          summary: "Over 1 % of the records of {{ $labels.tenant }} are set aside. Run `collect task errors TASK`."
+          summary: "Over 1 % of the rows of {{ $labels.tenant }} are set aside. Run `collect task errors TASK`."
 
       - alert: BacklogStands
         expr: sum(collect_tasks{state="pending"}) > 0 and sum(increase(collect_runs_total[15m])) == 0

@@ -4,7 +4,7 @@ OVERVIEW = {
     "Everyday commands": {
         "copy": "Copy files, tables or an API to a sink. Needs no node.",
         "connections": "Save the address and credentials of a database under a name.",
-        "try": "Preview the records and column types of a task file.",
+        "try": "Preview the rows and column types of a task file.",
         "submit": "Send task files to a node, to run once or on a schedule.",
         "run": "Start a run of a task now.",
         "list": "List tasks and their states.",

@@ -37,6 +37,8 @@ COLOURS = {
     "cancelled": 90,
 }
 """ANSI colours of states. Other words have none."""
+HEADINGS = {"stream": "table", "records": "rows", "steward": "scheduler"}
+"""What people read for the columns that csv and the API spell differently."""
 
 
 def should_use_colour() -> bool:
@@ -74,13 +76,16 @@ def print_result(answer: Any, rows: Sequence[Mapping[str, Any]], form: OutputFor
         print(format_table(rows, colour=should_use_colour()))
 
 
-def format_table(rows: Sequence[Mapping[str, Any]], *, colour: bool = False) -> str:
+def format_table(
+    rows: Sequence[Mapping[str, Any]], *, colour: bool = False, headings: Mapping[str, str] = HEADINGS
+) -> str:
     """Format rows as aligned columns, with numbers to the right. Without rows, return "nothing found"."""
     if not rows:
         return "nothing found"
     names = [name for name in rows[0] if any(row[name] is not None for row in rows)]
     cells = [[_format_cell(row[name]) for name in names] for row in rows]
-    widths = [max(len(name), *(len(line[i]) for line in cells)) for i, name in enumerate(names)]
+    head = [headings.get(name, name).upper() for name in names]
+    widths = [max(map(len, column)) for column in zip(head, *cells, strict=True)]
     numeric = [all(isinstance(row[name], int | float | None) for row in rows) for name in names]
 
     def format_line(texts: Sequence[str]) -> str:
@@ -89,7 +94,7 @@ def format_table(rows: Sequence[Mapping[str, Any]], *, colour: bool = False) -> 
             for text, width, right in zip(texts, widths, numeric, strict=True)
         ).rstrip()
 
-    return "\n".join(map(format_line, [[name.upper() for name in names], *cells]))
+    return "\n".join(map(format_line, [head, *cells]))
 
 
 def format_pairs(pairs: Mapping[str, Any], *, colour: bool = False) -> str:

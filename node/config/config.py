@@ -442,7 +442,7 @@ class UpstreamConfig(msgspec.Struct, frozen=True, kw_only=True):
     buffer_size: Annotated[
         int,
         about(
-            "The most disk space for records that wait for delivery. When it is used up, collection waits.",
+            "The most disk space for rows that wait for delivery. When it is used up, collection waits.",
             title="size",
         ),
         v.parse_positive_size,

@@ -187,9 +187,7 @@ class _SinkProxy:
 
 def _restore_refusals(refused: Sequence[RefusedRecord], sent: dict[int, Sequence[Record]]) -> CollectError:
     if foreign := next((refusal for refusal in refused if refusal.request not in sent), None):
-        return Permanent(
-            f"faulty plugin: it rejected a record that it did not receive ({foreign.reason})", code="plugin"
-        )
+        return Permanent(f"faulty plugin: it rejected a row that it did not receive ({foreign.reason})", code="plugin")
     return RecordsRefused(
         [RecordError(sent[refusal.request][refusal.index], refusal.reason, code=refusal.code) for refusal in refused]
     )

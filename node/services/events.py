@@ -216,7 +216,7 @@ class EventService(Service):
     ) -> web.StreamResponse:
         """Stream the changes of nodes and tasks as server-sent events.
 
-        By default a node reports the tasks that it stewards (`steward` of a task). The kinds of events are `task` (its
+        By default a node reports the tasks that it schedules (`steward` of a task). The kinds of events are `task` (its
         `state`), `batch` (when more than 16 small tasks end together: their count and the first), `member`, `settings`,
         `settings-conflict` and `reset`.
 

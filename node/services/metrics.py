@@ -159,9 +159,9 @@ def _measure_task(task: Task) -> Iterator[Metric]:
         values |= {
             "run_failed": ("1 if the last run that ended has failed.", task.last_run == "failed"),
             "dead_letters": ("Dead letters of all runs that wait to be replayed.", task.dead_letters),
-            "run_records": ("Records that the latest run has written.", run.records.written),
+            "run_records": ("Rows that the latest run has written.", run.records.written),
             "sink_bytes_per_day": ("Bytes written into lake tables in the last 24 hours.", run.sink_bytes_per_day),
-            "run_dead_letters": ("Records that the latest run has set aside.", run.records.dead),
+            "run_dead_letters": ("Rows that the latest run has set aside.", run.records.dead),
         }
         if run.started_at:
             took = datetime.fromisoformat(run.finished_at or task.as_of) - datetime.fromisoformat(run.started_at)
@@ -178,7 +178,7 @@ def _measure_site(site: Site) -> Iterator[Metric]:
     values: dict[str, tuple[str, float | None]] = {
         "online": ("1 if the site reports, 0 if it is offline.", site.state == "online" if seen else None),
         "last_seen_timestamp_seconds": ("Unix time at which the site was last seen.", seen),
-        "backlog_records": ("Records that the site has collected, but not delivered.", site.backlog_records),
+        "backlog_records": ("Rows that the site has collected, but not delivered.", site.backlog_records),
         "backlog_bytes": ("Compressed bytes that the site has collected, but not delivered.", site.backlog_bytes),
         "data_age_seconds": (
             "Age of the site's data in the sink, for its task that is furthest behind.",

@@ -118,7 +118,7 @@ class ThroughputService(Service):
 
     @get("/v1/history", role="viewer")
     async def read_history(self, span: Span = "hour") -> History:
-        """Get records, bytes and runs per second, by region.
+        """Get rows, bytes and runs per second, by region.
 
         An hour has steps of five seconds, a day of a minute, and a month of an hour.
 

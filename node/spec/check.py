@@ -474,7 +474,7 @@ def _check_lag(spec: TaskSpec, registry: Registry, problems: SpecProblems, *, so
     if spec.incremental is not None and spec.incremental.lag is not None and not all(map(has_key, spec.sink)):
         problems.add(
             "/incremental/lag",
-            "lag reads recent records again, so every sink needs a key to recognise them",
+            "lag reads recent rows again, so every sink needs a key to recognise them",
             value=spec.incremental.lag,
             remedy='give each sink key = ["..."], or leave out lag',
         )
@@ -557,7 +557,7 @@ def _check_source_sharing(spec: TaskSpec, source: type[Source] | None, problems:
     if "." in (spec.name or "") and not (source or Source).replayable:
         problems.add(
             "/source/plugin",
-            "gives each record only once, so each of the 'sinks' would get a part of the records",
+            "gives each row only once, so each of the 'sinks' would get a part of the rows",
             value=spec.source["plugin"],
             remedy="write [[sink]] for each sink instead of [sinks.NAME]: a run then reads the source once for all",
         )

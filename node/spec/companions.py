@@ -81,9 +81,9 @@ def parse_part(part: str) -> tuple[int, str]:
 def explain_incomparable(source: type[Source]) -> str:
     """Say why a source cannot be read again for a comparison; "" if it can."""
     if not source.replayable:
-        return "its source gives each record only once"
+        return "its source gives each row only once"
     if not (source.captures_changes or source.modes & {"full", "range"}):
-        return "its source gives only new records, and cannot be read in full"
+        return "its source gives only new rows, and cannot be read in full"
     return ""
 
 

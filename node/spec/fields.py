@@ -33,7 +33,7 @@ def check_fields(steps: Sequence[TransformStep], sink: PluginTable, pointer: str
                 f"{pointer}/{option}",
                 f"names the field {redact_value(field)!r}, which {error.args[0]}",
                 value=field,
-                remedy="name a field that the records have after the transforms",
+                remedy="name a field that the rows have after the transforms",
             )
 
 

@@ -189,7 +189,7 @@ class PluginChecker:
             # With a key, a run reads from the cursor inclusive, so that records with equal values are not lost.
             problems.add(
                 f"{pointer}/key",
-                "an appending sink with a key would store the records at the cursor twice",
+                "an appending sink with a key would store the rows at the cursor twice",
                 allowed='mode = "upsert"' if "upsert" in traits.modes else "no key",
                 remedy='use mode = "upsert" if the sink supports it, or leave out key',
             )
@@ -209,9 +209,7 @@ class PluginChecker:
             problem = f"the sink {table['plugin']!r} cannot replace partitions"
             remedy = "upsert by a key, or write into an SQL database or a partitioned folder"
         elif spec.mode != "full" or source.compares_runs or not source.replayable:
-            problem = (
-                "with a cursor, a range or a stream of changes, a part of the rows would replace a whole partition"
-            )
+            problem = "with a cursor, a range or a change stream, a part of the rows would replace a whole partition"
         elif spec.limit is not None:
             problem = "with a limit, a sample would replace a whole partition"
         elif spec.sites is not None:
@@ -484,7 +482,7 @@ def _check_sink_keys(
     elif key and "upsert" not in modes:
         problems.add(
             f"{pointer}/key",
-            f"the sink {table['plugin']!r} cannot recognise records by a key, so it may store some of them twice",
+            f"the sink {table['plugin']!r} cannot recognise rows by a key, so it may store some of them twice",
             value=key,
             remedy=str(Phrase("drop-key", "leave out key, or take a sink that can upsert, such as sqlite")),
         )
@@ -492,7 +490,7 @@ def _check_sink_keys(
         problems.add(
             f"{pointer}/key",
             "upsert needs a key",
-            remedy=str(Phrase("add-key", 'add key = ["..."]')) + ", the fields that identify a record",
+            remedy=str(Phrase("add-key", 'add key = ["..."]')) + ", the fields that identify a row",
         )
     given = table.pop("mode", None)
     if mode != "append" or (given is not None and (full or (source_keys and "upsert" in modes))):

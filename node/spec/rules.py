@@ -75,7 +75,7 @@ def _check_ignored_keys(spec: TaskSpec, problems: SpecProblems) -> None:
     if not spec.errors.dead_letters and spec.errors.max not in (0, _DEFAULTS["errors"].max):
         problems.add(
             "/errors/max",
-            "has no effect with dead_letters = false, because the first bad record fails the run",
+            "has no effect with dead_letters = false, because the first bad row fails the run",
             remedy="remove one of them",
         )
     retry = spec.retry

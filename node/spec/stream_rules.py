@@ -28,9 +28,9 @@ def check_streams(
     several = streams.has_several_streams(spec, source)
     separate = several and not spec.combine_streams and spec.mode != "range"
     if spec.combine_streams and not several:
-        problems.add("/combine_streams", "has no effect, because the source has a single stream", remedy="remove it")
+        problems.add("/combine_streams", "has no effect, because the source has a single table", remedy="remove it")
     if spec.streams and not separate:
-        reason = "all streams are collected as one" if several else "the source has a single stream"
+        reason = "all tables are collected as one" if several else "the source has a single table"
         remedy = "use [incremental], [[transform]] and the key and mode of [sink] instead"
         problems.add("/streams", f"has no effect, because {reason}", remedy=remedy)
     if source.captures_changes and len(spec.sink) > 1:
@@ -54,7 +54,7 @@ def check_streams(
             ):
                 _check_shared_queue(table, pointer, problems)
             elif separate and not label and (remedy := streams.explain_shared_sink(table, plugins.registry)):
-                problems.add(pointer, "would mix the records of several streams", remedy=remedy)
+                problems.add(pointer, "would mix the rows of several tables", remedy=remedy)
             elif (
                 separate and source.captures_changes and not (is_file or sink.separates_streams or sink.mirrors_changes)
             ):
@@ -160,7 +160,7 @@ def _check_unnamed_stream(
     """Refuse `{stream}` where neither the node nor the sink can fill it in."""
     for option in table:
         if option not in sink.stream_options and streams.has_placeholder({option: table[option]}):
-            reason = "all streams are collected as one" if combined else "the source does not name its stream"
+            reason = "all tables are collected as one" if combined else "the source does not name its table"
             remedy = "remove combine_streams" if combined else 'set stream = "NAME" in [source]'
             message = f"has {STREAM_PLACEHOLDER}, but {reason}"
             problems.add(f"{pointer}/{escape_pointer(option)}", message, remedy=remedy)
@@ -171,7 +171,7 @@ def _check_read_mode(spec: TaskSpec, rule: StreamSpec, pointer: str, problems: S
         problems.add(
             f"{pointer}/{'cursor' if rule.cursor else 'mode'}",
             "needs an incremental task",
-            remedy='set mode = "incremental" for the task; streams without a cursor are still copied in full',
+            remedy='set mode = "incremental" for the task; tables without a cursor are still copied in full',
         )
     elif rule.cursor and rule.mode in ("full", "replace"):
         problems.add(f"{pointer}/cursor", f'has no effect with mode = "{rule.mode}"', remedy="remove one of them")

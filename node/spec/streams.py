@@ -43,7 +43,7 @@ _PATH_OPTION = re.compile(r"(.*_)?(path|url|file|folder|dir|directory|prefix)")
 _UNSAFE_IN_PATH = re.compile(r"[^\w-]")
 _UNSAFE_IN_URL = re.compile(r"[^\w-]", re.ASCII)
 _WILDCARDS = re.compile(r"[*?]|\[.+?\]")
-COMBINE_REMEDY = "or set combine_streams = true to write all streams to one place"
+COMBINE_REMEDY = "or set combine_streams = true to write all tables to one place"
 _Step = tuple[type[Transform], Any]
 """A transform and its options."""
 
@@ -191,7 +191,7 @@ def choose_stream_settings(
         required = any((rule.mode or spec.sink[index].get("mode")) == "upsert" for index in lacking)
         if required and (rule.mode == "upsert" or not name):
             raise Permanent(
-                f"upsert needs a key, but {keyless}; {SET_KEY} to the fields that identify a record",
+                f"upsert needs a key, but {keyless}; {SET_KEY} to the fields that identify a row",
                 code="key",
                 fault=Fault(cause="an upsert needs a key"),
             )
@@ -451,7 +451,7 @@ def selects_stream(spec: TaskSpec, name: str, plugin: type[Source]) -> bool:
 def locate_stream_sink(table: PluginTable, stream: StreamPlan, registry: PluginRegistry) -> PluginTable:
     """Return the table of the sink for one of several streams. Raises Permanent if they would all share one place."""
     if obstacle := explain_shared_sink(table, registry):
-        raise Permanent(f"sink {table['plugin']} would mix several streams; {obstacle}", code="options")
+        raise Permanent(f"sink {table['plugin']} would mix several tables; {obstacle}", code="options")
     return fill_stream_name(add_subfolder(table, registry), stream.label or stream.name)
 
 

@@ -39,7 +39,7 @@ class ExecSource(ProgramSource[ExecOptions]):
 
 
 class ExecSink(ProgramSink[ProgramSinkOptions]):
-    """Gives the records to a program as JSON lines."""
+    """Gives the rows to a program as JSON lines."""
 
     defining_options = frozenset({"program", "config"})
 

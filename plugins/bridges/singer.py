@@ -29,7 +29,9 @@ _CONFIG = ("--config", "config.json")
 class TapOptions(CatalogOptions, kw_only=True):
     metadata: Annotated[
         dict[str, dict[str, Any]],
-        about("Singer metadata by stream. `*` matches any text.", {"orders": {"replication-method": "LOG_BASED"}}),
+        about(
+            "Metadata for each Singer stream. `*` matches any text.", {"orders": {"replication-method": "LOG_BASED"}}
+        ),
     ] = msgspec.field(default_factory=dict)
     catalog: Annotated[
         Literal["--catalog", "--properties", "none"],
@@ -151,7 +153,7 @@ class TapSource(CatalogSource[TapOptions]):
                 self.schemas[name] = parse_json_schema(schema, key)
             case {"type": "BATCH"}:
                 raise Permanent(
-                    f"{process.name} sends files, not records; remove batch_config from config", code="program"
+                    f"{process.name} sends files, not rows; remove batch_config from config", code="program"
                 )
         return None
 
@@ -163,7 +165,7 @@ class TapSource(CatalogSource[TapOptions]):
             )
         if self.request.stream and not self._got_stream and not (self.request.since and self.request.since.value):
             await self.context.alert(
-                f"{self.options.program} has printed neither a schema nor a record of {self.request.stream!r}. If it "
+                f"{self.options.program} has printed neither a schema nor a row of {self.request.stream!r}. If it "
                 f"reads this stream only together with another, {COMBINE_REMEDY}"
             )
 
@@ -189,7 +191,7 @@ def _select_stream(entry: Record) -> None:
 
 class TargetOptions(ProgramSinkOptions, kw_only=True):
     stream: Annotated[
-        str, about("The name of the stream. By default the source's name for it, or `records`.", "orders")
+        str, about("The name of the Singer stream. By default the source's name for it, or `records`.", "orders")
     ] = ""
     properties: Annotated[
         dict[str, dict[str, Any]],
@@ -201,7 +203,7 @@ class TargetOptions(ProgramSinkOptions, kw_only=True):
 
 
 class TargetSink(ProgramSink[TargetOptions]):
-    """Gives the records to a Singer target."""
+    """Gives the rows to a Singer target."""
 
     defining_options = frozenset({"program", "config", "stream", "properties"})
     modes = frozenset({"append", "upsert"})

@@ -26,14 +26,14 @@ PART_PLACEHOLDER = b"{part}"
 
 class ProgramSinkOptions(ProgramOptions, kw_only=True):
     appends: Annotated[
-        bool, about("The program keeps the records from its earlier starts. If not, `config` must use `{part}`.", True)
+        bool, about("The program keeps the rows from its earlier starts. If not, `config` must use `{part}`.", True)
     ] = False
 
     def __post_init__(self) -> None:
         if not self.appends and PART_PLACEHOLDER not in to_json(self.config):
             raise InvalidOption(
                 "appends",
-                "the program starts once for each commit, so it must not overwrite its earlier records",
+                "the program starts once for each commit, so it must not overwrite its earlier rows",
                 remedy="set appends = true if it adds to a table or file; otherwise put {part} into the name of its "
                 "file in config",
             )

@@ -184,7 +184,7 @@ class ProgramSource(Source[OptionsT]):
                     yield batch
             if not (batcher.skip or batcher.differs):
                 return
-            self.context.log("the program gives other records now, so some may come twice", records=checkpoint.rows)
+            self.context.log("the program gives other rows now, so some may come twice", records=checkpoint.rows)
             checkpoint.rows = 0
 
     async def _run_program(self, state: str, batcher: _Batcher) -> AsyncGenerator[Batch, None]:
@@ -216,7 +216,8 @@ class ProgramSource(Source[OptionsT]):
 
 class CatalogOptions(ProgramOptions, kw_only=True):
     streams: Annotated[
-        list[str], about("The streams to collect. `*` matches any text. By default all.", ["orders", "user*"])
+        list[str],
+        about("The connector's streams to collect. `*` matches any text. By default all.", ["orders", "user*"]),
     ] = msgspec.field(default_factory=list)
     catalog_ttl: Annotated[
         float,

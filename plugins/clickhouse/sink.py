@@ -208,7 +208,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
     def _name_table(self, stream: str) -> str:
         name = self.options.table.replace(STREAM_PLACEHOLDER, stream)
         if self.context.scope and (name.startswith(INTERNAL_PREFIX) or not name.isprintable()):
-            raise Permanent(f"{name!r} is not a valid name for a table; leave this stream out", code="options")
+            raise Permanent(f"{name!r} is not a valid name for a table; leave this source table out", code="options")
         return name
 
     def _plan_write(self, batch: Batch, step: ChangeStep) -> StagedWrite:

@@ -49,7 +49,7 @@ _MAX_MATCHED_KEYS = 10_000
 
 class ClickHouseSourceOptions(ClickHouseOptions, kw_only=True):
     table: Annotated[
-        str, about("The table or view. Without it, each one of the database is collected as a stream.", "orders")
+        str, about("The table or view. Without it, all those of the database are collected.", "orders")
     ] = ""
 
 

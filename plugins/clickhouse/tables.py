@@ -23,6 +23,7 @@ from collect_node.plugin.tables import (
     explain_kept_rows,
     explain_lost_values,
 )
+from collect_node.plurals import format_count
 from plugins.clickhouse.columns import (
     MARK,
     Table,
@@ -102,7 +103,7 @@ def describe_loss(name: str, stored: Table | None, state: State) -> str:
         return ""
     if stored is None:
         return f"table {name!r} does not exist"
-    return f"table {name!r} has {stored.rows or 0:,} rows, but had at least {state.min_rows[name]:,}"
+    return f"table {name!r} has {format_count(stored.rows or 0, 'row')}, but had at least {state.min_rows[name]:,}"
 
 
 def count_lasting_rows(table: Table) -> int:

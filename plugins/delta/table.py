@@ -372,7 +372,7 @@ class DeltaLakeTable(LakeTable[Any]):
         for text in (text for text in change.partition if split_time_unit(text)[1]):
             if (name := _name_partition_column(text)).lower() in names:
                 raise Permanent(
-                    f"partition: {text!r} needs the column {name}, which the records have too; "
+                    f"partition: {text!r} needs the column {name}, which the rows have too; "
                     "rename that field, or partition by it",
                     code="partition",
                 )

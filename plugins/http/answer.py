@@ -51,7 +51,7 @@ class ResponseRule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     action: Annotated[
         Action,
         about(
-            "`accept`: read its records. `ignore`: there are no records. `wait`: ask again later, for up to a day. "
+            "`accept`: read its rows. `ignore`: there are no rows. `wait`: ask again later, for up to a day. "
             "`retry`: ask again, as often as `[retry]` says. `fail`: the run fails.",
             "ignore",
         ),

@@ -70,7 +70,7 @@ class EchoFilter:
         if not self._alerted and _count_masks(masked) > _count_masks(body):
             self._alerted = True
             await self._context.alert(
-                f"a response contains a secret that is bound to hosts, so the records have {MASK} in its place; "
+                f"a response contains a secret that is bound to hosts, so the rows have {MASK} in its place; "
                 "if the value is not a credential, write it into the task as plain text"
             )
         return masked

@@ -90,7 +90,7 @@ class EndpointReader:
             if response.status != 404 and not (later and response.status in PAST_END_STATUSES):
                 raise
             rule = f'response_actions = [{{status = {response.status}, action = "ignore"}}]'
-            raise Permanent(f"{error}; if this means that there are no records, set {rule}", code=error.code) from None
+            raise Permanent(f"{error}; if this means that there are no rows, set {rule}", code=error.code) from None
 
     def _build_request(self, state: PageState, values: TemplateValues, credentials: Credentials | None) -> HttpRequest:
         endpoint = self._endpoint

@@ -149,7 +149,7 @@ class NestedEndpoints:
         except Permanent as error:
             if depth == 0 or state or error.code not in NOT_FOUND_CODES:
                 raise
-            self.dropped.append(Dropped("a parent record has no page of its own", example=str(error)))
+            self.dropped.append(Dropped("a parent row has no page of its own", example=str(error)))
             return ApiPage()
 
     async def _iter_parents(

@@ -56,7 +56,7 @@ class Endpoint(PluginOptions, kw_only=True):
     records: Annotated[
         str,
         about(
-            "Where the response has its records. By default the response is a list of records, or one record.",
+            "Where the response has its rows. By default the response is a list of rows, or one row.",
             "data.items",
         ),
     ] = ""
@@ -137,7 +137,7 @@ class HttpOptions(Endpoint, kw_only=True):
     parent: Annotated[
         Endpoint | list[Endpoint],
         about(
-            "Another request, made first. `url` is then requested for each of its records, with `{parent.id}` and so "
+            "Another request, made first. `url` is then requested for each of its rows, with `{parent.id}` and so "
             "on. Several: each is the parent of the next.",
             {"url": "https://api.example.org/v1/projects"},
         ),
@@ -145,7 +145,7 @@ class HttpOptions(Endpoint, kw_only=True):
     auth: Annotated[Auth | None, about("How to sign in.")] = None
     add_fields: Annotated[
         dict[str, Any],
-        about("Fields to add to each record.", {"project": "{parent.id}", "read_at": "{now}"}),
+        about("Fields to add to each row.", {"project": "{parent.id}", "read_at": "{now}"}),
     ] = {}
     formats: Annotated[
         dict[str, str],
@@ -163,7 +163,7 @@ class HttpOptions(Endpoint, kw_only=True):
             "month",
         ),
     ] = None
-    stream: Annotated[str, about("A label for the records.", "issues")] = ""
+    stream: Annotated[str, about("A label for the rows.", "issues")] = ""
     timeout: Annotated[float, about("Seconds for one request, without its wait for a free connection.", 60)] = 30.0
     max_bytes: Annotated[int, about("The maximum size of a response, unpacked.", 1_000_000)] = 16 << 20
 

@@ -113,7 +113,7 @@ class Paginator:
             if lowest == earlier:
                 return ""
             return (
-                "the API's total fell while its pages were read, so records may have moved to a page that was already "
+                "the API's total fell while its pages were read, so rows may have moved to a page that was already "
                 "read; collect them again with a full run, or page by a cursor"
             )
         read = state.get("read", 0) + count
@@ -121,7 +121,7 @@ class Paginator:
             following.update(total=lowest, read=read)
         elif read < lowest and self._more is None:
             return (
-                f"the pages ended after {read:,} records, but the API reports {lowest:,}; ask for less at once, for "
+                f"the pages ended after {read:,} rows, but the API reports {lowest:,}; ask for less at once, for "
                 "example with window. If the total is wrong, say with the option has_more when the pages end"
             )
         return ""
@@ -145,7 +145,7 @@ class Paginator:
         if checksum == state.get("was"):
             if count > 1 and number - self._first == (1 if self.kind == "page" else count):
                 raise Permanent(
-                    f"{self.kind} {number} has the same records as the one before; check that the server knows the "
+                    f"{self.kind} {number} has the same rows as the one before; check that the server knows the "
                     f"parameter with {{{self.kind}}}",
                     code="paging",
                 )
@@ -231,7 +231,7 @@ class Paginator:
 def explain_incomplete_page(response: HttpResponse, items: list[Any]) -> str:
     """Return a warning if the response says that it lacks records; otherwise ""."""
     flag = _find_flag(response, items, _INCOMPLETE_KEYS)
-    return flag and f"the API says that its answer lacks records ({flag} = true); ask for less at once, or run again"
+    return flag and f"the API says that its answer lacks rows ({flag} = true); ask for less at once, or run again"
 
 
 def _find_flag(response: HttpResponse, items: list[Any], names: frozenset[str]) -> str:

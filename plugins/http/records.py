@@ -33,7 +33,7 @@ def extract_items(response: HttpResponse, path: Selector, *, first: bool) -> lis
         return []
     if not isinstance(selected, dict):
         raise Permanent(
-            f"{response.request}: records = {path.path!r} leads to {str(selected)[:80]!r}, not to records",
+            f"{response.request}: records = {path.path!r} leads to {str(selected)[:80]!r}, not to rows",
             code="records",
         )
     if _is_columnar(selected):
@@ -58,7 +58,7 @@ def _require_single_record(response: HttpResponse, document: dict[str, Any], lis
         setting += f" and columns = {json.dumps(columns, ensure_ascii=False)}"
     raise Permanent(
         f"{response.request}: the response is an object with a list in {', '.join(lists)[:200]}; set {setting}, "
-        'or records = "@" if the whole object is one record',
+        'or records = "@" if the whole object is one row',
         code="records",
     )
 

@@ -52,13 +52,13 @@ REJECTION_STATUSES = frozenset({400, 422})
 
 
 class WebhookOptions(PluginOptions, kw_only=True):
-    url: Annotated[str, about("Where to post the records.", "https://example.org/hooks/orders")]
+    url: Annotated[str, about("Where to post the rows.", "https://example.org/hooks/orders")]
     headers: Annotated[dict[str, MaybeSecret], about("Headers.", {"X-Team": "data"})] = {}
     params: Annotated[
         dict[str, MaybeSecret], about("Parameters to add to the query.", {"token": {"secret": "HOOK_TOKEN"}})
     ] = {}
     auth: Annotated[Auth | None, about("How to sign in.")] = None
-    batch_size: Annotated[int, about("The most records in one request.", 1)] = 500
+    batch_size: Annotated[int, about("The most rows in one request.", 1)] = 500
     body: Annotated[
         AnySecret,
         about(
@@ -93,7 +93,7 @@ class WebhookOptions(PluginOptions, kw_only=True):
 
 
 class WebhookSink(AppendSink[WebhookOptions]):
-    """Posts the records to a URL, signed and in batches. The receiver may get some of them again after a failure."""
+    """Posts the rows to a URL, signed and in batches. The receiver may get some of them again after a failure."""
 
     operational_options = frozenset({"headers", "auth", "batch_size", "secret", "timeout"})
     defining_options = frozenset({"url", "params", "body"})

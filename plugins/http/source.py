@@ -57,7 +57,7 @@ class TimeWindow(NamedTuple):
 
 
 class HttpSource(Source[HttpOptions], ReadsParents):
-    """Records of a REST API, page by page."""
+    """Rows of a REST API, page by page."""
 
     modes = frozenset({"full", "incremental", "range"})
     sharded = False

@@ -29,7 +29,7 @@ def split_metadata_file(path: str) -> tuple[str, str]:
 
 
 class IcebergCatalog(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """The catalog in which the table is registered. Without one, the folder of the table records its versions."""
+    """The catalog in which the table is registered. Without one, the folder of the table lists its versions."""
 
     url: Annotated[
         str,
@@ -44,7 +44,7 @@ class IcebergCatalog(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         str,
         about(
             "The namespace and the name of the table. By default `default.` and the name of its folder. `{stream}` "
-            "stands for the name of the stream.",
+            "stands for the name of the source table.",
             "sales.orders",
         ),
     ] = ""

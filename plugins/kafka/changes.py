@@ -65,7 +65,7 @@ class KafkaChangesOptions(RegistryOptions, kw_only=True):
     initial_snapshot: ClassVar[bool] = True
 
     idle_timeout: Idle = 5.0
-    stream: Annotated[str, about("A label for the records. By default the name of the topic.", "orders")] = ""
+    stream: Annotated[str, about("A label for the rows. By default the name of the topic.", "orders")] = ""
     unavailable_value: Annotated[
         Annotated[str, msgspec.Meta(min_length=1)],
         about("The connector's `unavailable.value.placeholder`, if it is not the default.", "__unchanged"),

@@ -53,8 +53,8 @@ def choose_range(stored: TopicOffsets | None, first: TopicOffsets, end: TopicOff
     has_ids = bool(stored.id and end.id)
     if stored.id != end.id if has_ids else went_back:
         gap = (
-            f"the topic {end.topic} was created anew (its id is now {end.id or 'unknown'}): records that were unread "
-            "in the old one are missing, and all records of the new one are added to the copy"
+            f"the topic {end.topic} was created anew (its id is now {end.id or 'unknown'}): messages that were unread "
+            "in the old one are missing, and all messages of the new one are added to the copy"
         )
         return TopicRange(first, end, [gap])
     start = {}
@@ -74,7 +74,7 @@ def explain_expiry(topic: str, expired: dict[int, range]) -> str:
     partition, offsets = next(iter(expired.items()))
     others = ", and others" if len(expired) > 1 else ""
     return (
-        f"up to {sum(map(len, expired.values())):,} records of {topic} expired before they were read (offsets "
+        f"up to {sum(map(len, expired.values())):,} messages of {topic} expired before they were read (offsets "
         f"{offsets[0]} to {offsets[-1]} of partition {partition}{others}); raise its retention, or read it more often"
     )
 
@@ -82,7 +82,7 @@ def explain_expiry(topic: str, expired: dict[int, range]) -> str:
 def explain_truncation(topic: str, partition: int, end: int) -> str:
     return (
         f"partition {partition} of {topic} went back to offset {end}, as after a restore or an unclean leader "
-        "election: the copy may have records that the topic has lost, and lack some that were written since"
+        "election: the copy may have messages that the topic has lost, and lack some that were written since"
     )
 
 

@@ -200,7 +200,7 @@ class OffsetReader:
         if not (topic.id and self._end.id) or topic.id == self._end.id:
             return True
         if not self.is_done:
-            await self._report_gap(f"the topic {topic.name} was created anew during this run, which lacks its records")
+            await self._report_gap(f"the topic {topic.name} was created anew during this run, which lacks its messages")
         self._open.clear()
         self._waiting.clear()
         self._received = dict(self._end.offsets)

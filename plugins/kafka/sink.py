@@ -66,7 +66,7 @@ class KafkaSinkOptions(KafkaOptions, kw_only=True):
     format: Annotated[
         Literal["debezium", "json"] | None,
         about(
-            "`debezium`: change events. `json`: one flat object for each record. Default: `debezium` for the changes "
+            "`debezium`: change events. `json`: one flat object for each row. Default: `debezium` for the changes "
             "of PostgreSQL and MySQL, otherwise `json`.",
             "json",
         ),
@@ -335,7 +335,7 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         """Replace the characters that Kafka does not allow, as Debezium does. Raises Permanent if names collide."""
         topic = _ILLEGAL_CHARACTER.sub("_", name)
         if not topic:
-            raise Permanent("the source does not name its records", code="options", remedy="add a topic to the sink")
+            raise Permanent("the source does not name its table", code="options", remedy="add a topic to the sink")
         if not TOPIC_NAME.fullmatch(topic) or topic == self.options.state_topic:
             raise Permanent(f"{topic!r} cannot be the name of a topic", code="topic", remedy="choose another name")
         if not self._shares_topic and (other := self._streams.setdefault(topic, stream)) != stream:

@@ -66,7 +66,7 @@ class KafkaSourceOptions(RegistryOptions, kw_only=True):
         about("Fields that are filled from the properties of the message.", {"_key": "key", "_offset": "offset"}),
     ] = msgspec.field(default_factory=dict)
     initial_snapshot: Annotated[
-        bool, about("Whether the first run begins with the oldest records of the topic, or at its end.", False)
+        bool, about("Whether the first run begins with the oldest messages of the topic, or at its end.", False)
     ] = True
     group: Annotated[
         str,
@@ -85,13 +85,13 @@ class KafkaSourceOptions(RegistryOptions, kw_only=True):
         if not (self.initial_snapshot or self.topic):
             raise InvalidOption(
                 "initial_snapshot",
-                "needs a topic, because it would also skip the first records of topics that are created later",
+                "needs a topic, because it would also skip the first messages of topics that are created later",
                 remedy="set topic, or remove it",
             )
 
 
 class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
-    """Committed records of Kafka topics. The sink stores their offsets together with the rows."""
+    """Committed messages of Kafka topics. The sink stores their offsets together with the rows."""
 
     modes = frozenset({"full", "incremental"})
     tracks_changes = True

@@ -128,5 +128,5 @@ def refuse_outdated_rows(table: LakeTable[Any], batch: Batch, rows: pa.Table, ke
         versions = known_rows[field].take(pc.index_in(keys, encode_keys(known_rows, key).combine_chunks()))
         outdated.update(pc.indices_nonzero(pc.greater(versions, rows[field]).combine_chunks()).to_pylist())
     if outdated:
-        reason = f"the table has a newer version of this record, by {field}"
+        reason = f"the table has a newer version of this row, by {field}"
         raise RecordsRefused([RecordError(batch.records[index], reason, code="outdated") for index in sorted(outdated)])

@@ -32,6 +32,7 @@ from collect_node.plugin.tables import (
     choose_on_delete,
     explain_kept_rows,
 )
+from collect_node.plurals import format_count
 from plugins.files.formats.parquet_columns import unify_columns
 from plugins.files.writing.commits import OWNER_FILE
 from plugins.lakes import pacing
@@ -358,7 +359,7 @@ class TablePublisher:
             and sum(shard_state.records for shard_state in states) < run.records
         ):
             raise Retryable(
-                f"records that this run committed are missing; restore the folder and retry, or {Phrase('resubmit')}",
+                f"rows that this run committed are missing; restore the folder and retry, or {Phrase('resubmit')}",
                 code="sink-lost",
             )
         commits = {}
@@ -436,5 +437,5 @@ def describe_loss(snapshot: Snapshot | None, record: TableRecord, *, min_rows: i
     if snapshot.marker != record.marker:
         return "the table was replaced or restored since the last commit of this task"
     if snapshot.rows < min(min_rows, record.rows):
-        return f"the table has {snapshot.rows:,} rows, but had {record.rows:,}"
+        return f"the table has {format_count(snapshot.rows, 'row')}, but had {record.rows:,}"
     return ""

@@ -114,7 +114,7 @@ class LakeSource(Source[OptionsT]):
         name = self.options.stream or stream
         if STREAM_PLACEHOLDER in options.path:
             if not name:
-                raise Permanent("lake tables cannot be read as one stream; remove combine_streams", code="options")
+                raise Permanent("several lake tables cannot be read as one; remove combine_streams", code="options")
             if name not in (paths := await self._find_tables(options.path)):
                 raise Permanent(
                     f"{options.path}: there is no table {name!r}; the tables are: {', '.join(paths) or 'none'}",

@@ -241,7 +241,7 @@ class RowBuffer:
         for name, unit in map(split_time_unit, self._partition) if len(table) else ():
             if (column := self._evolution.schema.index_fields().get(name)) is None:
                 remedy = "check its name" if self._table.options.partition else _NEW_PARTITION_REMEDY
-                raise Permanent(f"partition: the records have no field {name!r}; {remedy}", code="partition")
+                raise Permanent(f"partition: the rows have no field {name!r}; {remedy}", code="partition")
             if column.type.kind not in ((*_TIME_KINDS, *["date"] * (unit != "hour")) if unit else _PARTITION_KINDS):
                 wanted = f"a time, so it has no {unit}" if unit else "an integer, a boolean, a text or a date"
                 remedy = f'choose another field or a part of a time, such as "{name}:month", or set `types`'

@@ -71,7 +71,7 @@ class LakeOptions(PluginOptions, kw_only=True):
 
 class LakeSourceOptions(LakeOptions, kw_only=True):
     stream: Annotated[
-        str, about("A label for the records. If `path` has `{stream}`, only this table is read.", "orders")
+        str, about("A label for the rows. If `path` has `{stream}`, only this table is read.", "orders")
     ] = ""
 
     def __post_init__(self) -> None:

@@ -80,7 +80,7 @@ class MongoChangesOptions(MongoOptions, kw_only=True):
         bool, about("Whether the first run begins by reading the existing documents.", False)
     ] = True
     idle_timeout: Idle = 5.0
-    stream: Annotated[str, about("A label for the records of `collection`. By default its name.", "orders")] = ""
+    stream: Annotated[str, about("A label for the rows of `collection`. By default its name.", "orders")] = ""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -92,7 +92,7 @@ class MongoChangesOptions(MongoOptions, kw_only=True):
 
 
 class MongoChanges(ChangeSource[MongoChangesOptions]):
-    """Changes of the collections of a MongoDB database. Each record is a document as it is after the change."""
+    """Changes of the collections of a MongoDB database. Each row is a document as it is after the change."""
 
     stream_options = ("stream", "collection")
     operational_options = LOGIN | {"idle_timeout", "timeout"}

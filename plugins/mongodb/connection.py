@@ -240,7 +240,7 @@ def _explain_refused_write(error: Exception, options: MongoOptions) -> Permanent
     for refusal in error.details.get("writeErrors", ()) if isinstance(error, BulkWriteError) else ():
         if refusal.get("code") in (66, 121, 11000):  # another _id, the validator, a unique index
             reason = f"{options.collection} refused a document: {refusal.get('errmsg')}"
-            remedy = "change the collection's rules, or filter such records out"
+            remedy = "change the collection's rules, or filter such rows out"
             if refusal["code"] == 66 or "_id" in refusal.get("keyPattern", ()):
                 remedy = '_id and the key must not change apart; rename _id in a transform, or set key = ["_id"]'
             return Permanent(f"{reason}; {remedy}", code="refused")

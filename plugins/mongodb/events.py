@@ -230,7 +230,7 @@ class EventDecoder:
         name = event.collection
         if name in self._warned or (changes.mirrors and not changes.whole_transactions):
             return
-        effect = "a record of an update may have later values in the fields that this update did not set"
+        effect = "the row of an update may have later values in the fields that this update did not set"
         if changes.mirrors:
             end = await server.read_cluster_time(self._database)
             effect = "the mirror may show parts of transactions"

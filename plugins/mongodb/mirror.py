@@ -418,7 +418,7 @@ def has_own_ids(key: Sequence[str]) -> bool:
 def move_source_id(record: Record) -> Record:
     """Raises ValueError if that would overwrite a field."""
     if "_id" in record and SOURCE_ID in record:
-        raise ValueError(f"_id is to be stored as {SOURCE_ID}, which the record has too; rename one of these fields")
+        raise ValueError(f"_id is to be stored as {SOURCE_ID}, which the row has too; rename one of these fields")
     return {SOURCE_ID if name == "_id" else name: value for name, value in record.items()}
 
 

@@ -224,7 +224,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
     async def _refuse_outdated(self, batch: Batch, upserts: Sequence[Upsert]) -> None:
         field = self._context.version_field
         if field and (outdated := await self._upserts.find_outdated(upserts, field)):
-            reason = f"the collection has a newer version of this record, by {field}"
+            reason = f"the collection has a newer version of this row, by {field}"
             raise RecordsRefused([RecordError(batch.records[index], reason, code="outdated") for index in outdated])
 
     async def _refuse_invalid(self, batch: Batch, documents: Sequence[bytes]) -> None:
@@ -233,7 +233,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         with translate_mongo_errors(self.options):
             invalid = await validation.find_invalid(self._target, self._validator, documents)
         if invalid:
-            reason = f"the validator of {self._target.name!r} refuses it; correct the record, or change the validator"
+            reason = f"the validator of {self._target.name!r} refuses it; correct the row, or change the validator"
             raise RecordsRefused([RecordError(batch.records[index], reason, code="refused") for index in invalid])
 
     async def _refuse_taken_ids(self, batch: Batch, documents: Sequence[bytes]) -> None:
@@ -536,7 +536,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         except ValueError as error:
             raise RecordError(record, str(error), code="value") from None
         if len(data) > (limit := MAX_DOCUMENT_BYTES if changes is None else MAX_MIRRORED_BYTES):
-            raise RecordError(record, f"the record has more than {limit} bytes", code="value")
+            raise RecordError(record, f"the row has more than {limit} bytes", code="value")
         if DOLLAR in data and any(name.startswith("$") for name in record):
             raise RecordError(record, "a field name starts with $", code="column")
         return data

@@ -70,7 +70,7 @@ SAMPLE_BYTES = 4 << 20
 
 class MongoSourceOptions(MongoOptions, kw_only=True):
     collection: Annotated[
-        str, about("The collection. Without it, each collection of the database is collected as a stream.", "orders")
+        str, about("The collection. Without it, each collection of the database is collected as a table.", "orders")
     ] = ""
     filter: Annotated[
         dict[str, Any],
@@ -79,12 +79,12 @@ class MongoSourceOptions(MongoOptions, kw_only=True):
             {"status": "paid", "at": {"$gte": {"$date": "2024-01-01T00:00:00Z"}}},
         ),
     ] = msgspec.field(default_factory=dict)
-    stream: Annotated[str, about("A label for the records.", "orders")] = ""
+    stream: Annotated[str, about("A label for the rows.", "orders")] = ""
     snapshot: SnapshotOption = "try"
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         if self.stream and not self.collection:
-            yield report_ignored("stream", "without collection, because each stream is named after its collection")
+            yield report_ignored("stream", "without collection, because each table is named after its collection")
 
 
 class MongoSource(Source[MongoSourceOptions]):
@@ -140,7 +140,7 @@ class MongoSource(Source[MongoSourceOptions]):
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         if not (request.stream or self.options.collection):
             raise Permanent(
-                "several collections cannot be read as one stream; "
+                "several collections cannot be read as one table; "
                 "set collection, or remove combine_streams and [range]",
                 code="options",
             )

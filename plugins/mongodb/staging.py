@@ -268,7 +268,7 @@ async def _list_commit_ids(target: Collection, run: RunSummary) -> list[ObjectId
     staged_count = await staging.count_documents({"mark": {"$in": commit_ids}})
     if staged_count < records or (len(shards) < len(run.shards) and records < run.records):
         raise Retryable(
-            f"records that this run committed are missing: somebody has emptied a collection {INTERNAL_PREFIX}…; "
+            f"rows that this run committed are missing: somebody has emptied a collection {INTERNAL_PREFIX}…; "
             f"{Phrase('resubmit')}",
             code="sink-lost",
         )

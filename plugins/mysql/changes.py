@@ -75,7 +75,7 @@ class MysqlChangesOptions(SqlChangesOptions):
 
 
 class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
-    """Changes of the tables of a MySQL or MariaDB database. Each record is a row as it is after the change."""
+    """Changes of the tables of a MySQL or MariaDB database, each with the row as it is afterwards."""
 
     defining_options = frozenset({
         "table", "tables", "exclude", "schema", "initial_snapshot", "stream", "url", "path", "engine",

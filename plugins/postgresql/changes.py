@@ -156,7 +156,7 @@ class _OutdatedCatalog(Exception):
 
 
 class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
-    """Changes of the tables of a PostgreSQL database. Each record is a row as it is after the change."""
+    """Changes of the tables of a PostgreSQL database, each with the row as it is afterwards."""
 
     defining_options = frozenset({
         "table", "tables", "exclude", "schema", "initial_snapshot", "stream", "url", "publication", "temporary_slot",

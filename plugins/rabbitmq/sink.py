@@ -32,7 +32,7 @@ class RabbitSinkOptions(RabbitOptions, kw_only=True):
     routing_key: Annotated[
         str,
         about(
-            "The routing key. `{field}` stands for a value of the record. Without an exchange: the queue.",
+            "The routing key. `{field}` stands for a value of the row. Without an exchange: the queue.",
             "orders.{region}",
         ),
     ]

@@ -58,7 +58,7 @@ class RabbitSourceOptions(RabbitOptions, kw_only=True):
     limit: Annotated[
         Annotated[int, msgspec.Meta(ge=1)] | None, about("End the run after this many messages.", 10_000)
     ] = None
-    stream: Annotated[str, about("A label for the records.", "orders")] = ""
+    stream: Annotated[str, about("A label for the rows.", "orders")] = ""
 
 
 class RabbitSource(Source[RabbitSourceOptions]):

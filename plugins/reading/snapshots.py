@@ -140,6 +140,6 @@ def _report_loss(plugin: PluginContext, shard: ShardPlan, reason: str) -> None:
     else:
         raise Permanent(
             f"the run requires one snapshot, but {reason}. It does not start again by itself, because a sink has "
-            'already delivered records, and would get them twice; start a new run, or set snapshot = "try"',
+            'already delivered rows, and would get them twice; start a new run, or set snapshot = "try"',
             code="snapshot-required",
         )

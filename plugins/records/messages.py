@@ -13,7 +13,7 @@ from collect_node.plugin.options import about
 
 MessageFormat = Annotated[
     Literal["json", "text"],
-    about("`json`: a message is a JSON object. `text`: the record has one field, `text`.", "text"),
+    about("`json`: a message is a JSON object. `text`: the row has one field, `text`.", "text"),
 ]
 PLACEHOLDER = re.compile(r"\{([^{}]+)\}")
 """Matches `{field}` in the template of a key."""

@@ -26,10 +26,10 @@ class RedisKeysOptions(RedisOptions, kw_only=True):
     keys: Annotated[
         str, about("The keys to read. `*`, `?` and `[ ]` match any text, a character, a choice.", "order:*")
     ] = "*"
-    json: Annotated[
-        bool, about("Whether strings hold JSON objects, whose fields become those of the record.", True)
-    ] = False
-    stream: Annotated[str, about("A label for the records.", "orders")] = ""
+    json: Annotated[bool, about("Whether strings hold JSON objects, whose fields become those of the row.", True)] = (
+        False
+    )
+    stream: Annotated[str, about("A label for the rows.", "orders")] = ""
 
 
 class RedisSource(RedisBaseSource[RedisKeysOptions]):

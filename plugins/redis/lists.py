@@ -43,7 +43,7 @@ class RedisListOptions(RedisOptions, kw_only=True):
     ] = "left"
     format: MessageFormat = "json"
     idle_timeout: Idle = 5.0
-    stream: Annotated[str, about("A label for the records.", "orders")] = ""
+    stream: Annotated[str, about("A label for the rows.", "orders")] = ""
 
 
 class RedisList(RedisBaseSource[RedisListOptions]):

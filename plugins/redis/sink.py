@@ -59,12 +59,12 @@ class RedisSinkOptions(RedisOptions, kw_only=True):
 
     hash: Annotated[
         str | None,
-        about("Write each record to a hash with this key. `{field}` is a value of the record.", "order:{id}"),
+        about("Write each row to a hash with this key. `{field}` is a value of the row.", "order:{id}"),
     ] = None
-    list: Annotated[str | None, about("Add each record to the end of this list, as JSON.", "orders")] = None
-    stream: Annotated[str | None, about("Add each record to this stream.", "orders")] = None
+    list: Annotated[str | None, about("Add each row to the end of this list, as JSON.", "orders")] = None
+    stream: Annotated[str | None, about("Add each row to this Redis stream.", "orders")] = None
     max_length: Annotated[
-        Annotated[int, msgspec.Meta(ge=1)] | None, about("Keep about this many entries in the stream.", 1_000_000)
+        Annotated[int, msgspec.Meta(ge=1)] | None, about("Keep about this many entries in the Redis stream.", 1_000_000)
     ] = None
 
     def __post_init__(self) -> None:
@@ -78,7 +78,7 @@ class RedisSinkOptions(RedisOptions, kw_only=True):
 
 
 class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
-    """Redis hashes, entries of a stream, or elements of a list."""
+    """Redis hashes, entries of a Redis stream, or elements of a list."""
 
     operational_options = LOGIN | {"max_length"}
     defining_options = frozenset({"url", "hash", "list", "stream"})
@@ -119,7 +119,7 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
             key = key.replace(STREAM_PLACEHOLDER, batch.stream)
             writes = [(key, write[1] if options.list is None else write) for write in writes]
         if self.context.scope and any(str(write[0]).startswith("_collect:") for write in writes):
-            raise Permanent("keys that begin with _collect: are reserved; rename the stream", code="options")
+            raise Permanent("keys that begin with _collect: are reserved; rename the table", code="options")
         self._buffer.add(batch.end, writes, batch.bytes)
 
     async def check_batch(self, batch: Batch) -> None:
@@ -229,7 +229,7 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
         """Return the key of the hash or stream, and the fields. Raises RecordError if Redis cannot hold it."""
         fields = encode_fields(record)
         if not fields:
-            raise RecordError(record, "the record has no fields with values", code="value")
+            raise RecordError(record, "the row has no fields with values", code="value")
         if self.options.stream is not None:
             return self.options.stream, fields
         return fill_key_template(self._template, record, "key"), fields

@@ -32,10 +32,10 @@ REMOVED = "removed from the stream before it was read"
 class RedisStreamOptions(RedisOptions, kw_only=True):
     """What to read."""
 
-    key: Annotated[str, about("The key of the stream.", "orders", min_length=1)]
+    key: Annotated[str, about("The key of the Redis stream.", "orders", min_length=1)]
     initial_snapshot: Annotated[bool, about("Whether the first run begins with the existing entries.", False)] = True
     idle_timeout: Idle = 5.0
-    stream: Annotated[str, about("A label for the records.", "orders")] = ""
+    stream: Annotated[str, about("A label for the rows.", "orders")] = ""
 
 
 class _StreamPosition(NamedTuple):

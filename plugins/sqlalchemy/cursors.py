@@ -116,7 +116,7 @@ class TableCursor:
         """Set the cursor. Reject the rows without a usable value, if they are too many to remember."""
         batch.max_cursor = "" if end["cursor"] is None else end["cursor"]
         if not end["knows_unusable"]:
-            reason = f"{self._since.field!r} is NULL or in the future; give every sink a key to collect such records"
+            reason = f"{self._since.field!r} is NULL or in the future; give every sink a key to collect such rows"
             rows = [(row, self._get_usable_value(row, end["max_time"]) is None) for row in batch.records]
             batch.records = [row for row, is_unusable in rows if not is_unusable]
             batch.rejected = [Rejected(row, reason, "no-cursor") for row, is_unusable in rows if is_unusable]

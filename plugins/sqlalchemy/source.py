@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 
 
 class SqlAlchemySourceOptions(SqlAlchemyOptions, kw_only=True):
-    table: Annotated[
-        str, about("The table or view. Without it, each table of the schema is collected as a stream.", "orders")
-    ] = ""
+    table: Annotated[str, about("The table or view. Without it, all tables of the schema are collected.", "orders")] = (
+        ""
+    )
 
 
 class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns):
@@ -112,6 +112,6 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns):
         from plugins.sqlalchemy.reading import TableReader
 
         if not (name := self.options.table or stream):
-            raise Permanent("this source cannot combine several tables into one stream; set table", code="options")
+            raise Permanent("this source cannot combine several tables into one; set table", code="options")
         self._db.set_row_security(db)
         return TableReader(db, self.context, name)

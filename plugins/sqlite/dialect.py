@@ -288,7 +288,7 @@ class Sqlite(Database):
         text = f"{self.label}: {error}"
         code = getattr(error, "sqlite_errorname", "")
         if code == "SQLITE_READONLY_DBMOVED":
-            text = f"{self.label}: records that this run committed are missing: the file was deleted"
+            text = f"{self.label}: rows that this run committed are missing: the file was deleted"
             return Retryable(text, code="sink-lost")
         if code.startswith(_BUSY_CODES):
             return build_lock_wait_error(f"{text}; another program has locked the file")

@@ -1,10 +1,10 @@
 """A working sink to start from. To write to your own system, change `SinkOptions` and the statements.
 
-It stores the records and the position of their shard in one transaction. So each record is stored once, even if a node
+It stores the rows and the position of their shard in one transaction. So each row is stored once, even if a node
 dies. If your system has no transactions, subclass `AppendSink` instead, and keep only `write`.
 
 To support more, add a capability to the base classes: `Comparable` for `collect diff`, `Erasable` for erasure and
-retention, or `Verifiable` to notice lost records. See `collect_node.plugin.capabilities`.
+retention, or `Verifiable` to notice lost rows. See `collect_node.plugin.capabilities`.
 """
 
 import json
@@ -36,11 +36,11 @@ CREATE VIEW IF NOT EXISTS records AS SELECT record FROM written WHERE published;
 class SinkOptions(PluginOptions, kw_only=True):
     """The keys of `[sink]` next to `plugin`."""
 
-    path: Annotated[str, about("The SQLite file, below a root. Its view `records` has the records.", "out/starter.db")]
+    path: Annotated[str, about("The SQLite file, below a root. Its view `records` has the rows.", "out/starter.db")]
 
 
 class StarterSink(Sink[SinkOptions]):
-    """Records as JSON in an SQLite file. Stores each record exactly once."""
+    """Rows as JSON in an SQLite file. Stores each row exactly once."""
 
     modes = frozenset({"append", "replace"})
 
@@ -65,11 +65,11 @@ class StarterSink(Sink[SinkOptions]):
         return Checkpoint(self._read_position())
 
     async def write(self, batch: Batch) -> None:
-        """Keep the records for the next commit. To refuse one, raise `RecordError` before you take any."""
+        """Keep the rows for the next commit. To refuse one, raise `RecordError` before you take any."""
         self._records += batch.records
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
-        """Store the records, unless another node has worked on the same shard. Its records then win."""
+        """Store the rows, unless another node has worked on the same shard. Its rows then win."""
         records = self._records
         self._records = []
         with self._db:
@@ -81,7 +81,7 @@ class StarterSink(Sink[SinkOptions]):
             self._db.execute("REPLACE INTO positions VALUES (?, ?, ?, ?)", (*self._shard, json.dumps(to.position)))
 
     async def publish(self, run: RunSummary) -> None:
-        """Make the records of a run visible at once. They replace older ones if the run or a changed task says so.
+        """Make the rows of a run visible at once. They replace older ones if the run or a changed task says so.
 
         It may be called again, on any node.
         """

@@ -34,7 +34,7 @@ class StarterSource(Source[SourceOptions]):
             position = end
 
     def _read_records_after(self, position: str, limit: int) -> list[Record]:
-        """Return the next records after a position, always in the same order."""
+        """Return the next rows after a position, always in the same order."""
         names = [name for name in self._names if name > position][:limit]
         return [{"name": name, "hours": _get_utc_offset(name)} for name in names]
 

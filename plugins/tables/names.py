@@ -75,7 +75,7 @@ def check_patterns(patterns: Iterable[str]) -> None:
     """Raise ValueError if the patterns are too long. Plain names do not count."""
     if (length := sum(map(len, filter(_WILDCARD.search, patterns)))) > MAX_PATTERNS_LENGTH:
         raise ValueError(
-            f"the names of tables and streams with wildcards have {length:,} characters together, and the limit is "
+            f"the names of tables with wildcards have {length:,} characters together, and the limit is "
             f"{MAX_PATTERNS_LENGTH:,}; use fewer patterns, or plain names"
         )
 

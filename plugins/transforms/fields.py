@@ -90,7 +90,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
     where: Annotated[
         str | list[str],
         about(
-            "Keep only the records for which this SQL condition is true. In a list, all conditions must hold.",
+            "Keep only the rows for which this SQL condition is true. In a list, all conditions must hold.",
             "status = 'paid' AND qty > 2",
         ),
     ] = []
@@ -132,7 +132,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
     set: Annotated[
         dict[str, Any],
         about(
-            "Fields that have the same value in every record. `{load_time}` stands for the start of the run, and "
+            "Fields that have the same value in every row. `{load_time}` stands for the start of the run, and "
             "`{run}` for its id.",
             {"shop": "berlin", "_loaded_at": "{load_time}"},
         ),
@@ -140,12 +140,12 @@ class FieldsOptions(PluginOptions, kw_only=True):
     optional: Annotated[
         list[str],
         about(
-            "Fields that the source may lack, for example because few records have them. Any other name without a "
+            "Fields that the source may lack, for example because few rows have them. Any other name without a "
             "match stops the run.",
             ["middle_name"],
         ),
     ] = []
-    stream: Annotated[str, about("Change only the records of this stream, such as a table.", "orders")] = ""
+    stream: Annotated[str, about("Change only the rows of this table.", "orders")] = ""
 
     def __post_init__(self) -> None:
         formats.check_layouts(self.formats)
@@ -309,7 +309,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
 
 
 class FieldsTransform(Transform[FieldsOptions]):
-    """Renames, drops, converts, computes and masks fields, and filters records."""
+    """Renames, drops, converts, computes and masks fields, and filters rows."""
 
     defining_options = frozenset({
         "flatten", "where", "compute", "keep", "drop", "rename", "types", "formats", "null", "mask", "mask_key", "set",

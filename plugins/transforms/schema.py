@@ -46,9 +46,9 @@ class SchemaOptions(PluginOptions, kw_only=True):
         ),
     ] = []
     required: Annotated[
-        list[str], about("Fields that every record must have. A record without one is rejected.", ["id"])
+        list[str], about("Fields that every row must have. A row without one is rejected.", ["id"])
     ] = []
-    stream: Annotated[str, about("Check only the records of this stream, such as a table.", "orders")] = ""
+    stream: Annotated[str, about("Check only the rows of this table.", "orders")] = ""
 
     def __post_init__(self) -> None:
         if unknown := [name for name in self.required if self.fields and name not in self.fields]:

@@ -46,7 +46,7 @@ class FeedOptions(PluginOptions, kw_only=True):
     ] = {}
     timeout: Annotated[float, about("Seconds for the request.", 60, gt=0)] = 30.0
     max_bytes: Annotated[int, about("The largest feed.", 50_000_000, ge=1, le=MAX_RESPONSE_BYTES)] = 16 << 20
-    stream: Annotated[str, about("A label for the records.", "news")] = ""
+    stream: Annotated[str, about("A label for the rows.", "news")] = ""
 
     def __post_init__(self) -> None:
         require_package("url", "feedparser", "web")

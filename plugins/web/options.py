@@ -27,13 +27,13 @@ from plugins.web.selectors import AnySelector, FieldSelector, TypeOptions, check
 from plugins.web.urls import check_web_url
 
 _Store = Annotated[
-    list[str], about("Only pages whose path and query match give records. `*` matches any text.", ["/products/*"])
+    list[str], about("Only pages whose path and query match give rows. `*` matches any text.", ["/products/*"])
 ]
-_Items = Annotated[str, about("The repeated element of a list page, in CSS or XPath. Each gives a record.", ".product")]
+_Items = Annotated[str, about("The repeated element of a list page, in CSS or XPath. Each gives a row.", ".product")]
 _JsonLd = Annotated[
     bool | str, about("Take the properties of the JSON-LD objects of this type. `true`: of any type.", "Product")
 ]
-_Table = Annotated[bool | str, about("Each row of this HTML table gives a record. `true`: of all tables.", "#prices")]
+_Table = Annotated[bool | str, about("Collect the rows of this HTML table. `true`: of all tables.", "#prices")]
 _Fields = Annotated[
     dict[str, AnySelector],
     about(
@@ -142,7 +142,7 @@ class CrawlOptions(PluginOptions, kw_only=True):
     streams: Annotated[
         dict[str, StreamOptions],
         about(
-            "Several kinds of records, by name. Each has the options from `store` to `key`.",
+            "Several tables, by name. Each has the options from `store` to `key`.",
             {"articles": {"store": ["/blog/*"], "fields": {"headline": "h1"}}},
         ),
     ] = {}
@@ -186,8 +186,8 @@ class CrawlOptions(PluginOptions, kw_only=True):
     ] = False
     wait_for: Annotated[str, about("With `render`: wait until this CSS selector matches.", ".price")] = ""
     login: Annotated[Login | None, about("Log in with a form first, and again when the session expires.")] = None
-    download: Annotated[Download | None, about("Store the files that records link to.")] = None
-    stream: Annotated[str, about("A label for the records.", "pages")] = ""
+    download: Annotated[Download | None, about("Store the files that rows link to.")] = None
+    stream: Annotated[str, about("A label for the rows.", "pages")] = ""
 
     def __post_init__(self) -> None:
         for package in ("selectolax", "protego", "webencodings"):
@@ -207,9 +207,9 @@ class CrawlOptions(PluginOptions, kw_only=True):
         if self.streams:
             for name in (*StreamOptions.__struct_fields__, "stream"):
                 if getattr(self, name):
-                    raise InvalidOption(name, "has no effect next to streams", remedy="move it into each stream")
+                    raise InvalidOption(name, "has no effect next to streams", remedy="move it into each table")
             if not all(self.streams):
-                raise InvalidOption("streams", "a stream needs a name", remedy="[source.streams.products]")
+                raise InvalidOption("streams", "a table needs a name", remedy="[source.streams.products]")
         if not self.stream:  # after `select_stream`, the fields may belong to another stream
             self._check_download_fields()
         if self.report_deleted and not all(map(choose_key, self.streams.values() or [self])):
@@ -281,7 +281,7 @@ def _check_patterns(option: str, patterns: list[str]) -> None:
 def _check_stream(stream: StreamOptions | CrawlOptions) -> None:
     _check_patterns("store", stream.store)
     if len(given := [name for name in ("items", "jsonld", "table") if getattr(stream, name)]) > 1:
-        raise InvalidOption(given[1], f"cannot be combined with {given[0]}", remedy="make a stream of each in streams")
+        raise InvalidOption(given[1], f"cannot be combined with {given[0]}", remedy="make a table of each in `streams`")
     for option, text in (("items", stream.items), ("table", stream.table)):
         if text and isinstance(text, str):
             check_selector(option, text)
@@ -291,7 +291,7 @@ def _check_stream(stream: StreamOptions | CrawlOptions) -> None:
         raise InvalidOption("items", "needs fields", remedy='fields = { name = "h2" }')
     for name, selector in stream.fields.items():
         if name in ("url", "depth") and not has_items(stream):
-            raise InvalidOption("fields", f"every record has {name!r} already", remedy="choose another name")
+            raise InvalidOption("fields", f"every row has {name!r} already", remedy="choose another name")
         check_selector("fields", selector, name)
     for name, kind in stream.types.items():
         try:

@@ -120,7 +120,7 @@ class CrawlReview:
             pages = format_count(len(self._frontier.results), "page")
             self._context.warn(f"{stream}{self._describe_selector()} finds nothing in {pages}; see {_PREVIEW}")
         if names := self._recorder.list_empty_fields():
-            self._context.warn(f"{stream}no record has a value for {', '.join(names)}; see {_PREVIEW}")
+            self._context.warn(f"{stream}no row has a value for {', '.join(names)}; see {_PREVIEW}")
         if self._history.results is None and self._recorder.is_incremental:
             self._context.warn(f"{stream}the last crawl is no longer known, so every item was collected again")
 
@@ -141,7 +141,7 @@ class CrawlReview:
         if losses.count <= allowed and losses.halved and len(losses.missing) > allowed:
             for url in losses.missing[:: -(-len(losses.missing) // MAX_PROBES)]:
                 if not is_page_gone(await self._visitor.fetch_page(url, start=False)):
-                    losses.reasons[url] = "it has no record now, and less than half as many pages as before have one"
+                    losses.reasons[url] = "it has no row now, and less than half as many pages as before have one"
                     losses.count = len(losses.missing)
                     break
         return losses

@@ -70,7 +70,7 @@ def grow_shared_list() -> Iterator[Record]:
     ("records", "remedy"),
     [
         (grow_shared_list, "yield a copy"),
-        (lambda: [[{"n": 1}]], "one dict per record"),
+        (lambda: [[{"n": 1}]], "one dict per row"),
         (lambda: [{"n": object()}], "convert it"),
     ],
 )

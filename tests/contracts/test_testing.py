@@ -110,7 +110,7 @@ async def test_a_sink_that_keeps_replaced_records_is_found(tmp_path: Path) -> No
         )
 
     await check_sink(StarterSink, target, seeds=1)
-    with pytest.raises(AssertionError, match=r"run 2026-01-02.*: 40 records stored, 20 written"):
+    with pytest.raises(AssertionError, match=r"run 2026-01-02.*: 40 rows stored, 20 written"):
         await check_sink(NeverReplacingSink, lambda name: target(f"all-{name}"), seeds=1)
 
 

@@ -28,7 +28,7 @@ from plugins.options.decoding import OptionErrors, build_schema, decode_options
 from plugins.options.reference import describe_tables
 from plugins.registry import PluginInfo
 from tests.docs.blocks import ALL_PAGES, DOCS, PLUGIN, read_blocks, read_examples
-from tests.reference import PAGES, ROOT, load_project_plugins, regenerate_page
+from tests.reference import PAGES, PART, ROOT, load_project_plugins, regenerate_page
 
 TOML = {
     f"{page.relative_to(ROOT)} {number}": text
@@ -63,6 +63,19 @@ def test_new_mail(tmp_path: Path) -> None:
 def test_the_reference_is_what_the_code_says(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     assert regenerate_page(text) == text, "run `make docs`"
+
+
+def test_help_and_options_say_table_row_and_sink() -> None:
+    """The generated parts hold the help of every command and the description of every option."""
+    parts = [part[0] for page in PAGES for part in PART.finditer(page.read_text(encoding="utf-8"))]
+    text = " ".join(" ".join([*parts, (ROOT / "node.example.toml").read_text(encoding="utf-8")]).split())
+    spellings = r"```.*?```|`[^`]*`|--stream|\{stream}|\]\(\S*\)|connections streams|next, records, lag"
+    other_terms = (
+        r"(change|Redis|Singer|Arrow|connector's) stream|streams of an? (Singer|Airbyte|connector)|commit record"
+    )
+    prose = re.sub(f"{spellings}|{other_terms}", "", text)
+    old_names = re.finditer(r"\b(stream|record|destination|steward)s?\b", prose, re.IGNORECASE)
+    assert [prose[name.start() - 40 : name.end()] for name in old_names] == []
 
 
 @pytest.mark.parametrize("name", [*TOML, *FILES])

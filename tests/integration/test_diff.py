@@ -187,7 +187,7 @@ async def test_an_incremental_task_is_compared_after_its_transforms(task: Replic
     assert (await task.client.diff("users", repair=True)).state == "repaired"
     assert len(task.sink.fetch_rows("SELECT email FROM users WHERE user_id = 9")[0]["email"]) > 20
     unknown = await task.client.diff("users", streams=["user"])
-    assert (unknown.state, unknown.error) == ("incomplete", "the task has no stream 'user'; it has users")
+    assert (unknown.state, unknown.error) == ("incomplete", "the task has no table 'user'; it has users")
 
 
 async def test_files_are_compared_by_type_and_results_can_be_erased(task: Replication) -> None:

@@ -336,7 +336,7 @@ async def test_a_table_whose_rows_are_all_rejected_stays_while_the_others_go_on(
     await job.submit(source, table.sink | {"table": "{stream}"}, transform=cast)
     run_sqlite(path, "UPDATE orders SET id = 'none'")
     run_sqlite(path, "UPDATE items SET id = '2'")
-    assert "stream orders failed: no row is usable" in str((await job.run()).error)
+    assert "table orders failed: no row is usable" in str((await job.run()).error)
     assert (table.read_ids(), run_sqlite(job.root / table.sink["path"], "SELECT id FROM items")) == ([1], [2])
 
 

@@ -170,12 +170,12 @@ async def test_missing_records_stop_the_task_but_erased_ones_do_not(copy: CopyTa
     assert copy.destination.read_ids() == [n for n in copy.ids if n != 3]
 
     copy.destination.delete_published()
-    copy.assert_stopped(await copy.run(), "published records are missing", *BOTH_REMEDIES)
+    copy.assert_stopped(await copy.run(), "published rows are missing", *BOTH_REMEDIES)
     assert (await copy.run("--accept-sink")).state == "succeeded"
     copy.add_rows()
     assert (await copy.run()).state == "succeeded"
     copy.destination.delete_published()
-    copy.assert_stopped(await copy.run(), "published records are missing", *BOTH_REMEDIES)
+    copy.assert_stopped(await copy.run(), "published rows are missing", *BOTH_REMEDIES)
     copy.assert_complete(await copy.run("--full-refresh"))
 
 

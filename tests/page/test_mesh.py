@@ -26,7 +26,7 @@ VIEWS = {
     "tokens": ("settings/tokens", "sales-admin"),
     "audit": ("settings/audit", "create tenant"),
     "backup": ("settings/backup", "No node makes a backup"),
-    "alerts": ("alerts", "orders: records below normal"),
+    "alerts": ("alerts", "orders: rows below normal"),
     "overview": ("", "Retry all 2"),
     "tasks": ("tasks?sort=name", "unusual"),
     "task": ("tasks/orders", "is expected to read"),
@@ -55,7 +55,7 @@ async def test_an_operator_handles_alerts_failures_and_nodes_in_the_browser(tmp_
         stale = {"metric": "lag", "above": "2h"}
         await configure_alerts(client, {"wait": 2, "receivers.ops": {"url": inbox.url}, "rules.stale": stale})
         await create_example_tasks(client, mesh.root)
-        await inbox.wait_for_message("records below normal")
+        await inbox.wait_for_message("rows below normal")
         await tab.sign_in(mesh.nodes[0].url, client)
         for name in VIEWS:
             await open_view(tab, name)

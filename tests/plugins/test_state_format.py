@@ -53,7 +53,7 @@ async def test_an_older_state_is_refused_and_left_untouched(tmp_path: Path, plug
     await load_run(tmp_path, plugin, "r1")
     remove_format(tmp_path / "out", plugin)
     before = read_files(tmp_path)
-    with pytest.raises(Permanent, match=r"older version .* Choose another destination, or delete"):
+    with pytest.raises(Permanent, match=r"older version .* Choose another sink, or delete"):
         await load_run(tmp_path, plugin, "r2")
     assert read_files(tmp_path) == before
     shutil.rmtree(tmp_path / "out")

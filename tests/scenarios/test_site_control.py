@@ -185,7 +185,7 @@ async def test_relabelling_keeps_messages_that_cannot_be_read_again(tmp_path: Pa
         await client.delete_task("orders", yes=True)
         await client.get_site("oslo")  # the node that answers knows of the deletion
         site.restore_link()
-        kept = "orders was deleted, but the site keeps 2 undelivered records"
+        kept = "orders was deleted, but the site keeps 2 undelivered rows"
         await mesh.wait_for_site("oslo", lambda seen: kept in str(seen.problems))
         async with site.open_client() as owner:
             orphan = await anext(owner.iter_tasks(tenant="upstream"))

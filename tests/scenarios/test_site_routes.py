@@ -250,14 +250,14 @@ async def test_an_edit_during_an_outage_discards_no_records_silently(mesh: SiteM
     newer = produce_records()
     await mesh.client.get_site(site.name)  # the node that answers has applied the edits
     site.restore_link()
-    await mesh.wait_for_report(site.name, "table", lambda at: "keeps the undelivered records" in (at.error or ""))
+    await mesh.wait_for_report(site.name, "table", lambda at: "keeps the undelivered rows" in (at.error or ""))
     await mesh.client.control_task("table", "run", {"full_refresh": True}, yes=True)
     await wait_for_rows(mesh, lambda: read_sqlite(root / "table.db"), rows + newer)
     await mesh.wait_for_report(site.name, "list", lambda at: "--accept-sink" in (at.error or ""))
     await mesh.client.control_task("list", "run", {"accept_sink": True}, yes=True)
     await wait_for_rows(mesh, lambda: read_sqlite(root / "list.db"), newer)
     for name in sources:
-        await mesh.wait_for_report(site.name, name, lambda at: "discarded it (records: " in " ".join(at.warnings))
+        await mesh.wait_for_report(site.name, name, lambda at: "discarded it (rows: " in " ".join(at.warnings))
 
 
 async def test_only_records_that_no_run_collects_cause_a_warning(mesh: SiteMesh) -> None:

@@ -126,7 +126,7 @@ async def test_a_table_that_cannot_be_read_holds_back_no_other(tmp_path: Path, p
     }
     async with _run_mesh(tmp_path, "a") as mesh:
         task = await run_task(mesh, spec)
-        assert (task.state, (task.reason or "").partition(":")[0]) == ("partial", "stream salaries failed")
+        assert (task.state, (task.reason or "").partition(":")[0]) == ("partial", "table salaries failed")
         postgres.run(f"GRANT SELECT ON salaries TO {reader}")
         task = await run_again(mesh.nodes[0], task.id)
     copies = {row.name: read_sqlite_table(mesh.root / "copy.db", row.label or row.name) for row in task.streams}

@@ -32,7 +32,7 @@ class DatesOptions(PluginOptions, kw_only=True):
 
 
 class DatesSource(Source[DatesOptions]):
-    """A record for each day: date, weekday, day of the year."""
+    """A row for each day: date, weekday, day of the year."""
 
     modes = frozenset({"full", "range"})
 

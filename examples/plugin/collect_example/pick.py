@@ -1,4 +1,4 @@
-"""Keeps some fields of each record, under new names."""
+"""Keeps some fields of each row, under new names."""
 
 from typing import Annotated
 
@@ -14,7 +14,7 @@ class PickOptions(PluginOptions, kw_only=True):
         dict[str, str],
         about("The fields to keep, each with its new name. Others are dropped.", {"date": "day"}, min_length=1),
     ]
-    strict: Annotated[bool, about("Whether a record that lacks one of them is refused.", False)] = True
+    strict: Annotated[bool, about("Whether a row that lacks one of them is refused.", False)] = True
 
 
 class PickTransform(Transform[PickOptions]):

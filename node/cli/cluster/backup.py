@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 NAME_TAKEN_MESSAGE = "the mesh has or had another task of this name; --prefix restores it under a new name"
 OVERTAKEN_MESSAGE = (
     "some tasks started over after that time, so their sinks refuse the older state. Add `--sinks current` to let them "
-    "collect everything again and replace their records, or `--sinks restored` if the sinks are as they were then"
+    "collect everything again and replace their rows, or `--sinks restored` if the sinks are as they were then"
 )
 
 
@@ -148,7 +148,7 @@ def restore_backup(
         prefix: Put this before each name, to get copies. Leaves out tasks without a name.
         mesh: The mesh whose backup to read, if there are several.
         sinks: Needed if a task started over after --at. With "current" it collects everything again, and replaces the
-            records in its sink. With "restored" it keeps its cursor, and you restore its sink to that time.
+            rows in its sink. With "restored" it keeps its cursor, and you restore its sink to that time.
         settings: Also restore the settings, tenants and access tokens.
         resume: Let unfinished tasks continue at once. Otherwise they are paused.
         plan: Only say what would be done.

@@ -125,7 +125,7 @@ async def _list_affected_tasks(client: AsyncClient) -> list[str]:
 def _format_cluster_summary(cluster: Cluster, affected_tasks: list[str]) -> str:
     affected = f"{abbreviate_names(affected_tasks)}; `collect show TASK` has the details" if affected_tasks else None
     tasks = "  ".join(f"{count:,} {state}" for state, count in cluster.tasks.items() if count) or "none"
-    rates = f"{cluster.tasks_per_s:,.1f} tasks/s, {cluster.records_per_s:,.1f} records/s"
+    rates = f"{cluster.tasks_per_s:,.1f} tasks/s, {cluster.records_per_s:,.1f} rows/s"
     return format_pairs(
         {
             "health": cluster.health and f"{cluster.health.state}: {cluster.health.summary}",

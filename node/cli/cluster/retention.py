@@ -50,11 +50,11 @@ def erase_records(
     output: Output = "table",
     endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
-    """Delete records from the sinks and dead letters of tasks, such as those of a person.
+    """Delete rows from the sinks and dead letters of tasks, such as those of a person.
 
     With --target, name a task in place of the field. All rows of that target are deleted, with its cursors.
 
-    Exit code 1: no record matches. Exit code 3: some may remain. For example:
+    Exit code 1: no row matches. Exit code 3: some may remain. For example:
 
         collect task erase email ann@example.com --plan
         collect task erase customer_id 17 42 --task orders
@@ -93,7 +93,7 @@ def erase_records(
     code = _print_deletions(reports, output)
     if not any(report.records or report.dead_letters or report.runs or report.problem for report in reports):
         raise CommandError(
-            f"no record has such a value in the field {field!r}, so nothing is erased; "
+            f"no row has such a value in the field {field!r}, so nothing is erased; "
             "if you expected some, spell the field and the values exactly as the sink has them"
         )
     return code

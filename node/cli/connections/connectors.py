@@ -139,7 +139,9 @@ def show_connector(
     *,
     manifest: Annotated[Path | None, Parameter(help="For airbyte-cdk: the manifest to describe.")] = None,
     write: Annotated[Path | None, Parameter(help="Write a task file to start from.")] = None,
-    task: Annotated[str | None, Parameter(help="List the streams with the config of this task file.")] = None,
+    task: Annotated[
+        str | None, Parameter(help="List the connector's streams with the config of this task file.")
+    ] = None,
     output: Output = "table",
     host: Host = ANY_HOST,
     endpoint: Endpoint = DEFAULT_ENDPOINT,

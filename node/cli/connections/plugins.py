@@ -72,7 +72,7 @@ def _describe_plugin(info: "PluginInfo") -> Iterator[str]:
     from plugins.options.reference import describe_tables
 
     role = info.kind
-    head = {"modes": ", ".join(info.modes) or None, "stores records": info.effect, "version": info.version}
+    head = {"modes": ", ".join(info.modes) or None, "stores rows": info.effect, "version": info.version}
     yield f"{role} {info.name}: {info.description}\n{format_pairs(head)}"
     for path, meaning, options in describe_tables(info.options, role):
         if path != role:

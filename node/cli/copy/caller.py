@@ -156,7 +156,7 @@ class SendingCopier(_CallerCopier):
             names = ", ".join(stream.name for stream in self._streams[:MAX_NAMED_TABLES])
             more = ", ..." * (len(self._streams) > MAX_NAMED_TABLES)
             raise UsageError(
-                f"source: it has {len(self._streams)} tables ({names}{more}), but a stream holds only one; "
+                f"source: it has {len(self._streams)} tables ({names}{more}), but an Arrow stream holds only one; "
                 f"call read() for each, as with table={self._streams[0].name!r}"
             )
         await super()._prepare_run()

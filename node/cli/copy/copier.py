@@ -101,7 +101,7 @@ RELOADED_WARNING = (
 DUPLICATES_WARNING = "this command has no cursor for the rows in the sink, so it has appended all rows of the source"
 PLAIN_CHECKPOINTS_WARNING = (
     "the checkpoints that version 3.0.0 has left in the sink are not encrypted, and may show a key or cursor that this "
-    "copy masks or drops; to remove them, replace all rows with --full-refresh, or copy to a new destination and "
+    "copy masks or drops; to remove them, replace all rows with --full-refresh, or copy to a new sink and "
     "delete this one. This warning is shown only once"
 )
 UNPRINTED_WARNING = (

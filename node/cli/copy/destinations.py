@@ -128,7 +128,7 @@ class Destinations:
         for sink, write in self._list_writes(streams):
             tenants = {task.tenant for task in self._list_writing_tasks(sink)}
             if sink.content.has_records and tenants - {self.job.task.tenant}:
-                raise UsageError(f"{describe_sink(sink.table)} belongs to another tenant; choose another destination")
+                raise UsageError(f"{describe_sink(sink.table)} belongs to another tenant; choose another sink")
             decisions.add(decide_write(write))
             if Decision.REFUSE in decisions:
                 raise UsageError(

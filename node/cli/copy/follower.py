@@ -15,6 +15,7 @@ from pathlib import Path
 from collect_node.plugin import TableError
 from collect_node.plugin.changes import ChangePosition
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
+from collect_node.plurals import format_count
 from collect_node.schema.copy import CopiedTable
 from collect_node.schema.tasks import Task
 from node.cli.copy.change_events import AT_THE_END
@@ -134,7 +135,7 @@ class FollowDisplay(StatusDisplay):
                 self.position = position
                 self._report_loads(written)
         if self.loaded is None:
-            self.print_status(f"Loading: {written:,} rows")
+            self.print_status(f"Loading: {format_count(written, 'row')}")
         else:
             age = time.time() - self.position.at
             lag = self.position.lag + (age if age > STALE_SECONDS or retried else 0)
@@ -169,7 +170,7 @@ class FollowDisplay(StatusDisplay):
                     self.print_event(f"Loaded {name}")
         if self.loaded is None and not loading:
             self.loaded = written
-            done = f"The first load is done: {written:,} rows"
+            done = f"The first load is done: {format_count(written, 'row')}"
             if self._continues:
                 done = "Continuing where the last call ended"
             if not self._ends_at_once:
@@ -340,7 +341,7 @@ class Follower(Copier):
             position = find_change_position(self._node.open_task().live_task)
             tables = {*position.tables} if position else set()
         if "" in tables:
-            raise UsageError("this copy has a single destination, which --full-refresh loads again; leave out --stream")
+            raise UsageError("this copy writes a single table, which --full-refresh loads again; leave out --stream")
         for name in names:
             if name not in tables:
                 near = find_nearest_name(name, tables)

@@ -4,6 +4,7 @@ import asyncio
 import sys
 import time
 
+from collect_node.plurals import format_count
 from collect_node.schema.tasks import Task
 from node.cli.copy.copier import Copier
 from node.cli.copy.follower import StatusDisplay
@@ -50,7 +51,7 @@ class Repeater(Copier):
     async def _copy_streams(self) -> None:
         try:
             await super()._copy_streams()
-            outcome = f"Caught up: {self.result.rows:,} rows. Following; press Ctrl-C to stop."
+            outcome = f"Caught up: {format_count(self.result.rows, 'row')}. Following; press Ctrl-C to stop."
         except CopyFailed as error:
             run = self._node.open_task().describe_task().run if self._has_begun else None
             if not (run and run.records.written and self._should_retry(error)):
@@ -69,7 +70,9 @@ class Repeater(Copier):
         pause = POLL_SECONDS
         try:
             backlog = await self._measure_backlog()
-            display.print_status(f"Following: {self.result.rows:,} rows, lag {sum(backlog.values()):,} records")
+            display.print_status(
+                f"Following: {format_count(self.result.rows, 'row')}, lag {format_count(sum(backlog.values()), 'row')}"
+            )
             if backlog:
                 pause = FAILURE_SECONDS
                 await self._copy_backlog(backlog)

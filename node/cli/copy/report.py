@@ -252,7 +252,7 @@ def _describe_totals(result: CopyResult) -> list[str]:
     if tables and result.followed:
         lines.append(
             f"Followed {len(tables)} table{'s' * (len(tables) != 1)} for {result.seconds:.1f} s, "
-            f"and wrote {result.rows:,} rows and changes to {result.destination}"
+            f"and wrote {format_count(result.rows, 'row or change', 'rows and changes')} to {result.destination}"
             + " (including earlier calls)"
             * result.resumed
         )

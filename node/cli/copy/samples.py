@@ -40,7 +40,7 @@ def check_sample(spec: TaskSpec, registry: Registry) -> None:
     if source.captures_changes and spec.mode == "incremental":
         reason = "--follow applies each change to a complete copy; leave out one of them"
     elif not source.replayable:
-        reason = "this source gives each record only once, so the rest of a batch would be lost; leave out --limit"
+        reason = "this source gives each row only once, so the rest of a batch would be lost; leave out --limit"
     elif source.compares_runs:
         reason = "a crawl would take the pages that it has not read for deleted; use --set source.max_pages=N instead"
     elif spec.mode != "full":

@@ -124,7 +124,7 @@ def list_takeover_steps(job: CopyJob, registry: Registry, name: str) -> list[str
     elif spec.incremental and hides_cursor(spec, "") and not list_mask_secrets(list_all_transforms(spec)):
         effect = (
             "cannot continue from a hidden cursor without a mask_key: an upsert reads all rows again, and an append "
-            "is refused, so give it a new destination"
+            "is refused, so give it a new sink"
         )
     return [*steps, f"Stop using the command. The task {effect}"]
 

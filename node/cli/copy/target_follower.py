@@ -47,7 +47,7 @@ class TargetsDisplay(StatusDisplay):
         if totals.succeeded and totals.succeeded + totals.failed == totals.listed and not self.has_caught_up:
             self.has_caught_up = True
             self.print_event(f"Loaded {share}. Following changes; press Ctrl-C to stop.")
-        self.print_status(f"Following {share}: {task.run.records.written if task.run else 0:,} rows")
+        self.print_status(f"Following {share}: {format_count(task.run.records.written if task.run else 0, 'row')}")
 
 
 class TargetFollower(TargetCopier):

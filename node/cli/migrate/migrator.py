@@ -157,8 +157,9 @@ class Migrator:
         async with self._engine.follow_log(job, f"changes-{record.loads}", sink=self._sink, schema=schema) as mirror:
             while not await mirror.refresh():
                 states = mirror.position.tables.values()
-                loaded = f"{sum(not state.load for state in states):,} of {len(record.followed_tables):,} tables"
-                self._display.show_status(f"{loaded}, {sum(state.records for state in states):,} rows")
+                total = format_count(len(record.followed_tables), "table")
+                loaded = f"{sum(not state.load for state in states):,} of {total}"
+                self._display.show_status(f"{loaded}, {format_count(sum(state.records for state in states), 'row')}")
                 await asyncio.sleep(2 * POLL_SECONDS)
             yield mirror
 

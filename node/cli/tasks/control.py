@@ -157,27 +157,27 @@ def run_tasks(
         collect run --name 'feed-*'
 
     Args:
-        full_refresh: Forget the cursor and the collected ranges, collect everything again, and replace the records in
+        full_refresh: Forget the cursor and the collected ranges, collect everything again, and replace the rows in
             the sinks. This also takes over a sink from an earlier task with the same name. You are asked first if
             that would drop rows which the source may no longer have.
         reload: Read all rows again, and update them by key. Rows that the source no longer has stay in the sinks.
-        stream: With --full-refresh: refresh only this stream, such as a table. Wildcards are allowed. The other streams
+        stream: With --full-refresh: refresh only this table. Wildcards are allowed. The other tables
             run as usual.
         target: For a task with `[targets]`: run only the target with this id. With --full-refresh, only its rows are
             replaced. Repeat it for several targets.
         accept_sink: Continue although a sink has lost earlier runs, or has runs that this mesh does not know. Lost
-            records stay missing, and a sink without a key may get records twice.
+            rows stay missing, and a sink without a key may get rows twice.
         accept_new: Copy the new tables and columns that the task has held back because it masks or drops a field.
             `collect show` lists them.
         wait: Follow the new run until it ends. It begins after a run that is in progress, or when a paused task is
-            resumed. The exit code is 0 if it succeeded, 3 if it has dead letters or only some streams failed, and 1 if
+            resumed. The exit code is 0 if it succeeded, 3 if it has dead letters or only some tables failed, and 1 if
             it failed, was cancelled, or the time is up. A task with `sites` has no run to wait for.
         timeout: With --wait: the longest wait, such as 90s or 2h. The run continues afterwards.
     """
     if full_refresh and accept_sink:
         raise UsageError("use --full-refresh or --accept-sink, but not both")
     if stream and not full_refresh:
-        raise UsageError("--stream needs --full-refresh; to leave a stream out, set skip = true in [streams.NAME]")
+        raise UsageError("--stream needs --full-refresh; to leave a table out, set skip = true in [streams.NAME]")
     options = {
         "full_refresh": full_refresh,
         "accept_sink": accept_sink,

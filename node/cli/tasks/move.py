@@ -21,7 +21,7 @@ STOP_TIMEOUT = 120.0
 def move_task(
     ref: Ref, /, *, to: str, plan: Flag = False, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOINT
 ) -> None:
-    """Move a task to another mesh, with its runs, cursor, coverage and dead letters. Its records stay in its sink.
+    """Move a task to another mesh, with its runs, cursor, coverage and dead letters. Its rows stay in its sink.
 
     If the command is interrupted, repeat it. For example:
 
@@ -161,7 +161,7 @@ def export_records(
 
     Args:
         file: The file to write. It appears when it is complete.
-        stream: The stream to export, if the task has several.
+        stream: The table to export, if the task has several.
         force: Replace the file if it exists.
     """
     if file.exists() and not force:

@@ -49,7 +49,7 @@ def _format_report_sections(result: RunReport) -> Iterable[str]:
             "failing": result.last_error,
             "dead letters": result.dead_letters or None,
             "run": f"{result.run.id}, {result.run.state}",
-            "records": f"{records.read:,} read, {records.written:,} written, {records.dead:,} set aside",
+            "rows": f"{records.read:,} read, {records.written:,} written, {records.dead:,} set aside",
             **{name: f"{seconds:,.1f} s" for name, seconds in times.items() if seconds is not None},
         }
     )
@@ -61,7 +61,7 @@ def _format_report_sections(result: RunReport) -> Iterable[str]:
         ]
         yield f"{format_table(rows)}\nMost time went to the {slowest_stage}: {ADVICE[slowest_stage]}."
         if result.targets:
-            yield f"Milliseconds for 1,000 records:\n{format_table(msgspec.to_builtins(result.targets))}"
+            yield f"Milliseconds for 1,000 rows:\n{format_table(msgspec.to_builtins(result.targets))}"
         yield format_table(msgspec.to_builtins(result.nodes))
         yield f"The slowest shards:\n{format_table(msgspec.to_builtins(result.slowest))}"
     else:

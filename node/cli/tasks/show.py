@@ -270,9 +270,9 @@ def show_errors(
         collect task errors weather --dead-letters > bad.jsonl
 
     Args:
-        dead_letters: Print the rejected records, one JSON object per line. Edit them and replay them with
+        dead_letters: Print the rejected rows, one JSON object per line. Edit them and replay them with
             `collect task retry --file`.
-        causes: List the dead letters in groups, by stream, column and cause.
+        causes: List the dead letters in groups, by table, column and cause.
         discard: Delete all dead letters of the task without delivering them. This resolves their alert.
         cause: With --discard: delete only the group with this id, which --causes shows.
         yes: Do not ask before discarding.
@@ -392,7 +392,7 @@ def format_task(task: Task, names: NodeNames) -> str:
         "dead letters": task.dead_letters or None,
         "mode": task.mode,
         "priority": str(task.priority),
-        "steward": names.get(task.steward or "", task.steward),
+        "scheduler": names.get(task.steward or "", task.steward),
         "next run": task.next_run_at,
         "created": task.created_at,
         "revision": str(task.revision),
@@ -404,7 +404,7 @@ def format_task(task: Task, names: NodeNames) -> str:
         head["waiting"] = run.sink_wait
     if pruned := task.pruned:
         states = ", ".join(f"{count:,} {state}" for state, count in pruned.runs.items())
-        head["pruned runs"] = f"{states}; {format_count(pruned.records.written, 'record')} written"
+        head["pruned runs"] = f"{states}; {format_count(pruned.records.written, 'row')} written"
     pairs = format_pairs(head | _describe_forecast(task) | _describe_changes(task.changes), colour=should_use_colour())
     if task.targets is not None:
         return f"{pairs}\n\n{format_target_summary(task.targets)}"
@@ -442,7 +442,7 @@ def _shorten_position(position: Any) -> Any:
 def format_streams(streams: Sequence[StreamStatus]) -> str:
     """Format a row for each stream, followed by their errors and warnings in full."""
     notes = (
-        sanitize_text(f"{stream.name or 'the stream'}: {text}")
+        sanitize_text(f"{stream.name or 'the table'}: {text}")
         for stream in streams
         for text in filter(None, (stream.error, *stream.warnings))
     )
@@ -469,11 +469,11 @@ def _describe_forecast(task: Task) -> dict[str, str | None]:
     times = {"lag": task.lag_s, "late by": task.late_s}
     delays = {name: format_duration(seconds) if seconds else None for name, seconds in times.items()}
     if task.lag_records is not None:
-        delays["lag"] = ", ".join(filter(None, (delays["lag"], format_count(task.lag_records, "record"))))
+        delays["lag"] = ", ".join(filter(None, (delays["lag"], format_count(task.lag_records, "row"))))
     if (forecast := task.forecast) is None:
         return delays
     return delays | {
-        "expected records": _format_forecast_band(forecast.records, "{:,.0f}".format),
+        "expected rows": _format_forecast_band(forecast.records, "{:,.0f}".format),
         "expected duration": _format_forecast_band(forecast.seconds, format_duration),
         "expected end": f"in {_format_forecast_band(forecast.ends_in, format_duration)}" if forecast.ends_in else None,
         "anomalies": "still learning" if forecast.learning else None,

@@ -286,7 +286,7 @@ def confirm_unassignment(tasks: Sequence[str], sites: Sequence[str], *, yes: boo
     """Warn that sites are about to lose tasks, and ask on a terminal. The node itself asks about their backlog."""
     print_warning(
         f"{abbreviate_names(sites)} will no longer run {abbreviate_names(tasks)}; "
-        "a site then drops the replication slot of such a task, unless it has undelivered records"
+        "a site then drops the replication slot of such a task, unless it has undelivered rows"
     )
     if not yes and sys.stdin.isatty():
         ask_confirmation("continue?")

@@ -19,7 +19,7 @@ from node.cli.tasks.sites import require_local_runs
 
 
 def show_state(ref: Ref, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
-    """Print the state of a task as JSON: its cursor or those of its streams, and the ranges that it has collected.
+    """Print the state of a task as JSON: its cursor or those of its tables, and the ranges that it has collected.
 
     For example:
 
@@ -45,7 +45,7 @@ def set_cursor(
 ) -> None:
     """Move the cursor of an incremental task. Its next run continues from there.
 
-    Published records stay. If you move the cursor back, a sink without a key gets records twice. For example:
+    Published rows stay. If you move the cursor back, a sink without a key gets rows twice. For example:
 
         collect state set orders 2024-03-01T00:00:00Z
         collect state set shop 1200 --stream orders
@@ -102,5 +102,5 @@ def _read_cursors(file: Path, stream: str | None) -> dict[str, object]:
     if not stream:
         return saved.streams or {"": saved.cursor}
     if stream not in saved.streams:
-        raise UsageError(f"{file} has no cursor of the stream {stream!r}; check --stream, or leave it out")
+        raise UsageError(f"{file} has no cursor of the table {stream!r}; check --stream, or leave it out")
     return {stream: saved.streams[stream]}

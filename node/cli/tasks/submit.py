@@ -42,7 +42,7 @@ MAX_BULK_BYTES = 8 << 20
 OUTCOME_TEXTS = {
     "create": "would be a new task",
     "run": "exists, and would run again",
-    "nothing": "exists, and collects new records automatically: nothing would change",
+    "nothing": "exists, and collects new rows automatically: nothing would change",
     "refuse": "exists with other values: `collect submit` refuses the file, `collect task apply` changes the task",
 }
 
@@ -215,7 +215,7 @@ def _describe_plan(plan: SubmitPlan) -> str:
 def _describe_shards(shards: int | None) -> str:
     if shards is None:
         return "one for each step of the range"
-    return "1" if shards == 1 else f"about {shards:,} for each stream, or fewer if the source has little data"
+    return "1" if shards == 1 else f"about {shards:,} for each table, or fewer if the source has little data"
 
 
 def _describe_run_extent(plan: SubmitPlan) -> str | None:
@@ -224,10 +224,10 @@ def _describe_run_extent(plan: SubmitPlan) -> str | None:
         return ", ".join(f"{low} to {high}" for low, high in plan.ranges) or "nothing: all of it is there"
     if names := [stream.name for stream in plan.streams if stream.name and stream.cursor_field]:
         return (
-            f"{len(names)} of {format_count(len(plan.streams), 'stream')} from their own cursors; "
+            f"{len(names)} of {format_count(len(plan.streams), 'table')} from their own cursors; "
             "`collect show` lists them"
         )
-    return None if plan.since is None else f"records from {plan.since}"
+    return None if plan.since is None else f"rows from {plan.since}"
 
 
 def _build_plan_row(plan: SubmitPlan) -> dict[str, Any]:

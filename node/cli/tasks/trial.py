@@ -36,13 +36,13 @@ MAX_COLUMNS = 6
 def try_task(
     file: Annotated[str, Parameter(help="Task file. - reads standard input.")],
     *,
-    records: Annotated[int, Parameter(help="How many records to show.")] = 5,
-    stream: Annotated[str, Parameter(help="The stream whose records to show. By default the first that has any.")] = "",
+    records: Annotated[int, Parameter(help="How many rows to show.")] = 5,
+    stream: Annotated[str, Parameter(help="The table whose rows to show. By default the first that has any.")] = "",
     target: Annotated[str, Parameter(help="With [targets]: the id of the one to read. By default the first.")] = "",
     config: Annotated[Path | None, Parameter(help="node.toml with the roots and networks to use.")] = None,
     output: Output = "table",
 ) -> int:
-    """Connect to the source of a task and show its first records. Needs no node, and writes nothing.
+    """Connect to the source of a task and show its first rows. Needs no node, and writes nothing.
 
     It also shows the type of each field, and the column that the sink would create for it. For a crawl, it shows
     what each selector finds.
@@ -223,7 +223,7 @@ def _print_sample(result: "Sample") -> None:
     if result.streams:
         print(f"\n{format_streams(result.streams)}")
     if result.stream and result.records:
-        print(f"\nthe stream {sanitize_text(result.stream)} (--stream shows another):")
+        print(f"\nthe table {sanitize_text(result.stream)} (--stream shows another):")
     if result.fields:
         rows = [
             {"field": name, "type": kind} | {f"in {sink}": columns[name] for sink, columns in result.columns.items()}
@@ -233,11 +233,11 @@ def _print_sample(result: "Sample") -> None:
     if result.selectors:
         print(f"\n{format_table([*map(_describe_selector, result.selectors)])}")
     if not result.records:
-        print("\nthe source has no records for this task")
+        print("\nthe source has no rows for this task")
     else:
         columns = list(result.fields)[:MAX_COLUMNS]
         rows = [{name: _format_value(record.get(name)) for name in columns} for record in result.records]
-        print(f"\n{format_table(rows)}")
+        print(f"\n{format_table(rows, headings={})}")
         if len(result.fields) > MAX_COLUMNS:
             print(f"{MAX_COLUMNS} of {len(result.fields)} fields are shown; --output json shows all")
     for reason, count in result.left_out.items():

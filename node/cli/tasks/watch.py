@@ -194,7 +194,7 @@ def format_task_line(task: Task, trouble: str | None) -> str:
     parts = [f"{get_task_label(task)}  {task.state}"]
     if run is not None:
         parts.append("" if run.progress is None else f"{run.progress:.0%}")
-        parts.append(format_count(run.records.written, "record"))
+        parts.append(format_count(run.records.written, "row"))
         if run.rate is not None and task.state not in TERMINAL:
             parts.append(f"{run.rate:,.0f}/s")
         if run.eta_s is not None and task.state not in TERMINAL:

@@ -45,7 +45,7 @@ class RunMetric(NamedTuple):
 
 
 RUN_METRICS = {
-    "records": RunMetric(partial(format_count, noun="record"), 2, 0.18, two_sided=True),
+    "records": RunMetric(partial(format_count, noun="row"), 2, 0.18, two_sided=True),
     "bytes": RunMetric(partial(format_count, noun="byte"), 1024, 0.18, two_sided=True),
     "duration": RunMetric(format_duration, 5, 0.5),
     "errors": RunMetric(partial(format_count, noun="failed attempt"), 3, 1.0),
@@ -183,7 +183,8 @@ class PastRuns:
                 normal = (run.normal.get((name, stream)) for run in self.recent.values())
                 if any(known is not None and baseline.is_near_expected(value, known) for known in normal):
                     continue
-                cause = f"{name.replace('_', ' ')} {'above' if value > usual else 'below'} normal"
+                label = "rows" if name == "records" else name.replace("_", " ")
+                cause = f"{label} {'above' if value > usual else 'below'} normal"
                 text = f"{metric.formatter(value)} instead of about {metric.formatter(usual)}"
                 by_metric.setdefault(name, []).append(Anomaly(cause, f"{stream}: {text}" if stream else text))
         if "records" in by_metric:
@@ -240,7 +241,7 @@ def _check_expectations(spec: TaskSpec, fact: RunFact) -> Iterator[Anomaly]:
     deadline = spec.expect.deadline
     if max_records is not None and fact.totals.read > max_records:
         yield Anomaly(
-            "too many records", f"{format_count(fact.totals.read, 'record')}, but expect.max_records is {max_records:,}"
+            "too many rows", f"{format_count(fact.totals.read, 'row')}, but expect.max_records is {max_records:,}"
         )
     if deadline is not None and (overrun := (fact.finished_ms - fact.scheduled_ms) / 1000 - deadline) > 0:
         yield Anomaly(DEADLINE_MISSED, f"ended {format_duration(overrun)} after its deadline")

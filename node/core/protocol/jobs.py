@@ -259,11 +259,11 @@ def explain_unusable_run(read: int, written: int, drops: Drops, *, min_records: 
     if unexpected and not read:
         count, reason, example = max(unexpected)
         example_text = f", for example {example}" if example else ""
-        which = "the only record could not" if count == 1 else f"none of the {count:,} records could"
+        which = "the only row could not" if count == 1 else f"none of the {count:,} rows could"
         return f"{which} be used: {reason}{example_text}; nothing was published"
     if written < min_records:
         return (
-            f"the run has {format_count(written, 'record')}, but at least {min_records:,} are expected; "
+            f"the run has {format_count(written, 'row')}, but at least {min_records:,} are expected; "
             "what was published before stays. "
             f"If this is right, {SetOption('expect.records', written)}"
         )
@@ -278,7 +278,7 @@ def explain_missing_cursor(since: Since | None, max_cursor: Any, records: int) -
     if since is None or not since.field or since.value is not None or max_cursor is not None or not records:
         return ""
     return (
-        f"no record has a usable value in the field {since.field!r}, so the next run would collect everything again; "
+        f"no row has a usable value in the field {since.field!r}, so the next run would collect everything again; "
         "choose another field in [incremental]"
     )
 

@@ -378,7 +378,7 @@ class ResultRecorder:
     def _rerun_lost_shards(self, task: LiveTask, run: LiveRun, report: JobReport) -> None:
         if run.repeats >= MAX_REPEATS:
             remedy = f"repair it, then use {Phrase('retry')}"
-            error = f"a sink keeps losing the records of this run ({report.error}); {remedy}"
+            error = f"a sink keeps losing the rows of this run ({report.error}); {remedy}"
             self.finish_run(task, run, "failed", error=error)
             return
         run.repeat_shards(set(report.lost_shards))

@@ -56,7 +56,7 @@ from state.merge import RunRequest
 from state.summaries import is_run_pruned
 
 OUTDATED_REPLAY = (
-    "the task starts over, so a replay would replace all its records with the dead letters alone; "
+    "the task starts over, so a replay would replace all its rows with the dead letters alone; "
     "run it with `collect run TASK` first, and then replay the dead letters that remain"
 )
 

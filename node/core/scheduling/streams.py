@@ -239,9 +239,9 @@ class RunStreams:
         names = sorted(errors)
         total = len({*errors, *self._readers})
         if len(names) == 1:
-            return f"stream {names[0]} failed: {errors[names[0]]}"
+            return f"table {names[0]} failed: {errors[names[0]]}"
         listed = ", ".join(names[:MAX_NAMED_STREAMS]) + (", …" if len(names) > MAX_NAMED_STREAMS else "")
-        return f"{len(names)} of {format_count(total, 'stream')} failed ({listed}); {names[0]}: {errors[names[0]]}"
+        return f"{len(names)} of {format_count(total, 'table')} failed ({listed}); {names[0]}: {errors[names[0]]}"
 
 
 def _close_shard(shard: LiveShard, state: str, error: str) -> LiveShard:

@@ -56,7 +56,7 @@ def warn_of_shared_cursor(facts: JobFacts, notices: JobNotices) -> None:
         _warn_of_gap(
             facts,
             notices,
-            "all parents share one cursor, so the older records of a new parent are left out",
+            "all parents share one cursor, so the older rows of a new parent are left out",
             f" ([targets] has one for each); to copy them, {_suggest_reload(facts)}",
         )
 

@@ -123,7 +123,7 @@ class _NameSearch:
         for name in filter(None, (names.stream for names in binder.transforms)):
             if name not in tables:
                 raise Permanent(
-                    f"has no table {name!r}, which stream of a transform names; {suggest_name(name, tables)}",
+                    f"has no table {name!r}, which `stream` of a transform names; {suggest_name(name, tables)}",
                     code="options",
                 )
             binder.record_match(_TABLES, name)

@@ -276,7 +276,7 @@ class NameBinder:
             if names.stream not in ("", stream) and not self.has_several_streams:
                 actual = f"is called {stream!r}" if stream else "has no name"
                 raise Permanent(
-                    f"stream names {names.stream!r}, but the only stream of the source {actual}; remove the option",
+                    f"`stream` names {names.stream!r}, but the only table of the source {actual}; remove the option",
                     code="options",
                 )
 
@@ -300,7 +300,7 @@ class NameBinder:
             if is_proof:
                 self.bind_field(stream, use, fields or declared)
             elif not has_match(use, fields or ()):
-                record = f"a record of {stream!r}" if stream else "a record"
+                record = f"a row of {stream!r}" if stream else "a row"
                 self._warn(
                     f"{use.option} names {use.name!r}, but {record} has a new field instead; if it was renamed, "
                     f'correct the task, otherwise add optional = ["{use.name}"] to a transform `fields`'
@@ -483,7 +483,7 @@ class NameBinder:
                 "mask or drop them",
             )
         if not self._source.replayable or not set(new).isdisjoint(batch.schema.key):
-            reason = "they are part of the key" if self._source.replayable else "the source gives each record only once"
+            reason = "they are part of the key" if self._source.replayable else "the source gives each row only once"
             raise Permanent(
                 f"the {subject} ({_format_names(new)}) may have hidden values, and cannot be left out, because "
                 f"{reason}",

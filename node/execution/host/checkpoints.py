@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 UNENCRYPTED_WARNING = (
     "the checkpoints in the sink may show a key or cursor that the task masks or drops, because they cannot be "
-    "encrypted while a node has version 3.0.0; upgrade all nodes, and copy to a new destination if that matters"
+    "encrypted while a node has version 3.0.0; upgrade all nodes, and copy to a new sink if that matters"
 )
 _FIELD = "_collect_encrypted"
 _PADDING = 32

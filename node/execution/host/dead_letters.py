@@ -40,8 +40,8 @@ from node.execution.host.letter_types import encode_types, restore_types
 from node.execution.host.secrets import mask_record, mask_secrets, replace_surrogates
 
 DELETES_HELD_BACK = (
-    "on_delete is held back, because it would also remove the earlier rows of records that became dead letters; "
-    "correct these records in the source, and run the task again"
+    "on_delete is held back, because it would also remove the earlier versions of rows that became dead letters; "
+    "correct these rows in the source, and run the task again"
 )
 MAX_RAW_LENGTH = 64 * 1024
 """Characters of a malformed record that are kept. People read them; nobody replays megabytes."""
@@ -86,7 +86,7 @@ class DeadLetters:
             hidden = []
         reason = replace_surrogates(mask_secrets(mask_reason(reason, stored, hidden or ()), self._secrets))
         if not self._keep:
-            raise TableError(batch.stream, f"record {index + 1} of a batch: {reason}", code=code)
+            raise TableError(batch.stream, f"row {index + 1} of a batch: {reason}", code=code)
         with contextlib.suppress(RecursionError):
             if isinstance(record, dict) and count_duplicate_keys(iter_json_texts([record])):
                 reason += f"; in this dead letter, {DUPLICATE_KEY}"
@@ -187,7 +187,7 @@ class RejectionTracker:
 
 
 def build_foreign_record_error(reason: object) -> Permanent:
-    return Permanent(f"faulty plugin: it rejected a record that it did not receive ({reason})", code="plugin")
+    return Permanent(f"faulty plugin: it rejected a row that it did not receive ({reason})", code="plugin")
 
 
 def _find_record(records: Sequence[Record], wanted: Record) -> int | None:

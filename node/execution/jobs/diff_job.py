@@ -265,9 +265,9 @@ async def _select_streams(subject: Subject) -> list[str]:
     for pattern in patterns:
         if not any(matches_name(pattern, name or label) for name in names):
             known = ", ".join(name or label for name in names[:50]) or "only one, so leave out --stream"
-            raise Permanent(f"the task has no stream {pattern!r}; it has {known}", code="no-stream")
+            raise Permanent(f"the task has no table {pattern!r}; it has {known}", code="no-stream")
     if not names:
-        raise Permanent("the source has no stream to compare", code="no-stream")
+        raise Permanent("the source has no table to compare", code="no-stream")
     return [name for name in names if any(matches_name(pattern, name or label) for pattern in patterns or "*")]
 
 

@@ -80,7 +80,7 @@ class StreamRows:
         table = plugins.facts.spec.sink[self._index]
         if streams.has_placeholder(table) and not plugins.facts.captures_changes:
             self.step = ""
-            raise Permanent("the task collects its streams as one, and its sink separates them", code="not-comparable")
+            raise Permanent("the task collects its tables as one, and its sink separates them", code="not-comparable")
         self.step = self._sink_step
         if obstacle := explain_incomparable_sink(table, plugins.facts.registry, changes=plugins.facts.captures_changes):
             raise Permanent(obstacle, code="not-comparable")

@@ -57,7 +57,7 @@ PATIENT_ATTEMPTS = 2
 MAX_FAILURES_IN_A_ROW = 5
 """After temporary errors of this many streams in a row, the source or a sink counts as down: the plan is retried."""
 MIXED_FOLDER_WARNING = (
-    "each stream now has its own files, but those of the earlier runs are still directly at {!r}; "
+    "each table now has its own files, but those of the earlier runs are still directly at {!r}; "
     "delete them once this run has succeeded"
 )
 GONE_REMEDY = "If it is gone for good, set skip = true for it"
@@ -204,12 +204,12 @@ class RunPlanner:
         if state is not None and state.plan.sinks and state.plan.task_generation == self._facts.job.generation:
             warning = "the source no longer has it; what was collected stays in the sinks"
         elif configured:
-            warning = "no stream matches this table of [streams]"
+            warning = "no table matches this section of [streams]"
         else:
             return []
         skipped = bool(state and state.plan.sinks and streams.merge_stream_rules(self._facts.spec, name).skip)
         if not skipped and (state is None or state.plan.status != "missing"):
-            await self._plugins.notices.raise_alert(f"stream {name}: {warning}")
+            await self._plugins.notices.raise_alert(f"table {name}: {warning}")
         return [] if skipped else [replace(_recall_stream(name, state), status="missing", warnings=[warning])]
 
     async def _report_mixed_folders(self) -> None:
@@ -494,7 +494,7 @@ def find_unmatched_patterns(facts: JobFacts, names: Sequence[str]) -> list[str]:
         known = [name for name in facts.job.stream_states if name != pattern or not streams.is_stream_pattern(name)]
         if is_needed and not any(matches_name(pattern, name) for name in known):
             hint = suggest_nearest_name(pattern, names, f"it has: {', '.join(names[:50])}")
-            problem = Phrase("no-stream", f"has no stream {pattern!r}, which [streams] names", {"name": pattern})
+            problem = Phrase("no-stream", f"has no table {pattern!r}, which [streams] names", {"name": pattern})
             raise Permanent(f"{problem}; {hint}", code="options")
     return unmatched
 
@@ -514,5 +514,5 @@ async def check_cursor_field(facts: JobFacts, source: Source, chosen: Sequence[S
         described = [await source.describe_stream(stream.name) for stream in wanting[:MAX_LISTED_NAMES]]
         fields = {field.name for stream in described for field in stream.schema.fields}
         hint = f"; {suggest_name(section.field, fields)}" if fields else ""
-        problem = f"no stream has the field {section.field!r}; correct it in [incremental]"
+        problem = f"no table has the field {section.field!r}; correct it in [incremental]"
         raise Permanent(f"{Phrase('no-cursor', problem, {'name': section.field})}{hint}", code="field")

@@ -68,9 +68,9 @@ async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
     traits = TRAITS[facts.source]
     lists = facts.job.key.shard == LIST
     if lists and facts.spec.sink:
-        raise Permanent("cannot list its streams, because its system has no source", code="options")
+        raise Permanent("cannot list its tables, because its system has no source", code="options")
     if lists and (traits.is_api or traits.needs_queue):
-        raise Permanent("cannot list its streams; name one in a task, and run `collect try`", code="options")
+        raise Permanent("cannot list its tables; name one in a task, and run `collect try`", code="options")
     async with limit_probe():
         if facts.spec.sink:
             return ConnectionTest(note=await _probe_sink(plugins))

@@ -37,7 +37,7 @@ class StepRunner:
         job = self._plugins.facts.job
         steps = self._plugins.facts.spec.steps
         for step in steps[self.done :]:
-            self.label = f"the records are published, but step {self.done + 1} ({step.program or 'sql'}) failed"
+            self.label = f"the rows are published, but step {self.done + 1} ({step.program or 'sql'}) failed"
             self._emit(
                 JobReport(key=job.key, state="progress", token=job.token, attempt=job.attempt, position=self.done)
             )

@@ -59,7 +59,7 @@ MAX_REASONS = 10
 MAX_VALUE_LENGTH = 200
 """Maximum records, fields, reasons and characters per value. The answer must fit in a message between nodes."""
 MAX_CHECKED_TARGETS = 1000
-QUEUE_NOTE = "The source answers. No record was read, because that would take it from the queue."
+QUEUE_NOTE = "The source answers. No row was read, because that would take it from the queue."
 STREAM_HINT = "sample_stream"
 """The hint of a trial's job that names the stream to read."""
 TABLES_HINT = "sample_tables"
@@ -129,7 +129,7 @@ async def read_sample(
             raise
         if not (result.records or result.left_out or any(each.tried for each in result.selectors)):
             raise Permanent(f"it has sent nothing within {timeout:g} seconds", code="timeout") from None
-        result.note = f"No more records came within {timeout:g} seconds."
+        result.note = f"No more rows came within {timeout:g} seconds."
     del result.records[max_records:]
     result.warnings += [
         f"{each.name}: the selector {each.selector!r} finds nothing"
@@ -190,7 +190,7 @@ async def _sample_tables(result: Sample, source: Source, plugins: JobPlugins, wa
     ]
     tables = [stream.name for stream in result.streams if stream.state == "pending" and wanted in ("", stream.name)]
     if wanted and not tables:
-        raise Permanent(f"would not collect a stream {wanted!r}; leave out --stream to list them", code="options")
+        raise Permanent(f"would not collect a table {wanted!r}; leave out --stream to list them", code="options")
     for table in tables:
         result.stream = table
         await _fill_sample(result, source, plugins, [ShardPlan(key="0")], max_records, changes)
@@ -202,7 +202,7 @@ async def _narrow_to_streams(result: Sample, source: Source, plugins: JobPlugins
     """List the streams in `result`, and return the plugins of each that may give the sample."""
     if not collects_several_streams(plugins.facts, source):
         if wanted:
-            raise Permanent("has a single stream; leave out --stream", code="options")
+            raise Permanent("has a single table; leave out --stream", code="options")
         await bind_shared_names(plugins)
         narrowed = await narrow_to_only_stream(plugins, source)
         result.streams = [describe_stream_plan(narrowed.facts.job.stream)] if narrowed.facts.job.stream else []
@@ -213,12 +213,12 @@ async def _narrow_to_streams(result: Sample, source: Source, plugins: JobPlugins
     result.streams = [*map(describe_stream_plan, chosen)]
     readable = [stream for stream in chosen if not stream.status and wanted in ("", stream.name)]
     errors = [
-        f"stream {stream.name}: {stream.error}" for stream in chosen if stream.error and wanted in ("", stream.name)
+        f"table {stream.name}: {stream.error}" for stream in chosen if stream.error and wanted in ("", stream.name)
     ]
     if errors and not readable:
         raise Permanent(errors[0], code="stream")
     if wanted and not readable:
-        raise Permanent(f"would not collect a stream {wanted!r}; leave out --stream to list them", code="options")
+        raise Permanent(f"would not collect a table {wanted!r}; leave out --stream to list them", code="options")
     return (narrow_to_stream(plugins, stream) for stream in readable)
 
 

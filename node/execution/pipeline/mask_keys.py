@@ -152,7 +152,7 @@ def warn_of_earlier_keys(plugins: JobPlugins, stored: Sequence[KeyBinding]) -> N
             and not versions[max(versions)].has_key(plugins.credentials.read_first_secret(secret))
         ):
             plugins.notices.warn(
-                f"the mask_key {secret} has changed, and the history keeps its earlier records, so equal values have "
+                f"the mask_key {secret} has changed, and the history keeps its earlier rows, so equal values have "
                 "different hashes before and after this reload; to avoid that, write the history to a new folder"
             )
 

@@ -60,6 +60,7 @@ _OTHER_TASK = "it was written by another task with the same name"
 _LATER_VERSION = "it was written by a later version of this task"
 _TAKE_OVER = "take it over and replace its records"
 _DELETE_OLDER = "accept the gap and delete its older records"
+"""A node of version 3.0.0 searches for these four phrases, to ask before rows are replaced. Do not reword them."""
 
 
 class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -148,7 +149,7 @@ class ShardsLost(Retryable):
 
     def __init__(self, shards: list[str]) -> None:
         super().__init__(
-            f"it has lost records that {len(shards):,} finished shards of this run committed, such as shard "
+            f"it has lost rows that {len(shards):,} finished shards of this run committed, such as shard "
             f"{shards[0]}; they are collected again"
         )
         self.shards = shards
@@ -191,11 +192,11 @@ def _explain_taken_sink(facts: JobFacts, index: int, history: SinkHistory) -> st
         if upserts and not (other and other.tenant):
             continue
         if other and (other.tenant or "default") != facts.spec.tenant:
-            return "it belongs to another tenant; choose another destination"
+            return "it belongs to another tenant; choose another sink"
         if other is None or name_main_task(task) != task or other.needs_own_table:
             remedy = "" if job.fingerprints else f", or if that task is gone, {facts.suggest_rerun('accept-sink')}"
             if not is_accepted:
-                return f"it belongs to task {task}, which replaces or mirrors it; choose another destination{remedy}"
+                return f"it belongs to task {task}, which replaces or mirrors it; choose another sink{remedy}"
     return ""
 
 
@@ -223,9 +224,9 @@ def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
         submitted = f", submitted at {_format_time(identity.created_ms)}" if identity else ""
         reason = (
             f"{_OTHER_TASK}{submitted}: `collect copy`, a task of another mesh, "
-            "or one that was deleted. If that task is still in use, choose another destination"
+            "or one that was deleted. If that task is still in use, choose another sink"
         )
-        acceptance = "keep its records and add all rows of the source to them, which doubles rows that have no key"
+        acceptance = "keep its rows and add all rows of the source to them, which doubles rows that have no key"
         return ConflictReason("sink-foreign", reason, "" if superseded else acceptance, OTHER_WRITER)
     went_back = "the mesh was probably restored from an older backup, or has lost data"
     if superseded:
@@ -238,7 +239,7 @@ def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     if job.mode == "full":
         return None
     if unknown and not sink.deduplicates:
-        reason = f"it has run {history.run}, which this mesh does not know, so records would be stored twice"
+        reason = f"it has run {history.run}, which this mesh does not know, so rows would be stored twice"
         return ConflictReason("sink-ahead", f"{reason}; {went_back}", "accept duplicates")
     if loss := _describe_sink_loss(job, spec, past, sink):
         return ConflictReason("sink-behind", loss, "accept the gap")
@@ -306,7 +307,7 @@ def _describe_sink_loss(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFact
     expected = past.last_run_with_records
     if not expected or (history.generation, history.run) >= (job.generation, expected):
         hint = "If another program removes them on purpose, set expect.consumed = true"
-        return sink.missing and f"published records are missing: {sink.missing}. {hint}"
+        return sink.missing and f"published rows are missing: {sink.missing}. {hint}"
     if history.run:
         return (
             f"its last run is {history.run}, but run {expected} was published later; it was probably restored from a "
@@ -316,7 +317,7 @@ def _describe_sink_loss(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFact
         return ""
     return (
         f"it has no trace of the earlier runs, up to run {expected}; it was probably removed or replaced. Remove any "
-        "records that are left there before you collect them again"
+        "rows that are left there before you collect them again"
     )
 
 
@@ -366,7 +367,7 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
         )
     if repeats and _has_later_run(job, past, history):
         await plugins.notices.raise_alert(
-            f"sink {facts.spec.sink[index]['plugin']} has the records of run {history.run}, which did not move the "
+            f"sink {facts.spec.sink[index]['plugin']} has the rows of run {history.run}, which did not move the "
             f"task's cursor; run {job.key.run} may store them a second time"
         )
 
@@ -460,7 +461,7 @@ async def _find_missing_records(
 def describe_missing_rows(facts: JobFacts, missing: str) -> str:
     """Word the warning for a mirror of several tables."""
     refresh = facts.suggest_rerun().narrow("TABLE", at_site=bool(facts.job.site))
-    return f"published records are missing: {missing}; unless the task loads it again by itself, {refresh}"
+    return f"published rows are missing: {missing}; unless the task loads it again by itself, {refresh}"
 
 
 async def read_hashed_history(plugins: JobPlugins, index: int) -> SinkHistory:
@@ -625,7 +626,7 @@ def decode_identity(text: str) -> TaskIdentity | None:
         return None
     require_state_format(
         identity.state_format,
-        place="the destination",
+        place="the sink",
         state="the copy and the tables, collections or keys whose names begin with _collect",
     )
     return identity
@@ -661,7 +662,7 @@ async def require_shards(
 
 def explain_lost_commits(facts: JobFacts) -> SinkConflict:
     """Build the error for a sink that has lost commits of a source that delivers each record only once."""
-    reason = "it has lost records that this run committed, and the source cannot deliver them again"
+    reason = "it has lost rows that this run committed, and the source cannot deliver them again"
     conflict = ConflictReason("sink-behind", reason, "accept the gap")
     return _build_conflict_error(facts, conflict, facts.job.generation)
 
@@ -673,9 +674,9 @@ def _build_conflict_error(facts: JobFacts, conflict: ConflictReason, generation:
     remedies += [REPLACE_SINK] * (conflict.acceptance in (_TAKE_OVER, _DELETE_OLDER))
     is_same_remedy = conflict.acceptance == _TAKE_OVER and facts.replayable and spec.mode == "full" and not spec.sites
     if facts.replayable:
-        refresh = _TAKE_OVER if is_same_remedy else "delete its records and collect everything again"
+        refresh = _TAKE_OVER if is_same_remedy else "delete its rows and collect everything again"
         if spec.mode == "range":
-            refresh = "collect the task's current range again and delete the records of all other ranges"
+            refresh = "collect the task's current range again and delete the rows of all other ranges"
         sentences.append(f"To {refresh}, {facts.suggest_rerun(stream=facts.stream_name)}")
         if facts.job.past and facts.job.past.accept_sink and generation > facts.job.generation:
             sentences.append("If this run was a full refresh, repeat it: the task now knows the sink's version")

@@ -52,7 +52,7 @@ class ShardSource:
         if self._at_first_batch and batch.records and batch.start is None and self.position is not None:
             raise Permanent(
                 f"faulty plugin: it starts over instead of continuing after {self._quote_position(self.position)}, "
-                "so records would be stored twice; use context.resume, or subclass RecordSource",
+                "so rows would be stored twice; use context.resume, or subclass RecordSource",
                 code="plugin",
             )
         if not self._at_first_batch and not is_same_position(batch.start, self.position):
@@ -63,7 +63,7 @@ class ShardSource:
             )
         if (batch.records or batch.rejected) and not has_moved:
             raise Permanent(
-                f"faulty plugin: a batch with records ends where it starts, at {self._quote_position(batch.end)}",
+                f"faulty plugin: a batch with rows ends where it starts, at {self._quote_position(batch.end)}",
                 code="plugin",
             )
         self.position = batch.end

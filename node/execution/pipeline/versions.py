@@ -71,7 +71,7 @@ class VersionFilter:
 
     def _warn_of_unknown_order(self, reason: str) -> None:
         self._plugins.notices.warn(
-            f"records did not arrive in the order of {self._field}, and {reason}, so an older version of a row may "
+            f"rows did not arrive in the order of {self._field}, and {reason}, so an older version of a row may "
             "have replaced a newer one; deliver the files and their lines in that order"
         )
 

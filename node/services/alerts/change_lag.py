@@ -154,7 +154,7 @@ def _find_stopped_tables(task: LiveTask, changes: ChangeStatus) -> Iterator[Symp
     """Report stopped tables for the overview. The source raises the alert about them."""
     if text := "; ".join(f"{table.name}: {table.reason}" for table in changes.tables if table.state == "stopped"):
         example = AlertExample(task.group.name or str(task.id), text[:MAX_TEXT_LENGTH], str(task.id))
-        yield Symptom(task.tenant, "stopped", "streams have stopped", example, "critical", alerts=False)
+        yield Symptom(task.tenant, "stopped", "tables have stopped", example, "critical", alerts=False)
 
 
 def find_change_lag(task: LiveTask, changes: ChangeStatus, *, now_ms: int, limit: float) -> Iterator[Symptom]:

@@ -136,7 +136,7 @@ def _find_differences(companion: LiveTask) -> Iterator[Symptom]:
     findings: dict[str, list[str]] = {NOT_COMPARED: [last.error]} if last.state == "failed" else {}
     for finding, (count, _, _) in last.totals.changed.items():
         stream, cause = parse_notice("comparison", finding).values()
-        text = f"{count:,} in {stream or 'the sink'}" if cause != NOT_COMPARED else stream or "the only stream"
+        text = f"{count:,} in {stream or 'the sink'}" if cause != NOT_COMPARED else stream or "the only table"
         findings.setdefault(cause, []).append(text)
     for cause, texts in findings.items():
         text = f"{', '.join(texts):.300}; see `collect diff {comparison.task} --last`"
@@ -176,7 +176,7 @@ def find_dead_letters(live_task: LiveTask) -> Iterator[Symptom]:
             has_targets=bool(live_task.effective.spec.targets),
         )
         example = AlertExample(name or task, text[:MAX_TEXT_LENGTH], task)
-        yield Symptom(live_task.tenant, "dead_letters", "records were set aside as dead letters", example, weight=count)
+        yield Symptom(live_task.tenant, "dead_letters", "rows were set aside as dead letters", example, weight=count)
 
 
 def _measure_metric(task: LiveTask, metric: str, now_ms: int) -> float | None:

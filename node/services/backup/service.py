@@ -158,12 +158,12 @@ class BackupService(Service):
     async def restore_settings(self, body: SettingsBackup) -> list[str]:
         """Merge the settings and access tokens of a backup into this mesh.
 
-        They are merged as if they came from a returning node. The answer lists the kinds of records that changed.
+        They are merged as if they came from a returning node. The answer lists the kinds of entries that changed.
         """
         try:
             kinds = await run_enrollment(self.host.membership, partial(self._merge_records, body.records))
         except (BadRoster, ValueError) as error:
-            raise build_refusal(422, "invalid", f"these records are not from a backup: {error}") from None
+            raise build_refusal(422, "invalid", f"these entries are not from a backup: {error}") from None
         self.host.settings.refresh()
         return kinds
 

@@ -35,8 +35,8 @@ _CHECKS = {
         "Stopped",
         "failed",
         ("stopped", "quarantined", "blocked", "stalled", "site_buffer", "site_delivery"),
-        "has stopped, or has stopped streams",
-        "have stopped, or have stopped streams",
+        "has stopped, or has stopped tables",
+        "have stopped, or have stopped tables",
     ),
     "different": _Check(
         "Differ from source", "failed", ("diff",), "differs from its source", "differ from their sources"
@@ -128,7 +128,7 @@ def _judge_states(tasks: Mapping[str, int], *, is_scanned: bool) -> DataVerdict 
     """Judge tasks without findings by their states. None: these give no reason for doubt."""
     if partial := tasks.get("partial"):
         headline = f"{format_count(partial, 'task')} ended with an incomplete copy"
-        return DataVerdict("warning", "Incomplete", headline, "Some records or streams were not copied.")
+        return DataVerdict("warning", "Incomplete", headline, "Some rows or tables were not copied.")
     if not is_scanned:
         return DataVerdict("idle", "Checking", "Checking your tasks", _NOT_SCANNED)
     if paused := tasks.get("paused"):

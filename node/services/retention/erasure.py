@@ -107,7 +107,7 @@ class SinkErasures:
         """Return the number of erased records, and why some may be left."""
         core = self._host.core
         if task.effective.spec.sites is not None:
-            return 0, "the task runs at sites: delete the records in its sink yourself, and also at the sites"
+            return 0, "the task runs at sites: delete the rows in its sink yourself, and also at the sites"
         candidates = core.steward.leasing.list_sink_nodes(task.needs)
         if not all(candidates):
             return 0, "no node has the roots, secrets and plugins of the task"
@@ -202,7 +202,7 @@ def list_definition_problems(task: TaskReader, erasure: Erasure) -> Iterator[str
     known = {_describe_sink(table) for spec in specs for table in spec.sink if not get_traits(table).is_synthetic}
     has_run = task.facts.runs or task.id.group_index in task.group.done
     if has_run and (former := sorted(known - current)):
-        yield f"former sinks were not searched ({', '.join(former)}); delete the records there yourself"
+        yield f"former sinks were not searched ({', '.join(former)}); delete the rows there yourself"
 
 
 def _occurs_in_definition(spec: TaskSpec, erasure: Erasure) -> bool:

@@ -119,7 +119,7 @@ class RetentionService(Service):
         *,
         confirmed: Confirmed = False,
     ) -> list[DeletionReport]:
-        """Delete records from sinks and dead letters, by the value of a field.
+        """Delete rows from sinks and dead letters, by the value of a field.
 
         The answer comes when that is done. The audit log records the field and the counts, never the values.
         """
@@ -134,7 +134,7 @@ class RetentionService(Service):
         if body.task:
             refuse_futile_erasure(await self._sweeps.list_task_support(order))
         loss = Loss(
-            effect=f"the records with these values in {body.field} would be erased for good, from the sinks and dead "
+            effect=f"the rows with these values in {body.field} would be erased for good, from the sinks and dead "
             f"letters of {body.task or 'all tasks'} of {tenant or 'all tenants'}",
             alternative="--plan only counts them",
         )

@@ -14,7 +14,7 @@ from plugins.registry import Registry
 Rules = Mapping[str, RetentionRule | None]
 MAX_NAMED_TASKS = 5
 """Tasks that one refusal names."""
-ERASE_REMEDY = "delete the records there yourself"
+ERASE_REMEDY = "delete the rows there yourself"
 
 
 class TaskSupport(NamedTuple):
@@ -45,7 +45,7 @@ def explain_unerasable(spec: TaskSpec, registry: Registry) -> str:
     if spec.targets:
         return "a task with [targets] can erase only a whole target, with --target"
     names = dict.fromkeys(spec.sink[index]["plugin"] for index in list_unerasable_sinks(spec, registry))
-    return f"the sink {' and the sink '.join(names)} cannot delete records" if names else ""
+    return f"the sink {' and the sink '.join(names)} cannot delete rows" if names else ""
 
 
 def refuse_futile_erasure(tasks: Sequence[TaskSupport]) -> None:
@@ -77,8 +77,10 @@ def refuse_unenforceable_task(tenant: str, spec: TaskSpec, rules: Rules, registr
     """Raise Refused if a rule expires the records of a new or edited task, and a sink cannot delete them."""
     rule = find_retention_rule(rules, tenant, spec.name)
     if rule is not None and rule.records and (obstacle := explain_unerasable(spec, registry)):
-        message = f"the rule {_find_key(rules, rule)} expires records, but {obstacle}"
-        remedy = _explain_exemption(tenant, spec.name) or "give the task a name, and a rule of its own without records"
+        message = f"the rule {_find_key(rules, rule)} expires rows, but {obstacle}"
+        remedy = (
+            _explain_exemption(tenant, spec.name) or "give the task a name, and a rule of its own without `records`"
+        )
         error = ProblemItem(pointer="/sink", message=message, remedy=f"choose another sink, or {remedy}")
         raise build_validation_error([error])
 

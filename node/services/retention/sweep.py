@@ -189,7 +189,7 @@ class Sweeper:
         self, node: NodeId | None, slots: list[int], request: SweepRequest
     ) -> list[DeletionReport]:
         if node is None:
-            return [DeletionReport(problem="some tasks have no steward now; repeat the command later")]
+            return [DeletionReport(problem="no node schedules some of the tasks now; repeat the command later")]
         try:
             return await call_node_while_alive(self._host, node, SweepSlots(slots, request))
         except (NoAnswer, Refused) as error:

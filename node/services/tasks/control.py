@@ -114,8 +114,8 @@ STARTS_OVER_WARNING = (
     "collected before, in most sinks even with upsert"
 )
 HISTORY_WARNING = (
-    "the edit changes {}, so all tables are loaded again; a history is never replaced, so it gets a reload record and "
-    "then all rows, and its earlier records stay as they are, even if a transform now masks a field"
+    "the edit changes {}, so all tables are loaded again; a history is never replaced, so it gets a reload row and "
+    "then all rows, and its earlier rows stay as they are, even if a transform now masks a field"
 )
 RELOAD_WARNING = (
     "the next run reads all rows again and updates them by key, or appends them; rows that it does not read stay as "
@@ -748,7 +748,7 @@ def list_stream_warnings(before: TaskSpec, after: TaskSpec, registry: Registry) 
     source = registry.find_source(before.source["plugin"]) or Source
     effect = "adds its rows to the history" if _keeps_history(after, registry) else "replaces its copy"
     return [
-        f"the settings of stream {name!r} have changed: the next run collects it again, and {effect}"
+        f"the settings of table {name!r} have changed: the next run collects it again, and {effect}"
         for name in list_changed_rules(before, after, registry)
         if is_stream_pattern(name) or selects_stream(before, name, source)
     ]
@@ -853,19 +853,19 @@ def _restart_task(
 def _check_refreshed_streams(reader: TaskReader, options: ControlOptions) -> None:
     """Raise Refused unless each name or pattern of a full refresh matches a stream of the task."""
     if not options.full_refresh:
-        raise build_refusal(409, "no-stream", "streams can only be selected for a full refresh")
+        raise build_refusal(409, "no-stream", "tables can only be selected for a full refresh")
     names = collect_stream_states(reader.facts).keys() - {""} if has_separate_streams(reader.facts) else set()
     if position := find_change_position(reader.live_task):
         names = set(position.tables)
     for pattern in options.streams:
         if pattern not in names and not any(matches_name(pattern, name) for name in names):
             hint = (
-                "`collect show TASK` lists its streams"
+                "`collect show TASK` lists its tables"
                 if names
-                else "it has no separate streams or has not run yet, so leave out --stream"
+                else "it has no separate tables or has not run yet, so leave out --stream"
             )
             hint = f"its tables are {', '.join(sorted(names)):.500}" if position and names else hint
-            raise build_refusal(409, "no-stream", f"the task has no stream {pattern!r}; {hint}")
+            raise build_refusal(409, "no-stream", f"the task has no table {pattern!r}; {hint}")
 
 
 def _retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> list[Command]:
@@ -918,7 +918,7 @@ def _choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[st
     if not letters:
         raise build_refusal(409, "no-letters", "no dead letter of this task matches; `errors` lists them")
     if (size := len(msgspec.json.encode(letters))) > MAX_REPLAY_BYTES:
-        limit = f"at most {MAX_REPLAY_BYTES >> 10} KiB of records can be replayed at once, these are {size >> 10}"
+        limit = f"at most {MAX_REPLAY_BYTES >> 10} KiB of rows can be replayed at once, these are {size >> 10}"
         raise build_refusal(
             413,
             "too-many-letters",
@@ -946,7 +946,7 @@ def _require_storable_numbers(letters: object) -> None:
     try:
         msgspec.msgpack.encode(letters)
     except OverflowError:
-        raise build_refusal(409, "letter", "a record has an integer of more than 64 bits; write it in quotes") from None
+        raise build_refusal(409, "letter", "a row has an integer of more than 64 bits; write it in quotes") from None
 
 
 def _correct_record(stored: Any, correction: dict[str, Any]) -> Any:
@@ -965,8 +965,7 @@ def _correct_record(stored: Any, correction: dict[str, Any]) -> Any:
         raise build_refusal(
             409,
             "letter",
-            f"`set` and the record of {correction['id']} must both have fields; "
-            "send the whole corrected `record` instead",
+            f"`set` and the row of {correction['id']} must both have fields; send the whole corrected `record` instead",
         )
     return record | fields
 
@@ -1085,14 +1084,14 @@ def _set_cursor(
     spec = rebind_spec(reader.effective.current, connections, registry)
     source = registry.find_source(spec.source["plugin"]) or Source
     if (spec.mode == "full" and not source.compares_runs) or not source.replayable:
-        why = 'its mode is "full"' if spec.mode == "full" else "its source gives each record only once"
+        why = 'its mode is "full"' if spec.mode == "full" else "its source gives each row only once"
         raise build_refusal(409, "no-state", f"the task has no state that you can change: {why}")
     _require_idle_task(reader)
     canonical = msgspec.json.encode(spec, order="deterministic")
     if options.cursor is None:
         return ReplaceSpec(canonical, generation=1)
     if has_separate_streams(reader.facts) and not options.streams:
-        raise build_refusal(409, "no-state", "each stream of the task has its own cursor; add --stream NAME")
+        raise build_refusal(409, "no-state", "each table of the task has its own cursor; add --stream NAME")
     if len(options.cursor) > MAX_CURSOR_BYTES:
         raise build_refusal(409, "cursor", f"a cursor may have at most {MAX_CURSOR_BYTES >> 10} KiB")
     cursor = msgspec.json.decode(options.cursor)
@@ -1128,7 +1127,7 @@ def _bind_stream_cursors(
             hint = "it has no separate cursors, or has not run since it started over"
             if states:
                 hint = f"choose from {', '.join(sorted(states)):.500}"
-            raise build_refusal(409, "no-stream", f"the task has no stream {name!r} with a cursor; {hint}")
+            raise build_refusal(409, "no-stream", f"the task has no table {name!r} with a cursor; {hint}")
         is_hidden = hides_cursor(reader.effective.spec, name)
         stored = _normalize_cursor(state.cursor, cursor, is_hidden=is_hidden) if state.plan.cursor_field else cursor
         bound[name] = (state.plan.generation, stored)
@@ -1151,7 +1150,7 @@ def _require_replayable_source(spec: TaskSpec, registry: Registry) -> None:
         raise build_refusal(
             409,
             "no-state",
-            "the source gives each record only once, so the task cannot collect everything again; "
+            "the source gives each row only once, so the task cannot collect everything again; "
             "--accept-sink continues with the sink as it is",
         )
 

@@ -126,7 +126,7 @@ class TaskDiffs:
     ) -> Reply[DiffResult]:
         """Start to compare the task's source with its sinks. Read the result at the address in the header Location.
 
-        Without a confirmation, a repair leaves out each stream in which it would destroy data, and lists its `losses`.
+        Without a confirmation, a repair leaves out each table in which it would destroy data, and lists its `losses`.
         It is refused at once if the last comparison has found such losses.
         """
         task_id = await self._replicas.find_task_id(task)

@@ -112,7 +112,7 @@ class TaskEdits:
         if added := sorted(new - old):
             yield f"the task also collects {', '.join(added)}"
         if removed := sorted(old - new):
-            yield f"the task no longer collects {', '.join(removed)}; the rows in the destination stay"
+            yield f"the task no longer collects {', '.join(removed)}; the rows in the sink stay"
 
     def _describe_timing(self, task: Task, before: TaskSpec, after: TaskSpec) -> Iterator[str]:
         """Say when the change takes effect."""

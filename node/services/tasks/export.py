@@ -58,12 +58,12 @@ class TaskExports:
         request: web.Request,
         task: PathTask,
         *,
-        stream: Annotated[str, Param("The stream, if the task has several.")] = "",
+        stream: Annotated[str, Param("The table, if the task has several.")] = "",
     ) -> web.StreamResponse:
         """Download the published rows as one file, in the format of the sink."""
         placement = await self.replicas.read_about(task, ReadPlacement, home_only=True)
         if "sites" in placement.task.spec:
-            raise build_site_refusal("export its records as one file", "read the sink directly")
+            raise build_site_refusal("export its rows as one file", "read the sink directly")
         if placement.task.targets:
             raise build_refusal(409, "targets", "the rows of targets cannot be exported; read the sink directly")
         return await respond_stream(request, stream_export(self.registry, placement, self._fetch_piece, stream), BYTES)
@@ -111,7 +111,7 @@ def _list_stream_sinks(registry: Registry, task: Task, name: str) -> list[Plugin
         return [fill_stream_name(table, name) for table in tables]
     if name not in streams and (name or streams):
         known = f"choose one with --stream: {', '.join([*streams][:50])}" if streams else "leave out --stream"
-        what = f"no stream {name!r}" if name else "several streams"
+        what = f"no table {name!r}" if name else "several tables"
         raise build_refusal(409, "no-stream", f"the task has {what}; {known}")
     sinks: list[PluginTable] = task.spec["sink"]
     if not (name or any(map(has_placeholder, sinks))):

@@ -323,12 +323,12 @@ class TaskLosses:
         """Describe the deletion of `count` dead letters, or of all."""
         if count is None:
             count = len(merge.collect_letter_ids(self._reader.facts))
-        effect = f"dead letters of {self._name} would be deleted, and their records would never be delivered"
+        effect = f"dead letters of {self._name} would be deleted, and their rows would never be delivered"
         return [Loss(effect=effect, rows=count)] if count else []
 
     def list_buffer_losses(self, count: int | None) -> list[Loss]:
         """Describe the deletion of `count` undelivered records at a site. None: their number is unknown."""
-        effect = f"the undelivered records of {self._name} would be discarded, and never reach the main mesh"
+        effect = f"the undelivered rows of {self._name} would be discarded, and never reach the main mesh"
         return [] if count == 0 else [Loss(effect=effect, rows=count)]
 
     def explain_reload_obstacle(self, after: TaskSpec) -> str:
@@ -346,7 +346,7 @@ class TaskLosses:
         if spec.mode == "range":
             return "a task with a range cannot do that"
         if not self._source.replayable:
-            return "its source gives each record only once"
+            return "its source gives each row only once"
         if spec.mode == "incremental" and spec.sink[0].get("mode") == "append" and not self._source.captures_changes:
             return "the sink appends, so its rows would be stored twice"
         return ""
@@ -549,7 +549,7 @@ def _explain_layout_obstacle(before: TaskSpec, after: TaskSpec, registry: Regist
     if before.sites is not None or after.sites is not None or source.captures_changes or before.mode == "range":
         return "a task with sites, a range or change data capture cannot do that"
     if not source.replayable:
-        return "its source gives each record only once"
+        return "its source gives each row only once"
     if _extract_layout(before, registry) != _extract_layout(after, registry):
         return "the sink, the mode, the cursor field, the selected table or [streams] would change too"
     return ""

@@ -146,12 +146,12 @@ class TaskPreviews:
         request: web.Request,
         caller: Caller,
         *,
-        stream: Annotated[str, Param("The stream to read; by default the first that has records.")] = "",
-        tables: Annotated[bool, Param("Read no records, but list all tables in the database of the source.")] = False,
+        stream: Annotated[str, Param("The table to read; by default the first that has rows.")] = "",
+        tables: Annotated[bool, Param("Read no rows, but list all tables in the database of the source.")] = False,
     ) -> Sample:
-        """Read the first records of this task, after its transforms. It creates no task, and writes to no sink.
+        """Read the first rows of this task, after its transforms. It creates no task, and writes to no sink.
 
-        Returns at most 5 records of up to 100 fields, within 15 seconds. Each value is text of at most 200 characters.
+        Returns at most 5 rows of up to 100 fields, within 15 seconds. Each value is text of at most 200 characters.
         Queues are not read. It is refused as a submit would be, and with 422 if the source fails.
         """
         specs = await self._submits.check_task_file(decode_task(request, await read_body(request)), caller.tenant)

@@ -61,7 +61,7 @@ _CONNECTION_CODES = frozenset(
     {"credentials", "access", "sign-in", "http-401", "http-403", "unreachable", "tls", "ssh", "source-missing"}
 )
 """The codes of the errors that a wrong address or login can cause."""
-NO_STEWARD = "its slot has no steward now: its replicas are gone or not ready; it continues when one is back"
+NO_STEWARD = "no node schedules it now: its replicas are gone or not ready; it continues when one is back"
 LetterCause = Annotated[str | None, Param("Only the dead letters with this `cause`.")]
 
 
@@ -246,7 +246,7 @@ class TaskReads:
         cursor: PageCursor = None,
         cause: LetterCause = None,
     ) -> web.StreamResponse:
-        """List one page of the records that were set aside. As NDJSON without a limit, list all from the cursor on."""
+        """List one page of the rows that were set aside. As NDJSON without a limit, list all from the cursor on."""
         if wants_ndjson(request) and limit is None:
             return await respond_stream(request, self._stream_letters(task, cursor, cause), NDJSON)
         page = await self._fetch_letters(task, cursor, limit or MAX_LIMIT, cause)
@@ -254,7 +254,7 @@ class TaskReads:
 
     @get("/v1/tasks/{id}/dead-letters/causes", **READ_TASK)
     async def read_dead_letter_causes(self, task: PathTask) -> list[DeadLetterGroup]:
-        """Group the dead letters of a task by stream, column and cause. Lists the 200 largest groups."""
+        """Group the dead letters of a task by table, column and cause. Lists the 200 largest groups."""
         return await self.replicas.read_about(task, ReadLetterGroups)
 
     async def _fetch_letters(self, task: TaskRef, cursor: str | None, limit: int, cause: str | None) -> DeadLetterPage:

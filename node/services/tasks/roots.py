@@ -62,7 +62,7 @@ class TaskRoots:
             traits = self.registry.find_sink_traits(sink)
             if traits is not None and traits.effect is Effect.AT_LEAST_ONCE:
                 messages.append(
-                    f"sink {sink['plugin']} is at least once: a crash or a network partition may duplicate records"
+                    f"sink {sink['plugin']} is at least once: a crash or a network partition may duplicate rows"
                 )
         return messages
 

@@ -52,11 +52,11 @@ REFUSE = Setting(
 PURGE_SHARE = 0.002
 """The search for tasks of deleted tenants takes at most this share of the time."""
 RECORDS = {
-    "read": "Records read from sources.",
-    "written": "Records written to sinks.",
-    "skipped": "Records that a transform dropped.",
-    "dropped": "Records that a source left out, and values that a schema left out.",
-    "dead": "Records that were rejected and kept as dead letters.",
+    "read": "Rows read from sources.",
+    "written": "Rows written to sinks.",
+    "skipped": "Rows that a transform dropped.",
+    "dropped": "Rows that a source left out, and values that a schema left out.",
+    "dead": "Rows that were rejected and kept as dead letters.",
 }
 
 

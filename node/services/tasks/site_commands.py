@@ -42,7 +42,7 @@ def build_site_command(action: str, options: ControlOptions) -> CommandSites:
         case "run" if options.accept_new:
             return CommandSites("accept-new", site)
         case "run" if options.streams and not options.full_refresh:
-            raise build_refusal(409, "no-stream", "streams can only be selected for a full refresh")
+            raise build_refusal(409, "no-stream", "tables can only be selected for a full refresh")
         case "run" if options.streams:
             return CommandSites("refresh-streams", site, tuple(dict.fromkeys(options.streams)))
         case "run" if options.full_refresh:

@@ -139,7 +139,7 @@ class TaskStreams:
 
     @get("/v1/tasks/{id}/streams", **READ_TASK)
     async def read_streams(self, task: PathTask) -> list[StreamDetail]:
-        """List the streams of a task with their freshness, rows and schema changes. Empty before the first run."""
+        """List the tables of a task with their freshness, rows and schema changes. Empty before the first run."""
         return await self.replicas.read_about(task, ReadStreams)
 
     @handles
@@ -164,12 +164,12 @@ class StreamLists:
         sort: Literal["status", "name", "age"] = "status", limit: PageSize = 100, cursor: PageCursor = None,
         status: _SearchText = "",
     ) -> StreamPage:  # fmt: skip
-        """List the streams (tables) of all tasks with their source, sinks, status and freshness.
+        """List the tables of all tasks with their source, sinks, status and freshness.
 
         Args:
-            search: Words that must all occur in the name of the stream, of its task, its source or its sinks.
+            search: Words that must all occur in the name of the table, of its task, its source or its sinks.
             task: The task name. `*` matches any text, as in `feed-*`.
-            tone: Only streams with this tone.
+            tone: Only tables with this tone.
             sort: status: problems first; age: the oldest data first.
             status: Only tables with this status, such as `failed`.
 

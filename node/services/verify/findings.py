@@ -166,7 +166,7 @@ def report_folder_problems(task: TaskOutputs, node: str, answer: FolderReport) -
     ]  # fmt: skip
     for run, records in written.items():
         if task["only"] and records != answer["runs"][run]:
-            what = f"run {run}: the manifest has {format_count(answer['runs'][run], 'record')}, the ledger {records}"
+            what = f"run {run}: the manifest has {format_count(answer['runs'][run], 'row')}, the ledger {records}"
             findings.append(Finding(kind="records", node=node, task=task["id"], what=what, remedy=recollect))
     if task["gaps"]:
         what = f"has ended and lacks {_format_ranges(task['gaps'])} of {task['field']}"

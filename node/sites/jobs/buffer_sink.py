@@ -203,7 +203,7 @@ def encode_parts(batch: Batch) -> Iterator[tuple[EncodedBatch, int]]:
         yield encoded, weigh_site_batch(batch, encoded)
     except ValueError as error:
         if not records:
-            raise Permanent(f"a site cannot send the schema of a stream: {error}", code="too-large") from None
+            raise Permanent(f"a site cannot send the schema of a table: {error}", code="too-large") from None
         if len(records) == 1:
             raise RecordError(records[0], f"a site cannot send it: {error}", code="too-large") from None
         for half in (slice(len(records) // 2), slice(len(records) // 2, None)):

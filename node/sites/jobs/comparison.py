@@ -97,7 +97,7 @@ class SiteSubject(Subject):
         run = source.run
         self.rules.check_run(replace(run, key=tuple(self.spec.sink[0].get("key", ()))) if run.changes else run)
         if run.stream != ("" if run.changes else self.stream):
-            raise Permanent("the site has described another stream", code="malformed")
+            raise Permanent("the site has described another table", code="malformed")
         self.source = source
 
     async def refresh(self, *, catch_up: bool = False) -> None:

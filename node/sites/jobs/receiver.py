@@ -254,7 +254,7 @@ class _ReceivedRun:
             accepts = self._begin.accepts or self._context.consumed
             if missing := await plugin.verify_published(self._context.task, accept=accepts):
                 if not (self._may_stop_tables and self._is_mirror):
-                    raise Permanent(f"published records are missing: {missing}", code="sink-behind")
+                    raise Permanent(f"published rows are missing: {missing}", code="sink-behind")
                 self._plugins.notices.warn(describe_missing_rows(self._plugins.facts, missing))
 
     async def _check_position(self, plugin: Sink) -> None:

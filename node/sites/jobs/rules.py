@@ -96,10 +96,10 @@ class SiteRules:
         table = self._spec.sink[0]
         if run.stream:
             if not self._source.offers_streams or self._label not in ("", run.stream):
-                raise _build_refusal(f"the stream {run.stream!r}")
+                raise _build_refusal(f"the table {run.stream!r}")
             self.check_stream(run.stream)
         if run.label not in ("", f"{run.stream}_{streams.hash_stream_name(run.stream)}"):
-            raise _build_refusal(f"the name {run.label!r} for the stream {run.stream!r}")
+            raise _build_refusal(f"the name {run.label!r} for the table {run.stream!r}")
         if run.task_mode not in (self._spec.mode, "full") or (run.changes and not self._source.captures_changes):
             raise _build_refusal(f"a run in mode {run.task_mode!r}" + " with changes" * run.changes)
         modes = self._registry.get_sink_traits(table).modes
@@ -141,9 +141,9 @@ class SiteRules:
 
     def check_stream(self, name: str) -> None:
         if "{" in name and streams.has_placeholder(self._spec.sink[0]):  # the sink would fill in what it encloses
-            raise _build_refusal(f"a brace in the name of the stream {name!r}")
+            raise _build_refusal(f"a brace in the name of the table {name!r}")
         if not self.accepts_table(name):
-            raise _build_refusal(f"the stream {name!r}; to deliver its records, add it to the task again")
+            raise _build_refusal(f"the table {name!r}; to deliver its rows, add it to the task again")
 
     def accepts_table(self, name: str) -> bool:
         """Check whether the task includes a table now, or did so before a recent edit."""

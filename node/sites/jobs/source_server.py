@@ -104,7 +104,7 @@ class SourceServer:
     async def _open_stream(self, name: str) -> calls.SourceDescription:
         """The main mesh is not trusted, so it gets only the streams that the task has copied."""
         if self._rows is not None:
-            raise Permanent("a session reads only one stream", code="malformed")
+            raise Permanent("a session reads only one table", code="malformed")
         self._subject = subject = _DeliveredSubject(self._plugins, name)
         await subject.refresh()
         await subject.require_copy()
@@ -131,7 +131,7 @@ class SourceServer:
 
     def _require_rows(self) -> StreamRows:
         if self._rows is None:
-            raise Permanent("no stream is open", code="malformed")
+            raise Permanent("no table is open", code="malformed")
         return self._rows
 
     async def _read_rows(self, request: calls.ReadRows) -> AsyncGenerator[EncodedBatch, None]:

@@ -19,6 +19,7 @@ from node.sites.main.sightings import MAX_TEXT, MAX_WARNINGS
 from state.storage.cipher import Cipher, Undecryptable
 
 PLACEHOLDER = "the main mesh has not stored the records; `collect sites show` there has the reason"
+"""Sites return this text, and nodes of any version search for it. Do not reword it."""
 _MIRROR_SEQUEL = "the site tries a new load by itself"
 _HISTORY_SEQUEL = (
     "the history lacks its changes until the next run loads it again; pause and resume a task that is running"

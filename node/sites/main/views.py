@@ -106,13 +106,13 @@ def _list_warnings(site: SiteRecord, seen: Sighting, now: float) -> Iterator[str
     if site.revoked:
         if records := sum(task.backlog.records for task in seen.report.tasks):
             remedy = f"to deliver them, admit it again with `collect sites add {site.name}`"
-            yield f"it keeps {format_count(records, 'undelivered record')}, as of its last report; {remedy}"
+            yield f"it keeps {format_count(records, 'undelivered row')}, as of its last report; {remedy}"
         return
     yield from seen.report.warnings
     if not site.credential and site.expires <= now:
         yield f"its token has expired; `collect sites add {site.name}` gives a new one"
     if now - seen.refused_at < REFUSAL_LIFE and seen.refused_instance not in (site.instance, ""):
-        kept = f", and keeps {format_count(seen.refused_records, 'undelivered record')}" if seen.refused_records else ""
+        kept = f", and keeps {format_count(seen.refused_records, 'undelivered row')}" if seen.refused_records else ""
         yield (
             f"a second computer with this site's identity was refused at {_format_time(seen.refused_at)}, from "
             f"{seen.refused_address}{kept}: one of the two is a clone or a restored disk image. If the refused "

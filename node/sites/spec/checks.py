@@ -75,7 +75,7 @@ def check_site_sink(
     if ("replace" in sink.modes or sink.mirrors_changes) and not sink.separates_sites:
         problems.add(
             f"{pointer}/plugin",
-            f"the sink {table['plugin']!r} cannot keep the records of several sites apart",
+            f"the sink {table['plugin']!r} cannot keep the rows of several sites apart",
             remedy="use another sink, or a version that has `separates_sites`",
         )
     if not problems.has_error_at("/source"):

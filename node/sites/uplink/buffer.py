@@ -279,7 +279,7 @@ class Buffer:
                 raise build_refusal(
                     409,
                     "unpublished",
-                    "a replay would discard the records of the last run, which is not published; "
+                    "a replay would discard the rows of the last run, which is not published; "
                     "retry that run or start another one first",
                 )
         if not is_replay and log.is_adopting and before is not None and new.run.task_mode == "incremental":

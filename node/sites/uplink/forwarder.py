@@ -227,7 +227,7 @@ class Forwarder:
                 raise build_refusal(
                     503,
                     "buffer",
-                    f"the task was created again, and the site has {discarded:,} undelivered records from before; "
+                    f"the task was created again, and the site has {discarded:,} undelivered rows from before; "
                     f"it waits for them. To discard them, run `{command}`",
                 )
             await self._remove_log(buffer, key)
@@ -242,7 +242,7 @@ class Forwarder:
                 await self._call_buffer(
                     buffer.update_log,
                     key,
-                    notice=f"the task was created again, so the site has discarded {discarded:,} undelivered records",
+                    notice=f"the task was created again, so the site has discarded {discarded:,} undelivered rows",
                     notice_at=time.time(),
                 )
             log = buffer.logs[key]
@@ -621,7 +621,7 @@ class Forwarder:
     async def _remove_log(self, buffer: Buffer, key: LogKey) -> None:
         if (log := buffer.logs.get(key)) is not None:
             if log.records:
-                event = "the undelivered records of a task are discarded"
+                event = "the undelivered rows of a task are discarded"
                 logger.warning(event, task=key[0], stream=key[1], records=log.records)
             await self._call_buffer(buffer.remove_log, key)
             self._has_room.set()
@@ -675,7 +675,7 @@ def _add_remedy(
 ) -> DeliveryFailed:
     command = _format_run_command(assigned)
     only = f" --stream {stream}" if stream else ""
-    refresh = f" To collect everything again and replace the site's records, run `{command} --full-refresh{only}`."
+    refresh = f" To collect everything again and replace the site's rows, run `{command} --full-refresh{only}`."
     if recovery.can_reload(log):
         refresh = f" To read all rows again and keep the others in the sink, run `{command} --reload`.{refresh}"
     accept = f" To deliver the buffer and accept a gap or duplicates, run `{command} --accept-sink`"
@@ -688,7 +688,7 @@ def _add_remedy(
 
 def _add_refresh_remedy(failure: DeliveryFailed, assigned: tuple[Assignment, str] | None) -> DeliveryFailed:
     command = _format_run_command(assigned)
-    text = f"{failure}. The site keeps the undelivered records that it has collected before the task was changed"
+    text = f"{failure}. The site keeps the undelivered rows that it has collected before the task was changed"
     if failure.code.startswith("sink-"):
         text += f". To deliver them all the same, run `{command} --accept-sink`"
     text += f". To discard them and read the source again, run `{command} --full-refresh`"
@@ -696,7 +696,7 @@ def _add_refresh_remedy(failure: DeliveryFailed, assigned: tuple[Assignment, str
 
 
 def _add_discard_remedy(failure: DeliveryFailed, assigned: tuple[Assignment, str] | None) -> DeliveryFailed:
-    cause = "The site has collected records before the task was changed, and its source cannot give them again"
+    cause = "The site has collected rows before the task was changed, and its source cannot give them again"
     command = f"{_format_run_command(assigned)} --accept-sink"
     return DeliveryFailed(
         f"{failure}. {cause}. To discard them, run `{command}`", failure.code, blocked=True, sealed=failure.sealed
@@ -721,7 +721,7 @@ def _sum_logs(logs: list[tuple[str, Log, DeliveryFailed | None]]) -> Backlog:
     """The data of a task is as old as that of its oldest log with entries."""
 
     def name_stream(stream: str, text: object) -> str:
-        return f"stream {stream}: {text}" if stream else str(text)
+        return f"table {stream}: {text}" if stream else str(text)
 
     waiting = [log.current_at for _, log, _ in logs if log.entries and log.current_at]
     backlog = Backlog(

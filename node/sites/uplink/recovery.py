@@ -9,28 +9,28 @@ from node.sites.uplink.buffer import Entry, LocalRun, Log, ResumeState
 
 _CAUSE = "the site was restored from a disk image, was cloned, or was assigned this task again"
 REBASED = (
-    f"the sink has records that the site did not know of: {_CAUSE}. It continues from the position of the sink, and "
-    "reads the {records} records of its buffer from the source again. If the source was restored too, run the task "
+    f"the sink has rows that the site did not know of: {_CAUSE}. It continues from the position of the sink, and "
+    "reads the {records} rows of its buffer from the source again. If the source was restored too, run the task "
     "with --reload for this site"
 )
 ACCEPTED = (
-    f"the sink has records that the site did not know of: {_CAUSE}. Its source gives each record only once, so it "
-    "delivers its whole buffer, and some records may be stored twice"
+    f"the sink has rows that the site did not know of: {_CAUSE}. Its source gives each row only once, so it "
+    "delivers its whole buffer, and some rows may be stored twice"
 )
-RESTARTED = "the sink has records from another installation of this site; a new run replaces them"
+RESTARTED = "the sink has rows from another installation of this site; a new run replaces them"
 RELOADED = (
     "the source has discarded changes that the sink does not have, because the site was restored or cloned, has lost "
     "its buffer, or was assigned this task again. It loads all tables again. The sink keeps the rows that it keeps by "
     "design, but a history lacks those changes"
 )
 UNKNOWN_MASK_KEY = (
-    "The site cannot check the mask_key of those records. Unless its value is certainly the same, choose "
+    "The site cannot check the mask_key of those rows. Unless its value is certainly the same, choose "
     "--full-refresh, or equal values get different hashes"
 )
 NOT_RELOADED = "it was not reloaded, because it has no key and its rows would be stored twice"
 DISCARDED = (
     "the task has started over, and the sink did not take what the site had collected before. The site has discarded "
-    "it (records: {records}). What the source no longer has, such as the changes of a history, is missing"
+    "it (rows: {records}). What the source no longer has, such as the changes of a history, is missing"
 )
 
 
@@ -38,11 +38,11 @@ class Verdict(enum.Enum):
     """What to do about a `Mismatch`. The value of a verdict that stops the delivery is the reason."""
 
     REBASE = "continue from the position of the sink"
-    RESTART = "replace the site's records, as each run of the task does"
+    RESTART = "replace the site's rows, as each run of the task does"
     ACCEPT = "deliver the buffer all the same"
-    BEHIND = "the sink has lost records that this site has delivered; it was restored from a backup, or is another one"
-    FOREIGN = "the sink has records from another installation of this site, or from a deleted task of the same name"
-    AHEAD = f"the sink has records that the site does not know of, and the site cannot continue from them: {_CAUSE}"
+    BEHIND = "the sink has lost rows that this site has delivered; it was restored from a backup, or is another one"
+    FOREIGN = "the sink has rows from another installation of this site, or from a deleted task of the same name"
+    AHEAD = f"the sink has rows that the site does not know of, and the site cannot continue from them: {_CAUSE}"
 
 
 def infer_publication(log: Log, first: Entry, mismatch: Mismatch) -> Published | None:

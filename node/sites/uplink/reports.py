@@ -46,16 +46,16 @@ _URL_PATH = re.compile(r"(https?://[^/\s]+)/\S*")
 _QUOTED = re.compile(r'".*"', re.DOTALL)
 """A query can make the database quote a value as if it were a name, for example with `card::regclass`."""
 _CAUSES = {
-    "dead-letters": "too many records were rejected",
+    "dead-letters": "too many rows were rejected",
     "empty-input": "the input is empty or was rejected, so the earlier rows stay (expect.records = 0 allows no input)",
     "exception": "a Python function has raised an exception",
     "field": "a field is missing or has an unusable value",
     MASK_KEY_CODE: "the value of a mask_key has changed (restore it)",
-    "nothing-usable": "no record was usable",
+    "nothing-usable": "no row was usable",
     "program": "a program has failed",
     "query": "the database has refused the query",
-    "record": "a record was rejected",
-    "records": "the number of records is not as expected",
+    "record": "a row was rejected",
+    "records": "the number of rows is not as expected",
     "schema-changed": "the schema of the source has changed",
     "source-changed": "the source has changed, so the task cannot continue from its position",
     "source-damaged": "the source is damaged",
@@ -92,7 +92,7 @@ def redact_error(task: Task, code: str, text: str, fault: Fault | None, *, place
         cause += f"; `{Rerun(task=str(task.name)).narrow(table, at_site=True).command}` collects everything again"
     if fault.cause == CHANGES_LOST:
         cause += ", and so does --reload, which keeps the other rows of the sink"
-    return f"{cause}; the message may quote records, so it stays at the site: {place or _format_command('why', task)}"
+    return f"{cause}; the message may quote rows, so it stays at the site: {place or _format_command('why', task)}"
 
 
 def _describe_stopped_tables(task: Task) -> Iterator[str]:
@@ -164,7 +164,7 @@ def _list_warnings(task: Task) -> Iterator[str]:
         if run.records.changed_values:
             yield f"some values of the last run were not stored exactly; {where}"
         if run.records.dropped.keys() - {BELOW_CURSOR, OUTSIDE_RANGE, UNFINISHED_LINE, CHANGED_LATER}:
-            yield f"the source has left out some records of the last run; {where}"
+            yield f"the source has left out some rows of the last run; {where}"
 
 
 def list_rewinds(task: Task, earlier: Sequence[str]) -> Sequence[str]:

@@ -45,7 +45,7 @@ _NOTHING_TO_DO = ("over", "not-failed", "no-letters", "no-stream")
 """The refusals of a command that does not apply to this site."""
 _ALERTED = (
     "the task has raised an alert, for example about rows or tables that its source no longer has; the message may "
-    "quote records, so it stays at the site: see `collect alert list` there, or the log of the node"
+    "quote rows, so it stays at the site: see `collect alert list` there, or the log of the node"
 )
 _WITHDRAWN = (
     "the task ran here before, but the setup of the site has changed, for example by a start without "

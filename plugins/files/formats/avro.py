@@ -158,7 +158,7 @@ class AvroReader(SequenceReader):
 
 
 class AvroSource(SequenceSource[AvroOptions]):
-    """Records of Avro files."""
+    """Rows of Avro files."""
 
     declares_fields = True
     defining_options = FileSource.defining_options | {"types"}

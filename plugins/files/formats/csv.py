@@ -57,7 +57,7 @@ MIN_SCAN_BYTES = 1 << 23
 
 
 class CsvSource(FileSource[CsvOptions]):
-    """Records of CSV files, plain or compressed."""
+    """Rows of CSV files, plain or compressed."""
 
     declares_fields = True
     defining_options = FileSource.defining_options | {

@@ -44,7 +44,7 @@ class CsvOptions(FileOptions, kw_only=True):
     header: Annotated[
         bool | Literal["skip"] | None,
         about(
-            "Whether the first record names the columns. By default it does, with a warning if it looks like data. "
+            "Whether the first row names the columns. By default it does, with a warning if it looks like data. "
             "`skip`: ignore it and use `columns`.",
             "skip",
         ),
@@ -75,7 +75,7 @@ class CsvOptions(FileOptions, kw_only=True):
         bool, about('Whether a text in quotes may mean null. If not, `""` is an empty text.', False)
     ] = True
     trim: Annotated[bool, about("Remove spaces around the values.", True)] = False
-    null_padding: Annotated[bool, about("Fields that are missing at the end of a record are null.", True)] = False
+    null_padding: Annotated[bool, about("Fields that are missing at the end of a row are null.", True)] = False
     comment: Annotated[str, about("Lines that begin with this text are skipped.", "#")] = ""
     skip_lines: Annotated[int, about("Lines above the header, such as a title.", 3, ge=0)] = 0
     skip_below_header: Annotated[int, about("Lines below the header, such as units.", 1, ge=0, le=100)] = 0

@@ -302,7 +302,7 @@ class CsvReader(BlockReader):
         self._reset_parser()
         while left > 0:
             if not (skipped := self.skip_rows(min(left, 10_000))):
-                raise build_file_changed_error(self._name, "has fewer records than before")
+                raise build_file_changed_error(self._name, "has fewer rows than before")
             left -= skipped
         self.position = count
 
@@ -454,7 +454,7 @@ class CsvReader(BlockReader):
         self._row_numbers = self._row_numbers or self._number_rows()
         number = self._row_numbers[id(row)]
         if not self._input_file.is_plain:
-            return f"record {self._parsed_at + number}"
+            return f"row {self._parsed_at + number}"
         return self._name_line(self._parsed_at, number, self.line_end)
 
     def _number_rows(self) -> dict[int, int]:

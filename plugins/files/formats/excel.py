@@ -61,7 +61,7 @@ class ExcelOptions(TypedJsonOptions, kw_only=True):
     sheet: Annotated[
         str,
         about(
-            'The name of a sheet. With wildcards, each matching sheet is a stream. `""`: the only sheet with cells.',
+            'The name of a sheet. With wildcards, each matching sheet is a table. `""`: the only sheet with cells.',
             "Orders",
         ),
     ] = "*"

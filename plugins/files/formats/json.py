@@ -45,7 +45,7 @@ class JsonOptions(TypedJsonOptions, kw_only=True):
     records: Annotated[
         str,
         about(
-            "Where the list of records is, if the document is an object. By default the object is a record.",
+            "Where the list of rows is, if the document is an object. By default the object is a row.",
             "data.items",
         ),
     ] = ""
@@ -289,9 +289,9 @@ class JsonReader(TypedJsonReader):
     def _reject_non_objects(self, values: Sequence[Any], chunk: ReadResult) -> None:
         for number, value in enumerate(values, self.position - len(values) + 1):
             if isinstance(value, Rejected):
-                chunk.rejected.append(Rejected(value.raw, f"{self._name}, record {number}: {value.reason}"))
+                chunk.rejected.append(Rejected(value.raw, f"{self._name}, row {number}: {value.reason}"))
             elif not isinstance(value, dict):
-                reason = f"{self._name}, record {number}: this is not an object"
+                reason = f"{self._name}, row {number}: this is not an object"
                 chunk.rejected.append(Rejected(value, reason, "not-an-object"))
 
 
@@ -301,7 +301,7 @@ def _read_documents(document: JsonScanner, path: Sequence[str], name: str) -> It
 
 
 class JsonSource(FileSource[JsonOptions]):
-    """Records of JSON documents: arrays, objects, or lists within them."""
+    """Rows of JSON documents: arrays, objects, or lists within them."""
 
     defining_options = FileSource.defining_options | {"types", "records", "encoding"}
     Reader = JsonReader

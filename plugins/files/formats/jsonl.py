@@ -108,7 +108,7 @@ class JsonlReader(LineReader, TypedJsonReader, BlockReader):
 
 
 class JsonlSource(LineSource[JsonlOptions]):
-    """Records of JSON Lines files, plain or compressed."""
+    """Rows of JSON Lines files, plain or compressed."""
 
     defining_options = LineSource.defining_options | {"types", "encoding"}
     reads_manifests = True

@@ -148,7 +148,7 @@ def unify_columns(versions: Sequence[Sequence[str]]) -> list[str]:
         if {earlier, field.type} == {types.INT64, types.FLOAT64} and field.name not in large:
             wider = types.FLOAT64
         if wider is None or has_unsized_decimal(wider):
-            raise build_conflict_error(field.name, f"it is {earlier} in some records and {field.type} in others")
+            raise build_conflict_error(field.name, f"it is {earlier} in some rows and {field.type} in others")
         unified[field.name] = wider
     return format_columns([Field(name, kind) for name, kind in unified.items()], large)
 

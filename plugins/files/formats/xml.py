@@ -37,12 +37,10 @@ Element = Any
 class XmlOptions(TypedJsonOptions, kw_only=True):
     records: Annotated[
         str,
-        about(
-            "The element that makes a record: its name, or the end of its path. By default detected.", "channel/item"
-        ),
+        about("The element that makes a row: its name, or the end of its path. By default detected.", "channel/item"),
     ] = ""
     lists: Annotated[
-        list[str], about("Elements that always become lists, even in a record that has only one.", ["category"])
+        list[str], about("Elements that always become lists, even in a row that has only one.", ["category"])
     ] = []
     infer: Annotated[
         bool, about("Infer the types of the other fields, for sinks that store types. If not, they are text.", False)
@@ -125,7 +123,7 @@ def detect_record_path(root: Element, name: str) -> str:
         candidates = {path: None for parent in level for path in _list_record_candidates(parent)}
         if len(candidates) > 1:
             raise Permanent(
-                f"{name}: it is not clear which element makes a record; set the option records to one of "
+                f"{name}: it is not clear which element makes a row; set the option records to one of "
                 f"{', '.join(list(candidates)[:MAX_REPORTED_NAMES])}",
                 code="records",
             )
@@ -259,12 +257,12 @@ class XmlReader(SequenceReader):
                     path = paths.pop()
                     parent = element.getparent()
                     if _follows_text(element, is_record=record is not None):
-                        yield "a text is outside the records", 20
+                        yield "a text is outside the rows", 20
                     if record is not None:
                         yield record, size + 20 * elements + 20
                     elif parent is not None and (element.attrib or (element.text or "").strip()):
                         others |= {path: None} if len(others) < MAX_REPORTED_NAMES else {}
-                        yield f"{path if path in others else 'an element'} is outside the records", 20
+                        yield f"{path if path in others else 'an element'} is outside the rows", 20
                     has_records = has_records or record is not None
                     record = None
                     pending = 0
@@ -295,7 +293,9 @@ class XmlSource(SequenceSource[XmlOptions]):
         paths = {detect_record_path(read_head(file), file.name): file.name for file in files}
         if len(paths.keys() - {""}) > 1:
             listed = ", ".join(f"{path} in {name}" for path, name in paths.items() if path)
-            raise Permanent(f"the files suggest different records: {listed}; set the option records", code="records")
+            raise Permanent(
+                f"the files suggest different elements as rows: {listed}; set the option records", code="records"
+            )
         super()._plan_schema(request, segments)
 
     def _infer_field(self, name: str, values: list[Any], *, is_partition: bool) -> Field:  # noqa: ARG002 -- a hook

@@ -167,7 +167,7 @@ class FileOptions(PluginOptions, kw_only=True):
             {"day": "%d.%m.%Y", "price": "1.234,5"},
         ),
     ] = {}
-    stream: Annotated[str, about("A label for the records.", "weather")] = ""
+    stream: Annotated[str, about("A label for the rows.", "weather")] = ""
     headers: Annotated[
         dict[str, MaybeSecret],
         about("Headers of the requests, if `path` is a URL.", {"Authorization": {"secret": "FILES_TOKEN"}}),
@@ -792,7 +792,7 @@ class FileSource(Source[FileOptionsT]):
         for name in unread.cut_files:
             self.context.warn(
                 f"{name}: an earlier run read a line before it was complete. The whole line is read now, but the sink "
-                "may also have its beginning as a record; remove that record, and set min_age to the longest pause"
+                "may also have its beginning as a row; remove that row, and set min_age to the longest pause"
             )
         if unread.unverified_files:
             self.context.warn(
@@ -969,7 +969,7 @@ class FileSource(Source[FileOptionsT]):
         if mode == "full" and segment.input_file.is_plain and self.options.min_age != 0:
             is_whole = segment.start is None and segment.end is not None
             if now.size > before.size or (is_whole and self._find_data_end(segment.input_file) > (segment.end or 0)):
-                self.context.warn(f"{before.name} grew during the run; the records that were added are not copied")
+                self.context.warn(f"{before.name} grew during the run; the rows that were added are not copied")
 
     def _build_file_changed_error(self) -> Permanent:
         change = "the file is gone, or may have changed since the run was planned"

@@ -98,7 +98,7 @@ class SftpStore(FileStore):
             except asyncssh.SFTPOpUnsupported:
                 raise Permanent(
                     f"{self._server.base}: "
-                    "the server cannot replace a file in one step (posix-rename), so records could be lost; "
+                    "the server cannot replace a file in one step (posix-rename), so rows could be lost; "
                     "write to another server",
                     code="store",
                 ) from None

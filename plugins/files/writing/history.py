@@ -194,7 +194,7 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
         fields = (*batch.schema.fields, *(field for field in _OPTIONAL_FIELDS if field.name not in declared))
         names = {field.name for field in fields}.union(*() if self.typed else batch.records)
         if not (table := "" if self._is_shared else batch.stream) and not self._is_shared:
-            raise Permanent(f"a record does not name its table; add the field {TABLE} to it", code="field")
+            raise Permanent(f"a row does not name its table; add the field {TABLE} to it", code="field")
         if (shards := self._shards.setdefault(table, [])) and not self.typed:  # a new header keeps the earlier columns
             fields += tuple(Field(name, types.NULL) for name in sorted(shards[-1].fields - names))
         batch = replace(batch, schema=replace(batch.schema, fields=fields))
@@ -242,7 +242,7 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
             remedy: Remedy = ("restore it, or ", sink.context.refresh)
             raise Permanent(f"{sink.options.path} no longer has the earlier changes", code="sink-behind", remedy=remedy)
         remedy = "move that folder away, or choose another path"
-        raise Permanent(f"{sink.options.path} has records of another copy; {remedy}", code="folder-taken")
+        raise Permanent(f"{sink.options.path} has rows of another copy; {remedy}", code="folder-taken")
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         journal = self._journal

@@ -45,7 +45,7 @@ def build_lost_files_error(path: str, what: str) -> Retryable:
 
 def build_published_error(run: str) -> Permanent:
     return Permanent(
-        f"run {run} is published and accepts no more records, or later runs have taken its place; start a new run "
+        f"run {run} is published and accepts no more rows, or later runs have taken its place; start a new run "
         f"{Phrase('new-run')}",
         code="published",
     )

@@ -141,7 +141,7 @@ class FileSinkOptions(PluginOptions, kw_only=True):
         bool,
         about(
             "Merge the small files of earlier runs with those of each new run. A program that loads every new file "
-            "then gets their records again.",
+            "then gets their rows again.",
             True,
         ),
     ] = False
@@ -549,7 +549,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
             if self._store.create_exclusive(OWNER_FILE, owned) and self._store.create_exclusive(OWNER_FILE, b""):
                 self._store.remove_files([OWNER_FILE])
                 raise Permanent(
-                    f"{self._path}: this store replaces a file that should be created only once, so records could be "
+                    f"{self._path}: this store replaces a file that should be created only once, so rows could be "
                     "lost; use a store that supports If-None-Match",
                     code="store",
                 )
@@ -659,7 +659,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         if self._published_end is not None or not is_same_position(expected, self._position):
             raise self._abort_as_moved(expected)
         if is_same_position(expected, to.position):
-            raise Permanent("the plugin is at fault: it sent records without moving the position", code="plugin")
+            raise Permanent("the plugin is at fault: it sent rows without moving the position", code="plugin")
         with translate_disk_errors(self._path):
             for folder in list(self._parts):
                 self._finish_part(folder)

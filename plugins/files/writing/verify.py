@@ -175,7 +175,7 @@ def _check_part(store: FileStore, part: PublishedPart, *, deep: bool) -> _Proble
     name = part.file
     try:
         if (size := store.get_size(name)) is None:
-            return ("part", name, f"is missing, with {format_count(part.records, 'record')}")
+            return ("part", name, f"is missing, with {format_count(part.records, 'row')}")
         if size != part.bytes:
             return ("part", name, f"has {size} bytes; the manifest says {part.bytes}")
         if deep:

@@ -68,7 +68,7 @@ class SqlChangesOptions(SqlOptions):
     ] = None
     initial_snapshot: Annotated[bool, about("Whether the first run begins with the existing rows.", False)] = True
     idle_timeout: Idle = 5.0
-    stream: Annotated[str, about("A label for the records of `table`. By default its name.", "orders")] = ""
+    stream: Annotated[str, about("A label for the rows of `table`. By default its name.", "orders")] = ""
 
     def __post_init__(self) -> None:
         super().__post_init__()

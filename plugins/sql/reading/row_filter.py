@@ -155,7 +155,7 @@ class RowFilter:
             return FilterResult([*wanted], max_cursor=self._find_max_cursor(kept))
         if self._span.null_cursors_apart:
             return FilterResult(kept)
-        remedy = "so later runs could not tell whether the record is new; give every sink a key to collect such records"
+        remedy = "so later runs could not tell whether the row is new; give every sink a key to collect such rows"
         rejected = [
             Rejected(row, f"{self._describe_unusable_value(row)}, {remedy}", "no-cursor") for row in null_cursor_rows
         ]

@@ -100,7 +100,7 @@ class SqlSourceOptions(SqlTableOptions):
             ["tenant", "id"],
         ),
     ] = ""
-    stream: Annotated[str, about("A label for the records. By default the name of the table.", "orders")] = ""
+    stream: Annotated[str, about("A label for the rows. By default the name of the table.", "orders")] = ""
     snapshot: SnapshotOption = "try"
 
     def __post_init__(self) -> None:

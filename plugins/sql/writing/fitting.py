@@ -154,7 +154,7 @@ class TableFitter(SinkPart):
             raise Retryable(
                 f"table {plan.name}: other {self.schemas.scope.noun}s are changing its columns", code="conflict"
             )
-        raise Permanent(f"table {plan.name}: cannot be made to hold the records", code="column")
+        raise Permanent(f"table {plan.name}: cannot be made to hold the rows", code="column")
 
     async def _declare_json_texts(
         self, plan: TablePlan, stored: Sequence[Field], declared: Schema, fields: Sequence[Field]

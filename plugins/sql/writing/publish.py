@@ -167,7 +167,7 @@ class SqlPublisher(SinkPart):
         lost = sorted({*self.run.shards} - {shard for shard, _ in rows})
         if lost and sum(records for _, records in rows) < self.run.records:
             raise Retryable(
-                f"{self.db.label}: records that this run committed are missing (shard {lost[0]}); "
+                f"{self.db.label}: rows that this run committed are missing (shard {lost[0]}); "
                 f"restore the database and retry, or {Phrase('resubmit')}",
                 code="sink-lost",
             )

@@ -261,7 +261,7 @@ class SchemaManager:
             if not changes:
                 return
             await self.change_table(staging, table, changes, key)
-        raise Permanent(f"table {name}: cannot be made to hold the records", code="column")
+        raise Permanent(f"table {name}: cannot be made to hold the rows", code="column")
 
     async def _alter_columns(self, name: str, table: TableSchema, columns: Sequence[Field]) -> None:
         for column in columns:
@@ -370,7 +370,7 @@ class SchemaManager:
             except CollectError as error:
                 if last or (isinstance(error, Retryable) and error.code != "conflict"):
                     raise
-        raise Permanent(f"table {name}: cannot be made to hold the records", code="column")
+        raise Permanent(f"table {name}: cannot be made to hold the rows", code="column")
 
     def build_create_table(
         self, name: str, columns: Sequence[Field], key: Sequence[str], *, if_missing: bool = True

@@ -127,8 +127,7 @@ class SqlSinkOptions(SqlTableOptions):
     table: Annotated[
         str,
         about(
-            "The table. It is created if it is missing. `{stream}` stands for the name of the stream, which is the "
-            "table if the source is a database.",
+            "The table. It is created if it is missing. `{stream}` stands for the name of the source table.",
             "orders",
             "shop_{stream}",
         ),
@@ -233,7 +232,7 @@ class SqlSink(
     async def open(self, context: SinkContext) -> Checkpoint:
         """Raise Permanent if a newer run of the task has already opened the table."""
         if context.mode == "upsert" and not (context.key or context.changes):
-            raise Permanent("mode upsert needs key, the fields that identify a record", code="options")
+            raise Permanent("mode upsert needs key, the fields that identify a row", code="options")
         self._context = context
         db = await self._ensure_connected(context.task)
         if self.context.scope:
@@ -312,11 +311,13 @@ class SqlSink(
 
     def _name_table(self, batch: Batch) -> str:
         if STREAM_PLACEHOLDER in self.options.table and not batch.stream:
-            raise Permanent("the records have no stream to name the table; set `stream` in [source]", code="options")
+            raise Permanent(
+                "the source has no table name to put into {stream}; set `stream` in [source]", code="options"
+            )
         name = self.options.table.replace(STREAM_PLACEHOLDER, batch.stream)
         if not is_table_name(name, self.options.dialect):
             raise Permanent(
-                f"the stream {batch.stream!r} gives the invalid table name {name!r}; leave the stream out, or put a "
+                f"the source table {batch.stream!r} gives the invalid table name {name!r}; leave it out, or put a "
                 "prefix before {stream} in `table`",
                 code="options",
             )

@@ -111,7 +111,7 @@ class RowTransfer:
             await self._ownership.claim_types(name, columns)
             staging = await self._schemas.describe_table(self._staged[name][0])
             await self._schemas.change_table(name, table, columns, staging.primary_key if staging and not table else ())
-        raise Permanent(f"table {name}: cannot be made to hold the records", code="column")
+        raise Permanent(f"table {name}: cannot be made to hold the rows", code="column")
 
     async def _list_changes(self, name: str, staged: Sequence[Field]) -> list[Field]:
         """Return the staged columns that the table lacks, or has in a narrower form."""

@@ -237,7 +237,7 @@ class ShardWriter(SinkPart):
                 await self.ownership.record_existing_rows(name)
             needs_rollback = self.context.changes or not self._key
             if needs_rollback and (reason := await self.db.catalog.explain_missing_rollback(self.schemas.schema, name)):
-                risk = "leave a transaction half applied" if self._key else "store records twice"
+                risk = "leave a transaction half applied" if self._key else "store rows twice"
                 self.schemas.context.warn(f"a crash can {risk}: {reason}")
             may_join = self.context.mode == "append" and not (self.context.changes or self.table_per_stream)
             if not self.schemas.scope and await self.state.find_other_writer(name):

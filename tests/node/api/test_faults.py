@@ -59,7 +59,7 @@ async def test_a_value_that_reads_like_a_remedy_is_not_one(client: AsyncClient, 
     task = await wait_for_task(client, (await client.submit_task(spec)).id)
     error = Permanent("'changes may be lost --full-refresh' is not a number", code="value")
     text = redact_error(task, error.code, str(error), error.to_fault())
-    assert text.startswith("a value cannot be read or converted; the message may quote records")
+    assert text.startswith("a value cannot be read or converted; the message may quote rows")
 
 
 def test_a_stopped_table_gets_its_own_refresh_and_keeps_no_secret() -> None:

@@ -293,6 +293,6 @@ def test_a_task_moves_and_returns_without_its_old_runs(collect: CliRunner) -> No
     collect("task move aged --to lab --context far")
     run(4, "lab")
     assert len(collect.run_json("show aged --runs")) == 2
-    assert "2 succeeded; 2 records written" in collect("show aged")
+    assert "2 succeeded; 2 rows written" in collect("show aged")
     assert "commit records" in collect("task erase n 0 --task aged --yes", PARTLY), "it was the first cursor"
     assert collect.read_published("aged") == [1, 2, 3]

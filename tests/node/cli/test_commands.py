@@ -235,11 +235,11 @@ def test_submit_from_standard_input_and_wait(
     text = json.dumps(make_spec("stdin"))
     monkeypatch.setattr("sys.stdin", io.StringIO(text))
     out, _ = run_cli(capsys, "submit", "-", "--wait")
-    assert "stdin  succeeded  100%  10 records" in out.splitlines()[-1]
+    assert "stdin  succeeded  100%  10 rows" in out.splitlines()[-1]
     monkeypatch.setattr("sys.stdin", io.StringIO(text))
     out, err = run_cli(capsys, "submit", "-", "--wait", "-o", "jsonl")
     assert json.loads(out)["name"] == "stdin"  # progress is no part of what a script reads
-    assert "stdin  succeeded  100%  10 records" in err
+    assert "stdin  succeeded  100%  10 rows" in err
 
 
 def test_apply_warns_of_a_plain_credential(mesh: RunningNode, capsys: Capture) -> None:
@@ -334,7 +334,7 @@ def test_nodes_have_names_and_a_list_fits_a_terminal(mesh: RunningNode, capsys: 
     shown = run_cli(capsys, "list", "--name", "narrow-*")[0] + run_cli(capsys, "show", "narrow-weather-2013")[0]
     assert max(map(len, shown.splitlines())) <= 80
     assert mesh.app.me not in shown
-    assert f"steward   {mesh.name}" in shown
+    assert f"scheduler  {mesh.name}" in shown
 
 
 def test_a_schedule_whose_last_run_failed_is_found(mesh: RunningNode, capsys: Capture) -> None:
@@ -360,7 +360,7 @@ def test_a_schedule_whose_last_run_failed_is_found(mesh: RunningNode, capsys: Ca
 @pytest.mark.usefixtures("mesh", "ended")
 def test_equal_errors_are_printed_once(capsys: Capture) -> None:
     output = run_cli(capsys, "task", "errors", "dead")[0]
-    assert output.startswith("3 records set aside by source jsonl, for example: dead.jsonl, line ")
+    assert output.startswith("3 rows set aside by source jsonl, for example: dead.jsonl, line ")
     assert len(output.splitlines()) == 1
     assert run_cli(capsys, "task", "errors", "good")[0] == "no errors\n"
     assert run_cli(capsys, "task", "errors", "dead", "-o", "csv")[0].startswith("run,shard,step")
@@ -554,7 +554,7 @@ def test_cluster_and_plugins_list_nodes_and_plugins(mesh: RunningNode, capsys: C
 
 def test_a_plugin_is_shown_in_full_without_a_node(capsys: Capture) -> None:
     out, _ = run_cli(capsys, "plugins", "show", "csv")
-    assert "source csv: Records of CSV files" in out
+    assert "source csv: Rows of CSV files" in out
     assert "sink csv: A folder of CSV files" in out
     assert '\ndelimiter  text, default ""\n    One or more characters between two fields' in out
     assert '\n    delimiter = ";"\n' in out
@@ -608,7 +608,7 @@ def test_bench_tasks_counts_all(mesh: RunningNode, capsys: Capture) -> None:
 def test_bench_records_cleans_up(own_mesh: RunningNode, capsys: Capture) -> None:
     assert run_benchmark(["records", "--rows", "10", "--folder", str(own_mesh.root)]) == 0
     out = capsys.readouterr().out
-    assert re.search(r"^rate +[0-9,]+ records/s \(", out, re.MULTILINE)
+    assert re.search(r"^rate +[0-9,]+ rows/s \(", out, re.MULTILINE)
     assert list(own_mesh.root.glob("collect-bench-*")) == []
     run_cli(capsys, "cluster", "verify")
 

@@ -22,6 +22,13 @@ def test_a_column_without_a_value_is_left_out() -> None:
     assert format_table([{"a": 1, "b": None}, {"a": 2, "b": None}]) == "A\n1\n2"
 
 
+def test_only_headings_for_people_say_table_and_rows() -> None:
+    rows = [{"stream": "a", "records": 1}]
+    assert format_table(rows) == "TABLE  ROWS\na         1"
+    assert format_table(rows, headings={}).startswith("STREAM  RECORDS\n")
+    assert format_csv(rows) == "stream,records\na,1\n"
+
+
 def test_colour_only_where_asked() -> None:
     assert "\x1b[31mfailed " in format_table(ROWS, colour=True)
     assert "\x1b" not in format_table(ROWS)

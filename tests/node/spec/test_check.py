@@ -86,7 +86,7 @@ def test_range_bounds_become_instants_in_utc() -> None:
 def test_a_sink_with_a_key_upserts_if_it_can() -> None:
     spec = check_task({"sink": {"plugin": "store", "path": "a", "key": ["id"]}})
     assert [sink["mode"] for sink in spec.sink] == ["upsert"]
-    assert "cannot recognise records" in collect_errors({"sink": {"plugin": "log", "key": ["id"]}})["/sink/key"].message
+    assert "cannot recognise rows" in collect_errors({"sink": {"plugin": "log", "key": ["id"]}})["/sink/key"].message
 
 
 @pytest.mark.parametrize(("mode", "stored"), [("full", "append"), ("range", None)])

@@ -311,9 +311,9 @@ async def test_old_runs_are_still_known(tmp_path: Path, place: Place | None) -> 
     await task.write_shard(3, "0", make_rows([101]))  # it fails, and is retried much later
     for number in (0, 1, 4, 5, 6, 7, 8, 9):
         await task.run(number, [] if number in (1, 6) else [number])
-    with pytest.raises(Permanent, match="accepts no more records"):
+    with pytest.raises(Permanent, match="accepts no more rows"):
         await zombie.commit(None, Checkpoint(1))
-    with pytest.raises(Permanent, match="accepts no more records"):
+    with pytest.raises(Permanent, match="accepts no more rows"):
         await task.run(6, [99])
     await task.run(0, [0])
     assert await task.call("verify_shards", SinkContext(task="t", run=name_run(0), shard=""), ["0"], discard=True) == {

@@ -65,7 +65,7 @@ async def test_elements_become_records(tmp_path: Path, text: str, records: str, 
 async def test_data_outside_the_records_is_reported(tmp_path: Path) -> None:
     await read_xml(tmp_path, "<r><day on='1'><a>1</a></day><total>1</total></r>", records="a")
     drops = await collect_drops(XmlSource, XmlOptions(path="x.xml", records="a"), tmp_path)
-    assert [drop.reason for drop in drops] == ["/r/day is outside the records", "/r/total is outside the records"]
+    assert [drop.reason for drop in drops] == ["/r/day is outside the rows", "/r/total is outside the rows"]
 
 
 async def test_types_are_inferred(tmp_path: Path) -> None:

@@ -308,7 +308,7 @@ async def test_a_server_that_ignores_the_page_ends_with_an_error(api: FakeApi) -
     api.handler = respond_with(lambda: web.json_response(ITEMS))
     for place in ("{page}", "{offset}"):
         api.requests.clear()
-        with pytest.raises(Permanent, match="same records as the one before"):
+        with pytest.raises(Permanent, match="same rows as the one before"):
             await api.collect_batches(params={"at": place})
         assert len(api.requests) == 2
 

@@ -113,7 +113,7 @@ async def test_the_task_of_the_guide_shows_its_lag_here_and_in_kafka(kafka: str,
         await wait_until(lambda: asyncio.to_thread(lambda: read_group_offsets() == [3, 2]), "the group", 120, 0.2)
         topic.send(make_rows(5, 12))
         await wait_until(has_lag, "the lag", 120, 0.2)
-        assert re.search(r"^lag .* 7 records$", format_task(await client.get_task("orders"), {}), re.MULTILINE)
+        assert re.search(r"^lag .* 7 rows$", format_task(await client.get_task("orders"), {}), re.MULTILINE)
         headers = {"Authorization": f"Bearer {(node.data / 'api.token').read_text().strip()}"}
         async with aiohttp.request("GET", f"{node.url}/metrics/tasks", headers=headers) as answer:
             assert re.search(r"^collect_task_lag_records\{.*\} 7", await answer.text(), re.MULTILINE)

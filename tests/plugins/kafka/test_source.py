@@ -139,8 +139,8 @@ async def test_expired_messages_are_reported_before_and_during_a_run(kafka: str)
     topic.expire(0, 6)
     assert await runs.read_ids(lambda: topic.expire(0, 9)) == [9, 10, 11]
     assert [text.partition(";")[0] for text in runs.warnings] == [
-        f"up to 2 records of {topic.name} expired before they were read (offsets 4 to 5 of partition 0)",
-        f"up to 3 records of {topic.name} expired before they were read (offsets 6 to 8 of partition 0)",
+        f"up to 2 messages of {topic.name} expired before they were read (offsets 4 to 5 of partition 0)",
+        f"up to 3 messages of {topic.name} expired before they were read (offsets 6 to 8 of partition 0)",
     ]
 
 

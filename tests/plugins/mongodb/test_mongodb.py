@@ -381,7 +381,7 @@ async def test_types_that_json_does_not_have(collection: SinkCollection) -> None
             {"id": 1, "at": "soon"},
             "value: at is 'soon', which cannot become the type date: it is not a date or time in ISO 8601",
         ),
-        ({"id": 1, "v": "x" * 16_000_000}, "value: the record has more than 16000000 bytes"),
+        ({"id": 1, "v": "x" * 16_000_000}, "value: the row has more than 16000000 bytes"),
     ],
 )
 async def test_a_record_that_no_document_can_hold_is_refused(row: dict[str, Any], reason: str) -> None:
@@ -464,7 +464,7 @@ async def test_lost_records_are_noticed(collection: SinkCollection) -> None:
     for name in collection.client.sink.list_collection_names():
         if "staged" in name:
             collection.client.sink[name].delete_many({"record.id": 3})
-    with pytest.raises(Retryable, match="records that this run committed are missing"):
+    with pytest.raises(Retryable, match="rows that this run committed are missing"):
         await collection.publish(R1, records=10)
 
 

@@ -283,7 +283,7 @@ async def test_selectors_that_find_nothing_are_named(crawler: Crawler) -> None:
     found = {each.name: bool(each.hits) for each in crawler.source.list_selector_matches()}
     assert [name for name in found if not found[name]] == ["cost"]
     assert {"items", "detail.link", "detail.sku"} < found.keys()
-    assert crawler.warnings == ["no record has a value for cost; see `collect try`"]
+    assert crawler.warnings == ["no row has a value for cost; see `collect try`"]
 
 
 def serve_pages(crawler: Crawler, build: Callable[[str], str]) -> None:

@@ -38,7 +38,7 @@ def test_the_log_has_retries_and_the_output_of_a_program_on_another_node(
         out = run_cli(capsys, "logs", "flaky", "--url", asked.url)[0]
         errors = json.loads(run_cli(capsys, "logs", "flaky", "--level", "error", "-o", "json", "--url", asked.url)[0])
     expected = ["submitted", "began", "[far] flaky: starting with", "is busy", "attempt 1", "flaky: 7\n", "too fast"]
-    positions = [out.index(text) for text in (*expected, "ended: succeeded, 1 record\n")]
+    positions = [out.index(text) for text in (*expected, "ended: succeeded, 1 row\n")]
     assert positions == sorted(positions)
     assert "very-secret" not in out
     assert [entry["node"] for entry in errors] == ["far", "far"]

@@ -24,7 +24,7 @@ def test_a_report_has_the_stages_nodes_and_causes_of_a_run(mesh: RunningNode, ca
     assert run_command(["task", "report", "reported"]) == OK
     out = capsys.readouterr().out
     assert "Most time went to the" in out
-    assert "2 records set aside by source" in out
+    assert "2 rows set aside by source" in out
     assert run_command(["task", "report", "reported", "--run", "none"]) == FAILED
 
 

@@ -29,8 +29,8 @@ def get_task_states(capsys: Capture, name: str) -> dict[str, str]:
 
 def test_a_name_stands_for_all_its_sinks(mesh: RunningNode, capsys: Capture) -> None:
     out, _ = run_cli(capsys, "submit", write_task("two", "lake", "shop"), "--wait")
-    assert "two.lake  succeeded  100%  10 records" in out
-    assert "two.shop  succeeded  100%  10 records" in out
+    assert "two.lake  succeeded  100%  10 rows" in out
+    assert "two.shop  succeeded  100%  10 rows" in out
     run_cli(capsys, "task", "wait", "two")
     assert [line.split()[0] for line in run_cli(capsys, "list", "--name", "two")[0].splitlines()[1:]] == [
         "two.lake",

@@ -160,7 +160,7 @@ def test_a_failing_stream_keeps_its_cursor_and_holds_back_no_other(shop: Shop) -
     """)
     streams = shop.run(code=PARTLY)
     assert (streams["items"]["state"], streams["items"]["cursor"], streams["orders"]["cursor"]) == ("failed", 6, 300)
-    assert "stream items failed" in shop.collect("show NAME")
+    assert "table items failed" in shop.collect("show NAME")
     shop.check_folders("orders", "countries")
 
     shop.execute("ALTER TABLE items DROP note")
@@ -184,7 +184,7 @@ def test_changes_and_their_remedies_name_the_stream(shop: Shop) -> None:
     assert [row["sku"] for row in shop.select("items")] == ["a"]
     shop.write_task(task + 'streams = {orders.mode = "append", items.skip = true}')
     (warning,) = (line for line in shop.collect("task apply task.toml --yes").splitlines() if "warning" in line)
-    assert "stream 'orders' have changed" in warning
+    assert "table 'orders' have changed" in warning
 
 
 def test_a_stream_whose_sink_lost_rows_stops_until_it_is_refreshed(shop: Shop) -> None:
@@ -192,7 +192,7 @@ def test_a_stream_whose_sink_lost_rows_stops_until_it_is_refreshed(shop: Shop) -
     shop.execute("DELETE FROM items WHERE line = 1", "copy.db")
     shop.execute("INSERT INTO orders VALUES (3, 1.5, 300)")
     assert "--full-refresh --stream items" in shop.run(code=PARTLY)["items"]["error"]
-    assert "no stream 'item'" in shop.collect("run NAME --full-refresh --stream item", FAILED)
+    assert "no table 'item'" in shop.collect("run NAME --full-refresh --stream item", FAILED)
     assert count_read(shop.run("--yes --full-refresh --stream items")) == {"countries": 2, "items": 2, "orders": 1}
     shop.check_tables("orders", "items", "countries")
     assert count_read(shop.run())["items"] == 0
@@ -340,7 +340,7 @@ def test_dead_letters_are_replayed_into_their_own_streams(shop: Shop) -> None:
         (TO_FOLDER + "streams.orders.cursr = 1", "cursor"),
         (TO_FOLDER + 'streams.orders.cursor = "id"', "needs an incremental task"),
         (TO_FOLDER + 'streams.orders.transform = [{plugin = "fields", dorp = []}]', "dorp"),
-        (INCREMENTAL.replace('"at"', '"att"') + TO_FOLDER, "no stream has the field 'att'"),
+        (INCREMENTAL.replace('"at"', '"att"') + TO_FOLDER, "no table has the field 'att'"),
     ],
 )
 def test_mistakes_are_refused(shop: Shop, text: str, message: str) -> None:

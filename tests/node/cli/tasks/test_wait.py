@@ -34,10 +34,10 @@ def test_the_exit_code_is_that_of_the_new_run(mesh: RunningNode, client: Client,
     client.apply(make_copy_spec(mesh, "w-codes", "", **YEARLY))
     source = mesh.root / "w-codes.jsonl"
     for lines, code, text in [
-        ('{"n":1}\n', 0, "succeeded  100%  1 record"),
+        ('{"n":1}\n', 0, "succeeded  100%  1 row"),
         (None, 1, "w-codes.jsonl"),
         ('{"n":1}\n{"n":2}\nbroken\n', 3, "1 dead letter"),
-        ('{"n":1}\n{"n":2}\n{"n":3}\n', 0, "3 records"),
+        ('{"n":1}\n{"n":2}\n{"n":3}\n', 0, "3 rows"),
     ]:
         source.write_text(lines) if lines else source.unlink()
         assert text in run_cli(capsys, "run", "w-codes", "--wait", code=code)[0].splitlines()[-1]
@@ -54,7 +54,7 @@ def test_a_retry_and_a_replay_are_awaited(mesh: RunningNode, client: Client, cap
     letter = json.loads(run_cli(capsys, "task", "errors", "w-retry", "--dead-letters")[0])
     source.write_text(json.dumps(letter | {"record": {"n": 2}}))
     out, _ = run_cli(capsys, "task", "retry", "w-retry", "--file", str(source), "--wait")
-    assert "succeeded  100%  1 record" in out.splitlines()[-1]
+    assert "succeeded  100%  1 row" in out.splitlines()[-1]
     assert run_cli(capsys, "task", "delete", "w-retry", "--yes")[0] == "w-retry deleted\n"
 
 
@@ -132,7 +132,7 @@ def test_one_failed_sink_fails_the_command(mesh: RunningNode, client: Client, ca
 def test_a_scheduled_task_is_awaited_until_its_first_run_ends(
     mesh: RunningNode, client: Client, capsys: Capture
 ) -> None:
-    assert "10 records" in run_cli(capsys, "submit", write_task("w-soon", schedule="every 1s"), "--wait")[0]
+    assert "10 rows" in run_cli(capsys, "submit", write_task("w-soon", schedule="every 1s"), "--wait")[0]
     spec = make_copy_spec(mesh, "w-late", '{"n":1}\n', **YEARLY, mode="incremental", incremental={"field": "n"})
     out, err = run_cli(capsys, "submit", write_spec(spec), "--wait", "--timeout", "0", code=1)
     assert "starts one now" in out

@@ -45,7 +45,7 @@ class ScheduledTask:
     ("counts", "seconds", "expected"),
     [
         (JobCounts(950, 950), 1, []),
-        (JobCounts(400, 400), 2, ["records below normal: 400 records instead of about 1,000 records"]),
+        (JobCounts(400, 400), 2, ["rows below normal: 400 rows instead of about 1,000 rows"]),
         (JobCounts(1000, 1000), 20, ["duration above normal: 20 s instead of about 2 s"]),
         (JobCounts(1000, 1000, bytes=9000), 2, ["bytes above normal: 9,000 bytes instead of about 0 bytes"]),
         (JobCounts(1000, 1000, fields={"orders": ["tax"]}), 2, ["fields changed: orders has new fields: tax"]),
@@ -68,13 +68,13 @@ def test_runs_like_a_normal_run_are_normal_until_that_is_undone() -> None:
 
 def test_a_small_stream_without_records_is_an_anomaly() -> None:
     (anomaly,) = ScheduledTask().run(JobCounts(950, 950), orders=950)
-    assert anomaly == "records below normal: refunds: 0 records instead of about 50 records"
+    assert anomaly == "rows below normal: refunds: 0 rows instead of about 50 rows"
 
 
 def test_fixed_bounds_hold_without_comparing() -> None:
     feed = ScheduledTask(expect={"anomalies": False, "max_records": 2000, "deadline": 10})
     assert [text.split(":")[0] for text in feed.run(JobCounts(3000, 3000), 15)] == [
-        "too many records",
+        "too many rows",
         "deadline missed",
     ]
 

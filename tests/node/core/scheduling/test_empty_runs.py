@@ -35,7 +35,7 @@ def test_a_run_whose_records_were_all_unusable_fails(drops: Drops, state: str) -
     assert fact is not None
     assert fact.state == state
     if state == "failed":
-        assert "none of the 6 records could be used" in fact.error
+        assert "none of the 6 rows could be used" in fact.error
         assert "31.01.2024" in fact.error
 
 

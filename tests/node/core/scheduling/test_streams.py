@@ -74,9 +74,9 @@ def test_pruning_keeps_the_state_of_each_stream() -> None:
     restored = TaskGroupHistory(at.slot, at.batch, get_stored_facts(pruned, task)).build_task().facts
     assert collect_stream_states(restored) == collect_stream_states(whole.get_reader(task).facts)
     shown = describe_with_streams(pruned.get_reader(task))
-    assert (shown.last_run, shown.last_error) == ("partial", "stream b failed: no room")
+    assert (shown.last_run, shown.last_error) == ("partial", "table b failed: no room")
     symptoms = find_symptoms(pruned.get_reader(task).live_task, {}, now_ms=pruned.wall, linger=0)
-    assert ("failed", "stream b failed: no room") in [(symptom.rule, symptom.example.text) for symptom in symptoms]
+    assert ("failed", "table b failed: no room") in [(symptom.rule, symptom.example.text) for symptom in symptoms]
     assert [(row.state, row.cursor) for row in shown.streams] == [("succeeded", 19), ("failed", 3)]
 
 

@@ -224,8 +224,8 @@ async def test_too_many_letters_fail_the_shard_and_are_shown(bench: JobHarness, 
 async def test_without_dead_letters_a_bad_record_fails_the_shard(bench: JobHarness, store: StoreFactory) -> None:
     sink, _ = store()
     report = await bench.run(job({"bad": [2]}, sink, spec={"errors": {"dead_letters": False}}))
-    outcome = (report.state, report.code, report.retryable, report.error[:21])
-    assert outcome == ("failed", "malformed", False, "source count: record ")
+    outcome = (report.state, report.code, report.retryable, report.error[:18])
+    assert outcome == ("failed", "malformed", False, "source count: row ")
 
 
 async def test_many_dead_letters_are_reported_in_chunks(bench: JobHarness, store: StoreFactory) -> None:

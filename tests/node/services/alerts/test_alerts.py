@@ -149,12 +149,12 @@ async def test_rules_and_bounds_fire_until_a_run_is_marked_normal(client: AsyncC
     await client.submit_task(make_task("feed", 7, schedule="0 0 1 1 *", expect={"max_records": 5}))
     await client.control_task("feed", "run")
     await inbox.wait_for_message("feed: records is below 10")
-    await inbox.wait_for_message("7 records, but expect.max_records is 5")
+    await inbox.wait_for_message("7 rows, but expect.max_records is 5")
     assert await run_cli("alert normal feed") == 0
-    assert (await inbox.wait_for_message("too many records", count=2))["status"] == "resolved"
+    assert (await inbox.wait_for_message("too many rows", count=2))["status"] == "resolved"
     assert await run_cli("alert normal feed") != 0
     assert await run_cli("alert normal feed --undo") == 0
-    assert (await inbox.wait_for_message("too many records", count=3))["status"] == "firing"
+    assert (await inbox.wait_for_message("too many rows", count=3))["status"] == "firing"
 
 
 async def test_a_broken_receiver_has_a_fallback_and_is_an_alert(

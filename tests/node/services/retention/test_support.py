@@ -36,7 +36,7 @@ def build_task(name: str, sink: dict[str, Any], **more: Any) -> dict[str, Any]:
 @pytest.mark.parametrize("plugin", SINKS)
 async def test_erasure_and_retention_are_refused(client: AsyncClient, plugin: str) -> None:
     task = build_task(plugin, {"plugin": plugin, **SINKS[plugin]}, tenant=plugin)
-    obstacle = f"the sink {plugin} cannot delete records"
+    obstacle = f"the sink {plugin} cannot delete rows"
     await client.change_settings({f"retention.{plugin}": RULE})
     with pytest.raises(ProblemError, match=obstacle):
         await client.submit(task)
@@ -55,7 +55,7 @@ async def test_an_erasure_reports_the_sink_that_it_leaves_out(client: AsyncClien
     sinks = [{"plugin": "jsonl", "path": "both"}, {"plugin": "delta", "path": "delta/both"}]
     await client.wait(await client.submit({"name": "both", "source": {"plugin": "bench"}, "sink": sinks}))
     (report,) = await client.erase_records("id", ["1"], task="both", yes=True)
-    assert "the sink delta cannot delete records" in str(report.problem)
+    assert "the sink delta cannot delete rows" in str(report.problem)
 
 
 @pytest.mark.slow

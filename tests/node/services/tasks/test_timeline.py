@@ -16,7 +16,7 @@ def test_changes_are_logged_without_the_options_of_plugins() -> None:
     feed.desk.send_command(feed.id, "pause")
     texts = [entry.text for entry in build_timeline(feed.get_reader())]
     assert texts[:2] == ["paused", "schedule changed from every 30s to every 1h; source.key changed"]
-    assert texts[2].endswith("ended: succeeded, 1,000 records")
+    assert texts[2].endswith("ended: succeeded, 1,000 rows")
     assert texts[-1] == "submitted"
 
 

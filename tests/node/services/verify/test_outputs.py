@@ -88,7 +88,7 @@ async def test_parts_are_counted_measured_and_hashed(tmp_path: Path) -> None:
     (folder / "stranger.jsonl").touch()
     shown = {file: what for _, file, what in check_folder(folder, deep=False)["problems"]}
     assert shown == {
-        second: "is missing, with 3 records",
+        second: "is missing, with 3 rows",
         "stranger.jsonl": "is in the folder and not in the manifest",
     }
 

@@ -202,7 +202,7 @@ async def test_an_identical_clone_and_its_original_never_take_turns(client: Asyn
     finally:
         await client.change_settings({"sites.offline_after": None, "sites.interval": None})
     refusal, takeover = (await client.get_site("twin")).warnings
-    assert "keeps 40 undelivered records" in refusal
+    assert "keeps 40 undelivered rows" in refusal
     assert "took over" in takeover
 
 

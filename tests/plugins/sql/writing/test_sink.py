@@ -192,7 +192,7 @@ async def test_each_stream_gets_its_own_table(base: ScratchDatabase) -> None:
     sink = SqlSink()
     await sink.initialize(make_context(SqlSink.Options(url=base.url, table="copy_{stream}")))
     await sink.open(SinkContext(task="t", run=R1, shard="0"))
-    with pytest.raises(Permanent, match="the records have no stream to name the table"):
+    with pytest.raises(Permanent, match="the source has no table name to put into"):
         await sink.write(Batch("", [{"id": 1}], None, 1))
     for end, stream in enumerate(("a", "b", "a"), 1):
         await sink.write(Batch(stream, [{"id": end}], None, end))
