@@ -15,7 +15,7 @@ MAX_CURSOR_BYTES = 127 << 10
 
 
 class ExecOptions(ProgramOptions, kw_only=True):
-    stream: Annotated[str, about("A label for the records.", "orders")] = "records"
+    stream: Annotated[str, about("A label for the rows.", "orders")] = "records"
 
 
 class ExecSource(ProgramSource[ExecOptions]):

@@ -37,7 +37,7 @@ MAX_RESPONSE_BYTES = 1 << 30
 
 
 class Endpoint(PluginOptions, kw_only=True):
-    """What to request, and where to find the records and the next page in the response."""
+    """What to request, and where to find the rows and the next page in the response."""
 
     url: Annotated[
         str,

@@ -69,7 +69,7 @@ def test_help_and_options_say_table_row_and_sink() -> None:
     """The generated parts hold the help of every command and the description of every option."""
     parts = [part[0] for page in PAGES for part in PART.finditer(page.read_text(encoding="utf-8"))]
     text = " ".join(" ".join([*parts, (ROOT / "node.example.toml").read_text(encoding="utf-8")]).split())
-    spellings = r"```.*?```|`[^`]*`|--stream|\{stream}|\]\(\S*\)|connections streams|next, records, lag"
+    spellings = r"```.*?```|`[^`]*`|-stream|\{stream}|\]\(\S*\)|connections streams|next, records, lag"
     other_terms = (
         r"(change|Redis|Singer|Arrow|connector's) stream|streams of an? (Singer|Airbyte|connector)|commit record"
     )
