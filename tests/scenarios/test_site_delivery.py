@@ -572,3 +572,32 @@ async def test_a_continuous_task_stops_failing_once_it_reads_again(shops: Shops,
         await owner.change_settings({"alerts.slot_lag": 1})
     await mesh.client.control_task(task, "pause")
     await mesh.wait_for_report("west", task, lambda at: "log of the source is growing" in str(at.warnings))
+
+
+async def test_a_first_refresh_and_a_reload_remove_filtered_rows(shops: Shops) -> None:
+    till = (await shops.open_shop("bern")).root / "till.db"
+    run_sql(till, "INSERT INTO sales (id, price) VALUES (1, 9), (2, 9)")
+    options: dict[str, Any] = {
+        "mode": "incremental",
+        "incremental": {"field": "id"},
+        "transform": [{"plugin": "fields", "where": "price > 5"}],
+        "expect": {"records": 3},
+    }
+    task = await shops.submit("filtered", shops.build_sink("sales"), **options)
+
+    async def wait_for_ids(*ids: int) -> None:
+        await shops.wait_until_equal(lambda: shops.read_table("sales"), lambda: [("bern", key, None, 9) for key in ids])
+
+    await shops.mesh.wait_for_report("bern", task, lambda report: report.state == "failed")
+    await wait_for_ids(1, 2)
+    run_sql(till, "REPLACE INTO sales (id, price) VALUES (1, 0), (3, 9), (4, 9), (5, 9), (6, 9)")
+    run_sql(till, "DELETE FROM sales WHERE id = 2")
+    await shops.mesh.client.control_task(task, "run", {"full_refresh": True}, site="bern", yes=True)
+    await wait_for_ids(2, 3, 4, 5, 6)
+    report = await shops.mesh.wait_for_report("bern", task, lambda report: "never finished" in str(report.warnings))
+    assert "--site bern" in str(report.warnings)
+    await shops.mesh.client.control_task(task, "run", {"full_refresh": True}, site="bern", yes=True)
+    await wait_for_ids(3, 4, 5, 6)
+    run_sql(till, "UPDATE sales SET price = 0 WHERE id = 3")
+    await shops.mesh.client.control_task(task, "run", {"reload": True}, site="bern", yes=True)
+    await wait_for_ids(4, 5, 6)

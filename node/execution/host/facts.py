@@ -52,6 +52,7 @@ class BufferFacts:
     """What a job has learned from `OpenedShard`. It adds to `mask_keys`, by table and secret; a commit stores them."""
 
     is_reload: bool = False
+    is_unpublished: bool = False
     mask_keys: dict[tuple[str, str], UsedKey] = field(default_factory=dict)
 
 

@@ -345,10 +345,7 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
         identity = msgspec.structs.replace(identity, fingerprint=known.fingerprint, fingerprinted=known.fingerprinted)
     if job.replaces and job.mode == "incremental" and await _has_stale_rows(facts, sink, state):
         identity = msgspec.structs.replace(identity, has_stale_rows=True)
-        plugins.notices.warn(
-            "the sink has rows of a run that never finished, and this refresh may keep those that the source no longer "
-            f"has; to remove them, {facts.suggest_rerun(stream=facts.stream_name)} once more"
-        )
+        plugins.notices.warn(describe_stale_rows(facts))
     if identity == state.identity:
         return
     await sink.write_identity(task, encode_identity(identity))
@@ -370,6 +367,14 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
             f"sink {facts.spec.sink[index]['plugin']} has the rows of run {history.run}, which did not move the "
             f"task's cursor; run {job.key.run} may store them a second time"
         )
+
+
+def describe_stale_rows(facts: JobFacts) -> str:
+    refresh = facts.suggest_rerun().narrow(facts.stream_name, at_site=bool(facts.job.site))
+    return (
+        "the sink has rows of a run that never finished, and this refresh may keep those that the source no longer "
+        f"has; to remove them, {refresh} once more"
+    )
 
 
 async def _has_stale_rows(facts: JobFacts, sink: Verifiable, state: SinkFacts) -> bool:

@@ -71,7 +71,9 @@ class FilteredRows:
         await self._transforms.open()
         if self._facts.job.replaces:
             histories = [await read_sink_history(self._plugins, index) for index in self.indexes]
-            self._starts_empty &= not any(map(self._may_have_rows, histories))
+            buffer = self._plugins.buffer_facts
+            if buffer.is_reload or buffer.is_unpublished or any(map(self._may_have_rows, histories)):
+                self._starts_empty = False
 
     def _may_have_rows(self, history: SinkHistory) -> bool:
         """Check whether a refresh meets unpublished rows. The sink of a small run is not checked yet."""

@@ -100,6 +100,7 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
         self._stored = stored = opened.state
         self._commit_bytes = opened.buffer_bytes // _COMMITS_IN_BUFFER
         self._facts.is_reload = opened.is_reload
+        self._facts.is_unpublished = opened.is_unpublished
         self._facts.mask_keys = {(used.table, used.secret): used for used in opened.mask_keys}
         return Checkpoint(self._decode_position(stored.position), stored.records, from_json(stored.max_cursor))
 

@@ -32,7 +32,7 @@ from node.execution.host.dead_letters import DELETES_HELD_BACK, DeadLetters
 from node.execution.host.job_calls import ReceiveJob
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
-from node.execution.pipeline.sink_check import describe_missing_rows
+from node.execution.pipeline.sink_check import describe_missing_rows, describe_stale_rows
 from node.execution.pipeline.sinks import ShardSink
 from node.remote.streams import FrameReader, SessionEnd
 from node.sites.jobs.mirrors import SiteMirrors
@@ -194,6 +194,8 @@ class _ReceivedRun:
         self._identity: SiteIdentity | None = None
         """To be stored before the run is opened."""
         self._is_open = self._is_closed_for_commits = False
+        self._follows_unpublished_run = False
+        """The sink has commits of an earlier run, but no published result that this run could replace."""
         self._records = self._weight = 0
         self._spool: Spool | None = None
         """Set once the sink holds as much of a transaction as it can without a `flush`."""
@@ -221,6 +223,8 @@ class _ReceivedRun:
         identity = msgspec.json.decode(history.identity or "{}", type=SiteIdentity)
         published = (history.generation, _parse_run(history.run))
         head = await self._find_head(plugin, [identity.run, identity.head_run, published])
+        earlier_run = identity.head_run[1] if identity.run == this else head.run
+        self._follows_unpublished_run = bool(earlier_run) and not history.run
         newest = max(identity.run, published)
         has_begun = identity.run == this != (head.generation, head.run)
         if has_begun and (identity.after, identity.published) == (begin.after, history.run):
@@ -444,6 +448,10 @@ class _ReceivedRun:
         if (publish.holds_back_deletes or self._head.refused) and self._sweeps_absent_rows():
             self._plugins.notices.warn(DELETES_HELD_BACK)
             summary = replace(summary, replaces=False)
+        run = self._run
+        is_refresh = run.replaces and run.task_mode == "incremental" and not run.changes
+        if is_refresh and run.mode == "upsert" and self._follows_unpublished_run:
+            self._plugins.notices.warn(describe_stale_rows(self._plugins.facts))
         await self._sink.plugin.publish(summary)
         self._report_notices()
         self._session.send(wire.Published(publish.id, bool(self._head.records)))

@@ -40,12 +40,14 @@ class OpenedShard(msgspec.Struct, array_like=True):
 
     `is_reload`: the task has started over only to read all rows again, so the sink must keep its other rows.
     `mask_keys`: those of the rows that the sink will have together with the rows of this shard.
+    `is_unpublished`: the sink has confirmed no publication, so a refresh may replace nothing there.
     """
 
     state: ShardState
     buffer_bytes: int
     is_reload: bool
     mask_keys: list[UsedKey]
+    is_unpublished: bool
 
 
 class OpenBuffer(Call[OpenedShard], name="buffer.open"):

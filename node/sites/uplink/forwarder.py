@@ -246,7 +246,7 @@ class Forwarder:
                     notice_at=time.time(),
                 )
             log = buffer.logs[key]
-            return calls.OpenedShard(state, self._limit, log.is_reload, log.list_mask_keys(shard))
+            return calls.OpenedShard(state, self._limit, log.is_reload, log.list_mask_keys(shard), not log.published)
         finally:
             self._has_new_log.set()
             if before and before.local_generation != shard.generation and key in self._deliveries:
