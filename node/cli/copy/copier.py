@@ -257,11 +257,14 @@ class Copier:
             call, bookmarks=keeps, request=self._node.request, is_named=job.is_named, is_piped=job.is_piped
         )
         self._streams = await self._inspect_task(call)
-        if Destinations(job=job, registry=self._registry, options=self._options).needs_own_name(self._streams):
+        if self._needs_own_name():
             await self._take_own_name()
             remove_state(job, kept=())
             self._streams = await self._inspect_task(call)
         self._node.keep_bookmarks(self._streams)
+
+    def _needs_own_name(self) -> bool:
+        return Destinations(job=self._job, registry=self._registry, options=self._options).needs_own_name(self._streams)
 
     async def _take_own_name(self) -> None:
         await self._node.close()

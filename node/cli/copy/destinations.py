@@ -112,7 +112,7 @@ class Destinations:
         A sink tells its writers apart by their names.
         """
         job = self.job
-        if not job.states_mode or job.is_named or self._follows or self.options.reload or self.options.full_refresh:
+        if not job.states_mode or job.is_named or self.options.reload or self.options.full_refresh:
             return False
         return any(
             sink.upserts

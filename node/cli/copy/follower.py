@@ -224,6 +224,20 @@ class Follower(Copier):
         """The file that exists once the first load is done. After a kill, only the sink may have the position."""
         return self._job.folder / "node/loaded"
 
+    def _needs_own_name(self) -> bool:
+        """Each `topic_prefix` is a copy of its own. One that version 3.0.0 has begun keeps the plain name."""
+        if self._job.is_named or self._node.find_task() is not None or self._is_prefix_unknown:
+            return False
+        identity = self._streams[0].sinks[0].identity
+        return self._job.topic_prefix != (identity.topic_prefix if identity else "")
+
+    @property
+    def _is_prefix_unknown(self) -> bool:
+        """Whether the position in the sink is from version 3.0.0, and may be that of other topics."""
+        identity = self._streams[0].sinks[0].identity
+        is_old = identity is not None and identity.row_filter is None
+        return is_old and not self._job.is_named and publishes_changes(self._job.task.spec, self._registry)
+
     async def _prepare_run(self) -> None:
         spec = self._job.task.spec
         is_single = spec.source.get("table") or spec.source.get("collection")
@@ -277,6 +291,8 @@ class Follower(Copier):
         if (saved := self._saved_log) is None or self._has_temporary_slot:
             return False
         if not (is_current := self._is_state_current(saved)):
+            if self._is_prefix_unknown:
+                return False
             await self._discard_state()
         self._node.saved_log = saved
         if is_current or not (saved.position and saved.can_continue and self._has_copies(saved.position)):

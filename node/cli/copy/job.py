@@ -132,9 +132,14 @@ class CopyJob:
         """Whether a start begins at the end of a log or a queue."""
         return self.task.spec.source.get("initial_snapshot") is False
 
+    @property
+    def topic_prefix(self) -> str:
+        return str(self.task.spec.sink[0].get("topic_prefix", ""))
+
     def derive_unique_job(self) -> "CopyJob":
-        """Return this job under a name that no copy of another source or filter has."""
-        digest = files.hash_value([self.origin, hash_filter(self.task.spec)])[:8]
+        """Return this job under a name that no copy of another source, filter or `topic_prefix` has."""
+        variant = [self.task.name, self.topic_prefix] if self.topic_prefix else hash_filter(self.task.spec)
+        digest = files.hash_value([self.origin, variant])[:8]
         spec = replace(self.task.spec, name=f"{self.task.name!s:.54}-{digest}")
         task = replace(self.task, name=spec.name, spec=spec, data=msgspec.json.encode(spec, order="deterministic"))
         return dataclasses.replace(self, task=task, folder=self.folder.with_name(f"{self.folder.name}-{digest}"))

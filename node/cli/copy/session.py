@@ -419,6 +419,9 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
     registry = Registry.from_entry_points()
     connections = _resolve_addresses(arguments)
     draft, job = _prepare_saved_task(arguments, connections, registry)
+    unique = job.derive_unique_job()  # see `Copier._needs_own_name`
+    if not (job.is_named or (job.folder / "node").exists()) and (job.topic_prefix or (unique.folder / "node").exists()):
+        job = unique
     has_run = job.name_mark.exists()
     recorded = job.task.name if has_run or job.task.spec.mode == "incremental" else None  # it may run on another host
     name = draft.table["name"] if job.is_named else choose_task_name(file, recorded)

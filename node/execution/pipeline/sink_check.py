@@ -69,7 +69,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     `run`, `after`: the run that began last, and the published run from whose cursor it began. A mesh that went back
     may repeat the id of a scheduled run, but not both ids. Full runs have no cursor, and leave them empty.
     `keeps_rows`: see `JobFacts.keeps_deleted_rows`. `transforms`: see `hash_transforms`.
-    `row_filter`: see `hash_filter`; version 3.0.0 has stored none.
+    `row_filter`: see `hash_filter`. `topic_prefix`: that option of the sink. Version 3.0.0 has stored neither.
     `tenant`: that of the task. `is_exclusive`: it replaces its rows or follows a log. Version 3.0.0 stores neither.
     `mask_keys`: the bindings that the task knows; see the module of that name.
     `has_stale_rows`: this refresh upserts among the rows of a run that was never published; see `_has_stale_rows`.
@@ -85,6 +85,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     after: str = ""
     keeps_rows: bool = False
     has_stale_rows: bool = False
+    topic_prefix: str = ""
     transforms: str = ""
     row_filter: str | None = None
     mask_keys: tuple[KeyBinding, ...] = ()
@@ -609,6 +610,7 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         tenant=facts.spec.tenant,
         is_exclusive=_is_exclusive(facts, index),
         state_format=STATE_FORMAT,
+        topic_prefix=facts.spec.sink[index].get("topic_prefix", ""),
         log=build_log_identity(plugins) if job.fingerprints and facts.follows_log else None,
         target_log=job.arguments if job.target and facts.follows_log else None,
         is_command=job.fingerprints or bool(job.bookmarks),
