@@ -47,7 +47,7 @@ def format_states(states: Mapping[str, int]) -> str:
     """Format the numbers of targets as in "3 targets: 1 failed, 2 succeeded"."""
     counts = ", ".join(f"{states[state]:,} {state}" for state in TARGET_STATES if states.get(state))
     total = sum(states.values())
-    return f"{total:,} target{'s' * (total != 1)}: {counts}" if counts else "no targets yet"
+    return f"{total:,} target{'s' * (total != 1)}: {counts}" if counts else "the targets are not read yet"
 
 
 def format_cursors(target: TargetItem) -> str:

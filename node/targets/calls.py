@@ -7,13 +7,17 @@ from node.execution.host.job_calls import JobCall
 
 
 class ListTargetsJob(JobCall[TargetPage], kw_only=True):
-    """The kind "list-targets": a page of the targets that are in this `state`, and whose id contains `search`."""
+    """The kind "list-targets": a page of the targets that are in this `state`, and whose id contains `search`.
 
-    search: str
-    state: str | None
-    sort: str
-    start: int
+    It fails with the code "target" if a run would not find one of the `required` ids.
+    """
+
+    search: str = ""
+    state: str | None = None
+    sort: str = "id"
+    start: int = 0
     limit: int
+    required: list[str] = []
 
 
 class ErasedTarget(msgspec.Struct):

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import FollowsLog, Permanent, Verifiable
 from collect_node.plugin.changes import ChangePosition
-from node.core.protocol.jobs import Job
+from node.core.protocol.jobs import ACCEPT_NEW_HINT, Job
 from node.execution.host.change_rules import format_owner
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
@@ -58,7 +58,11 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
     if (identity := await read_identity(scoped)) is not None:
         generation = identity.generation + _starts_over(scoped, identity, state)
         if scoped.binder.needs_sample:
-            names = add_saved_names(names, await read_checkpoint(scoped, identity))
+            position = await read_checkpoint(scoped, identity)
+            names = add_saved_names(names, position)
+            is_earlier = position and position.at * 1000 < job.load_ms  # a retry must not accept what is newer
+            if names and is_earlier and ACCEPT_NEW_HINT in task.facts.job.hints:
+                names = replace(names.add(BoundNames(names.held_back)), held_back={})
         if job.fingerprints and identity.is_command:  # the name of its slot depends on this time
             past = replace(past, created_ms=(identity.created_ms,))
         past = replace(past, accept_sink=past.accept_sink or generation > identity.generation)
@@ -148,7 +152,7 @@ def add_saved_names(names: BoundNames | None, position: ChangePosition | None) -
     """A name that has matched in a target stays bound there, also after a full refresh."""
     if position is None or not position.names:
         return names
-    return replace(msgspec.convert(position.names, BoundNames), held_back={}).add(names)
+    return msgspec.convert(position.names, BoundNames).add(names)
 
 
 def format_release(facts: JobFacts, owner: str = "") -> str:

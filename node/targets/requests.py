@@ -11,6 +11,7 @@ from collect_node.schema.targets import TargetItem, TargetPage, TargetState, ran
 from node.core.task_view import format_timestamp
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.target_list import find_target, read_targets
 from node.spec.masks import conceal_cursor
 from node.spec.streams import add_subfolder, fill_stream_name
 from node.targets.calls import ErasedTarget, EraseTargetJob, ListTargetsJob
@@ -31,6 +32,10 @@ async def list_targets(plugins: JobPlugins) -> TargetPage:
         for listed, status in await TargetStore(plugins).read_targets()
         if call.search.lower() in listed.target.id.lower()
     ]
+    if unknown := {*call.required} - {target.id for target in targets if target.state != "missing"}:
+        current = await read_targets(plugins)  # they may be new
+        for name in sorted(unknown):
+            find_target(current, name)
     wanted = [target for target in targets if call.state in (None, target.state)]
     wanted.sort(key=rank_target if call.sort == "state" else lambda target: target.id)
     items = wanted[call.start : call.start + call.limit]

@@ -2,10 +2,11 @@
 
 from pathlib import Path
 
-from plugins.files.writing.commits import WORK_SUFFIX
+from plugins.files.writing.commits import OWNER_FILE, WORK_SUFFIX
 from plugins.files.writing.manifest import MANIFEST_FILE
+from plugins.files.writing.scope_list import SCOPES_FOLDER
 
-__all__ = ["MANIFEST_FILE", "NO_PARTS", "WORK_SUFFIX", "locate_parts"]
+__all__ = ["MANIFEST_FILE", "NO_PARTS", "WORK_SUFFIX", "is_table_of_targets", "locate_parts"]
 
 NO_PARTS = "no-parts"
 """The code of the error for a manifest without files, which an empty table of JSON Lines has."""
@@ -14,3 +15,9 @@ NO_PARTS = "no-parts"
 def locate_parts(file: Path) -> Path:
     """Return the hidden folder in which a sink keeps the parts of a single file."""
     return file.with_name(f".{file.name}")
+
+
+def is_table_of_targets(folder: Path) -> bool:
+    """Check whether a folder is one table, with a folder for each target. Their list is in it, or beside it."""
+    has_list = (folder / SCOPES_FOLDER).is_dir() or (folder / ".." / SCOPES_FOLDER).is_dir()
+    return has_list and (folder / OWNER_FILE).is_file() and any(folder.glob(f"*/{MANIFEST_FILE}"))

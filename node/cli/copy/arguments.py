@@ -36,7 +36,7 @@ from node.spec.targets import get_list_source
 from node.systems import find_table_option, load_systems
 from plugins.caller import CALLER
 from plugins.capabilities import ReadsOffsets
-from plugins.files.outputs import MANIFEST_FILE
+from plugins.files.outputs import MANIFEST_FILE, is_table_of_targets
 from plugins.options.credential_names import Certainty, is_credential, rate_credential
 from plugins.options.decoding import list_secrets
 from plugins.registry import Registry
@@ -490,6 +490,9 @@ def _name_source(address: str) -> str:
     if MARK in address:  # the last part that all targets have in common
         parts = re.sub(r"^.*://[^/]*|\?.*", "", address).split("/")
         return _name_source(next((part for part in reversed(parts) if part.strip(".") and MARK not in part), "data"))
+    table = address.removesuffix(f"*/{MANIFEST_FILE}")
+    if table != address and is_table_of_targets(Path(os.path.expanduser(table))):  # noqa: PTH111 -- never raises
+        address = table + MANIFEST_FILE
     if address.endswith(f"/{MANIFEST_FILE}") and not is_pattern(address):
         folder = Path(os.path.abspath(address)).parent  # noqa: PTH100 -- links keep their names
         return decode_folder_name(folder.name) or "data"

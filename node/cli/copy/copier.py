@@ -790,8 +790,8 @@ class Copier:
         """Deliver the files of the run, and add it to the result. Raises CopyFailed if nothing was copied."""
         job = self._job
         letters = self._save_dead_letters()
-        reported = task.run.warnings if task.run else ()
-        self.result.warnings += [text for text in self._node.alerts if text not in reported]
+        reported = task.run.warnings if task.run else ()  # they may begin with their target
+        self.result.warnings += [text for text in self._node.alerts if not any(own.endswith(text) for own in reported)]
         if code == STEP_FAILED:
             raise CopyFailed(f"{task.last_error}; the same command runs the steps again", code)
         if code and not any(stream.state in ("succeeded", "partial") for stream in task.streams if stream.name):

@@ -9,7 +9,7 @@ from pathlib import Path
 from node.cli.copy.files import detect_lake_format
 from node.cli.failures import UsageError
 from node.spec import addresses
-from plugins.files.outputs import MANIFEST_FILE
+from plugins.files.outputs import MANIFEST_FILE, is_table_of_targets
 from plugins.files.stores.schemes import STORE_OPTIONS
 from plugins.tables.names import decode_folder_name
 
@@ -25,16 +25,23 @@ def is_local_folder(address: str) -> bool:
 
 
 def locate_manifest(address: str, file_format: str) -> tuple[str, str]:
-    """Return the source and its format. For the folder of one table, the source is its manifest."""
+    """Return the source and its format. For the folder of one table, the source is its manifest, or its targets'."""
     manifest = f"{address.rstrip('/')}/{MANIFEST_FILE}"
     if addresses.get_scheme(address) in STORE_OPTIONS and address.endswith("/") and file_format in PART_FORMATS:
         return manifest, file_format
-    if not (is_local_folder(address) and _to_path(manifest).is_file()):
+    if not (is_local_folder(address) and (pattern := _find_manifests(_to_path(address)))):
         return address, file_format
-    actual = _detect_part_format(_to_path(manifest))
+    actual = next(filter(None, map(_detect_part_format, _to_path(address).glob(pattern))), "")
     if actual and file_format not in ("", actual):
         raise UsageError(f"source: {address} has files of the format {actual}; leave out --source-format")
-    return manifest, actual or file_format or PART_FORMATS[0]
+    return f"{address.rstrip('/')}/{pattern}", actual or file_format or PART_FORMATS[0]
+
+
+def _find_manifests(folder: Path) -> str:
+    """Return their pattern within the folder of one table; "" for any other folder."""
+    if (folder / MANIFEST_FILE).is_file():
+        return MANIFEST_FILE
+    return f"*/{MANIFEST_FILE}" if is_table_of_targets(folder) else ""
 
 
 def _detect_part_format(manifest: Path) -> str:
@@ -52,7 +59,7 @@ def list_table_folders(address: str) -> dict[str, tuple[str, str]]:
     with contextlib.suppress(OSError):
         for folder in sorted(_to_path(address).iterdir()) if is_local_folder(address) else ():
             lake_format = detect_lake_format(str(folder))
-            if not folder.name.startswith(".") and (lake_format or (folder / MANIFEST_FILE).is_file()):
+            if not folder.name.startswith(".") and (lake_format or _find_manifests(folder)):
                 tables[decode_folder_name(folder.name)] = f"{address.rstrip('/')}/{folder.name}", lake_format
     return tables
 

@@ -96,10 +96,11 @@ class TargetCopier(Copier):
         if totals.failed:
             await self._report_failures(totals)
         if totals.list_error:
+            self.result.warnings = [text for text in self.result.warnings if not text.endswith(totals.list_error)]
             raise CopyFailed(f"the previous list of targets was used: {totals.list_error}", "targets")
 
     async def _report_failures(self, totals: TargetTotals) -> None:
-        call = ListTargetsJob(search="", state="failed", sort="id", start=0, limit=MAX_FAILURES)
+        call = ListTargetsJob(state="failed", limit=MAX_FAILURES)
         failed = ListTargetsJob.read_result(await self._ask_sink(call, "list-targets")).items
         self.result.failed_targets = {target.id: format_message(target.error or "") for target in failed}
         text = f"{totals.failed:,} of {format_count(totals.listed, 'target')} failed"

@@ -39,7 +39,7 @@ class TargetsDisplay(StatusDisplay):
         totals = self.totals = (run and run.shards.sum_totals().targets) or self.totals
         problems = [*self._node.alerts, *(f"target {name}: {error}" for name, error, _ in totals.errors)]
         problems += [f"the previous list of targets is used: {totals.list_error}"] * bool(totals.list_error)
-        for text in problems:
+        for text in dict.fromkeys(problems):
             if text not in self._printed:
                 self.print_problem(f"warning: {text}")
         self._printed = problems

@@ -351,7 +351,7 @@ def build_short_task_row(task: Task) -> dict[str, Any]:
     if (sites := task.sites) is not None:
         row |= {"records": sites.delivered_records, "dead letters": sites.dead_letters or None}
         row["note"] = row["note"] or format_summary(sites)
-    if task.targets is not None:
+    if task.targets and task.targets.states:
         row["note"] = row["note"] or format_states(task.targets.states)
     return row
 

@@ -64,7 +64,7 @@ from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.site_commands import build_site_command, build_site_refusal, require_same_kind
 from node.services.tasks.store import TaskStore, describe_changed_task, explain_acceptance, name_run
 from node.services.tasks.submit import TaskSubmits, refuse_invalid_spec
-from node.services.tasks.target_commands import check_target_action
+from node.services.tasks.target_commands import CheckTargets, check_target_action
 from node.sites.protocol.service_calls import CheckSiteRunsTask, ListSites
 from node.source_slots import SourceReleases
 from node.spec import credentials
@@ -280,6 +280,8 @@ class TaskControls:
             task_id = await self._replicas.find_task_id(change.task)
             options.site = site
             await self._ask(CheckSiteRunsTask(site, str(task_id)))
+        if options.targets:
+            await self._ask(CheckTargets(str(await self._replicas.find_task_id(change.task)), options.targets))
         return await self._apply_change(change, action, options)
 
     @post("/v1/tasks:{action:pause|resume|cancel}", name="{action}_tasks", body=Nothing, **_CHANGE_WITH_BODY)

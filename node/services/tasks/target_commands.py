@@ -2,10 +2,18 @@
 
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import explain_reload
+from node.calls import Call
 from node.problems import build_refusal
 from node.services.tasks.control_options import ControlOptions
 
 _REFRESH = "`collect run TASK --target ID --full-refresh`"
+
+
+class CheckTargets(Call[None], name="check-targets"):
+    """Within a node: raise Refused if the list of a task is known to lack one of these ids."""
+
+    task: str
+    targets: list[str]
 
 
 def check_target_action(spec: TaskSpec, action: str, options: ControlOptions) -> None:

@@ -1,5 +1,7 @@
 """Lists the targets of a task, and erases one. Only the sink knows them, so a worker that can reach it does that."""
 
+import asyncio
+import contextlib
 import uuid
 from dataclasses import dataclass
 from typing import Annotated, Literal
@@ -17,15 +19,16 @@ from node.api.route import get, post
 from node.calls import Call, R, handles
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.execution.host.job_calls import JobCall
-from node.problems import build_refusal, require_confirmation
+from node.problems import Refused, build_refusal, require_confirmation
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.tasks.control import ControlTask
 from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.listing import PageCursor, parse_offset
 from node.services.tasks.read import TaskCall
-from node.services.tasks.replicas import READ_TASK, PathTask, Replicas
+from node.services.tasks.replicas import READ_TASK, PathTask, Replicas, TaskRef
 from node.services.tasks.store import TaskStore
+from node.services.tasks.target_commands import CheckTargets
 from node.spec.model import RequestBody
 from node.targets.calls import EraseTargetJob, ListTargetsJob
 from sharding.ownership import NO_TOKEN
@@ -33,6 +36,8 @@ from state import merge
 
 TIMEOUTS = {"list-targets": 12.0, "erase-target": 3600.0}
 """Seconds for each kind of job. A list must come before a client gives up."""
+CHECK_TIMEOUT = 10.0
+"""Seconds for which the start of a run waits for the check of its targets."""
 
 
 class TargetErasureBody(RequestBody):
@@ -127,15 +132,25 @@ class TaskTargets:
             problem=erased.problem or None,
         )
 
-    async def _ask_sink(self, sink: TargetSink, kind: str, call: JobCall[R]) -> R:
+    @handles
+    async def _check_targets(self, call: CheckTargets) -> None:
+        report = None
+        with contextlib.suppress(Refused, TimeoutError):  # the run itself reports any other problem
+            async with asyncio.timeout(CHECK_TIMEOUT):
+                sink = await self.replicas.read_about(TaskRef(call.task), FindTargetSink, home_only=True)
+                report = await self._send_job(sink, "list-targets", ListTargetsJob(limit=0, required=call.targets))
+        if report and report.code == "target":
+            raise build_refusal(409, "targets", report.error)
+
+    async def _send_job(self, sink: TargetSink, kind: str, call: JobCall[R]) -> JobReport:
         job = Job(key=JobKey(sink.task, uuid.uuid4().hex, kind), tenant=sink.tenant, spec=sink.spec, token=NO_TOKEN)
         try:
-            report = await self.host.rpc.call_node(
-                sink.node, RunTargetJob(call.to_job(job)), timeout=TIMEOUTS[kind] + 2
-            )
+            return await self.host.rpc.call_node(sink.node, RunTargetJob(call.to_job(job)), timeout=TIMEOUTS[kind] + 2)
         except NoAnswer as error:
             raise build_refusal(503, "no-node", f"the sink, which has the targets, was not reached: {error}") from None
-        if report.state != "done":
+
+    async def _ask_sink(self, sink: TargetSink, kind: str, call: JobCall[R]) -> R:
+        if (report := await self._send_job(sink, kind, call)).state != "done":
             raise build_refusal(409, "sink", report.error or "the request was interrupted; repeat it")
         return call.read_result(report)
 

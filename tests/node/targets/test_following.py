@@ -216,3 +216,32 @@ def test_a_command_follows_its_targets(tenants: Tenants, tmp_path: Path, monkeyp
     done = run_copy(*arguments, "--follow", "--keep-slot", "--set", "source.idle_timeout=0.1")
     assert (done.returncode, " 2 rows" in done.stdout + done.stderr) == (0, True), done.stderr
     assert (count_rows(), tenants.list_slot_holders()) == ({"a": 2, "b": 1}, "ab")
+
+
+def test_a_new_container_accepts_what_was_held_back(
+    tenants: Tenants, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def copy_changes(*options: str) -> str:
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / uuid.uuid4().hex))
+        follow = ("--targets=list.csv", "--follow", "--keep-slot", "--set=source.idle_timeout=0.1")
+        mask = '--set=transform=[{"plugin": "fields", "mask": {"note": "redact"}}]'
+        done = run_copy(tenants.url, "all.db", *follow, mask, *options)
+        assert done.returncode == 0, done.stderr
+        print(done.stderr)
+        return done.stderr
+
+    monkeypatch.chdir(tmp_path)
+    base = tenants.bases["a"]
+    Path("list.csv").write_text(f"id,db\na,{base.name}\n")
+    copy_changes()
+    base.run("ALTER TABLE orders ADD extra int DEFAULT 7", "INSERT INTO orders VALUES (4)")
+    base.run("CREATE TABLE added (id int PRIMARY KEY)", "INSERT INTO added VALUES (1)")
+    assert "held back" in copy_changes()
+    base.run("INSERT INTO orders VALUES (5)")
+    assert "held back" not in copy_changes("--accept-new")
+    base.run("INSERT INTO orders VALUES (6)")
+    assert "held back" not in copy_changes()
+    with closing(sqlite3.connect("all.db")) as db:
+        print(db.execute("SELECT * FROM orders").fetchall())
+        assert db.execute("SELECT extra FROM orders WHERE id > 4").fetchall() == [(7,), (7,)]
+        assert db.execute("SELECT id FROM added").fetchall() == [(1,)]

@@ -183,3 +183,26 @@ def test_a_new_container_holds_back_and_accepts_columns_and_warns_once(monkeypat
         result = read_result(*arguments, *options)
     assert result.warnings == []
     assert query_sqlite(Path("all.db"), "SELECT id FROM t WHERE note = 'new' ORDER BY 1") == [(3,), (4,)]
+
+
+@pytest.mark.parametrize("tables", [["--table", "t"], []], ids=["one", "all"])
+def test_the_folders_of_targets_are_read_back_as_one_table(tables: list[str]) -> None:
+    add_row("_C", 2)
+    query_sqlite(Path("shops/b.db"), "ALTER TABLE t ADD note TEXT DEFAULT 'only b'")
+    Path("list.csv").write_text("id\na\nb\n_C\n")
+    read_result(SHOPS, "lake/", *tables, "--targets", "list.csv")
+    output = run_copy("lake/t", "-").stdout
+    assert (len(output.splitlines()), output.count("only b")) == (3, 1)
+    read_result("lake/t" if tables else "lake/", "all.db")
+    assert read_rows() == ["_C2", "a5", "b1"]
+
+
+def test_a_problem_is_printed_once() -> None:
+    query_sqlite(Path("shops/a.db"), "ALTER TABLE t ADD email TEXT")
+    Path("list.csv").write_text("id\na\n")
+    arguments = (SHOPS, "all.db", *LIST, "--set", 'transform=[{"plugin": "fields", "drop": ["email"]}]')
+    read_result(*arguments)
+    query_sqlite(Path("shops/a.db"), "ALTER TABLE t ADD note TEXT")
+    Path("list.csv").write_text("id\n")
+    output = run_copy(*arguments).stderr
+    assert (output.count("held back"), output.count("previous list")) == (1, 1), output

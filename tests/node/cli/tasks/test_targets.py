@@ -36,8 +36,8 @@ class Chain(Shop):
             source = {{plugin = "sql", path = "NAME/{{target.id}}.db", {source}}}
         """
         Path("task.toml").write_text((head + text).replace("NAME", self.name))
-        self.collect("submit task.toml")
-        assert "no targets yet" in self.collect("show NAME --targets")
+        assert "targets" not in self.collect("submit task.toml")
+        assert "not read yet" in self.collect("show NAME --targets")
         self.collect("run NAME --wait", code)
 
     def read_targets(self) -> dict[str, Any]:
@@ -129,14 +129,19 @@ def test_an_unusable_list_raises_an_alert(chain: Chain, mesh: RunningNode) -> No
 
 
 @pytest.mark.core
-def test_a_refresh_asks_and_replaces_one_target(chain: Chain) -> None:
+def test_a_refresh_asks_and_replaces_one_target(chain: Chain, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.services.tasks.targets.CHECK_TIMEOUT", None)
     chain.start(INCREMENTAL + TO_TABLES)
     for name in ("acme", "birch"):
         chain.execute("DELETE FROM orders WHERE id = 1; INSERT INTO orders VALUES (3, 1, 300)", f"{name}.db")
     assert "replace the rows of acme" in chain.collect("run NAME --target acme --full-refresh", USAGE)
     chain.collect("run NAME --target acme --full-refresh --yes --wait")
     assert chain.read_orders() == [("acme", 2), ("acme", 3), ("birch", 1), ("birch", 2)]
-    assert "acne" in chain.collect("run NAME --target acne --wait", FAILED)
+    assert "'acme'?" in chain.collect("run NAME --target acne --wait", FAILED)
+    assert "failed" not in chain.collect("show NAME --runs")
+    chain.execute(SHOP, "cedar.db")
+    chain.list_shops("acme", "birch", "cedar")
+    chain.collect("run NAME --target cedar --wait")
     assert "no target 'acne'" in chain.collect("task erase NAME --target acne --yes", FAILED)
     assert "whole target" in chain.collect("task erase id 2 --task NAME --yes", FAILED)
     assert "its own cursor" in chain.collect("state set NAME 5 --yes", FAILED)
