@@ -12,12 +12,16 @@ import pymongo
 import pytest
 
 from node.core.protocol.jobs import JobReport, TaskPast
+from node.execution.host.job_calls import TargetSlotsJob
 from node.execution.host.loop import StopReason
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import JobRun
+from node.services.alerts.change_lag import _find_target_lag
+from node.targets.slots import handle_slots
 from state.facts import BoundNames
 from tests.node.cli.copy.conftest import run_copy
 from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
+from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.targets.test_runs import Shops, shops
 from tests.plugins.databases import ScratchDatabase
 from tests.waiting import wait_until
@@ -245,3 +249,16 @@ def test_a_new_container_accepts_what_was_held_back(
         print(db.execute("SELECT * FROM orders").fetchall())
         assert db.execute("SELECT extra FROM orders WHERE id > 4").fetchall() == [(7,), (7,)]
         assert db.execute("SELECT id FROM added").fetchall() == [(1,)]
+
+
+@pytest.mark.usefixtures("sink")
+async def test_a_missing_target_whose_slot_cannot_be_checked_raises_an_alert(shops: Shops, tenants: Tenants) -> None:
+    shops.write_list(**tenants.list_entries("a"), down="nowhere")
+    await shops.plan()
+    shops.write_list(**tenants.list_entries("a"))
+    slots = await handle_slots(JobPlugins(TargetSlotsJob(1, drops=False).to_job(await shops.plan()), shops.host))
+    desk = CoreHarness()
+    desk.set_members()
+    (task,) = desk.submit(make_spec(), name="orders")
+    (symptom,) = _find_target_lag(desk.get_reader(task).live_task, slots, now_ms=desk.wall, limit=60)
+    assert "the target down may still have a replication slot" in symptom.example.text

@@ -6,6 +6,7 @@ from contextlib import closing
 import pytest
 
 from collect_node import Client
+from node.services.tasks.dependencies import ReadUpstream
 from tests.node.running import RunningNode, module_node
 
 __all__ = ["module_node"]
@@ -50,6 +51,10 @@ def test_a_run_of_one_target_leaves_the_others_alone(node: RunningNode) -> None:
         with closing(sqlite3.connect(node.root / "gauges.db")) as db:
             return sorted(db.execute("SELECT _target, n FROM t"))
 
+    def has_success_for_after() -> bool:
+        call = ReadUpstream(client.get_task("gauges").id)
+        return bool(node.run(node.app.host.rpc.call_local(call)).run)
+
     (node.root / "x.jsonl").write_text('{"n": 1}\n')
     with Client(node.url) as client:
         client.run(spec, check=False)
@@ -58,7 +63,9 @@ def test_a_run_of_one_target_leaves_the_others_alone(node: RunningNode) -> None:
             (node.root / f"{name}.jsonl").write_text('{"n": 1}\n')
         client.wait(client.control_task("gauges", "retry"))
         assert read_rows() == [("x", 1), ("y", 1)]
+        assert not has_success_for_after()
         client.wait(client.start_run("gauges", targets=["z"]))
+        assert has_success_for_after()
     assert read_rows() == [("x", 2), ("y", 2), ("z", 2)]
 
 

@@ -3,6 +3,7 @@
 import pytest
 
 from node.core.scheduling.dependencies import UpstreamState, UpstreamTask
+from node.core.user_facts import derive_run_id
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_spec
 from tests.node.core.scheduling.test_run_takeover import INCREMENTAL, complete_run, fail_over
 from tests.node.core.scheduling.test_takeover import find_steward, make_mesh
@@ -83,3 +84,17 @@ def test_a_new_steward_runs_only_the_steps_and_keeps_the_cursor() -> None:
     finish_jobs(rest)
     reader = find_steward(rest, task).get_reader(task)
     assert (reader.get_state()[0], reader.compute_coverage().cursor) == ("succeeded", 7)
+
+
+def test_a_run_of_some_targets_does_not_use_up_a_success() -> None:
+    desks = make_mesh("a")
+    (task,) = desks[0].submit(make_spec(after=["up"]), name="down")
+    report_success(desks, task, "run-1", desks[0].wall)
+    assert len(finish_jobs(desks)) == 1
+    before_ms = desks[0].wall
+    advance_all(desks, 2)
+    run = derive_run_id("run", task, "key", now_ms=desks[0].wall, revision=1)
+    desks[0].send_command(task, "run", run=run, targets=["a"])
+    assert finish_jobs(desks) == [run]
+    report_success(desks, task, "run-2", before_ms)
+    assert len(finish_jobs(desks)) == 1

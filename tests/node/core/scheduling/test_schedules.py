@@ -190,3 +190,11 @@ def test_clocks_that_differ_a_little_start_no_run(desk: CoreHarness) -> None:
     desk.core.write_facts(at.slot, [fact], desk.now, desk.wall)
     desk.flush()
     assert collect_started_runs(desk, 60) == []
+
+
+def test_a_run_of_some_targets_does_not_take_the_place_of_a_scheduled_run(desk: CoreHarness) -> None:
+    (task,) = desk.submit(make_spec("many", name="n", **EVERY_MINUTE, overlap="skip"), name="n")
+    desk.send_command(task, "run", run="asked", targets=["a"])
+    desk.advance(185 - desk.wall % 60_000 / 1000, pace=5.0)
+    desk.end_job(desk.only_job("plan"), "failed", error="x", code="x", retryable=False)
+    assert len(collect_started_runs(desk, 30)) == 1
