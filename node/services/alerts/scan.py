@@ -5,10 +5,12 @@ import contextlib
 import heapq
 import shutil
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from collect_node.schema.alerts import AlertExample, AlertGroup, Silence
 from collect_node.schema.cluster import MAX_LAGGING_TASKS, TaskLag
+from gossip.identity import Boot, NodeId
+from gossip.member import LIVE
 from node.clock import read_wall_ms
 from node.core.scheduling.task import LiveTask
 from node.core.task_view import TaskReader
@@ -19,7 +21,7 @@ from node.services.alerts.backlogs import BacklogWatcher
 from node.services.alerts.change_lag import ChangeWatcher
 from node.services.alerts.checked import CheckedTasks
 from node.services.alerts.raised import PluginAlerts
-from node.services.alerts.settings import RULES, WAIT
+from node.services.alerts.settings import RULES, WAIT, AlertRule
 from node.services.alerts.stalls import StallDetector
 from node.services.alerts.symptoms import (
     MAX_TEXT_LENGTH,
@@ -40,6 +42,8 @@ YIELD_AFTER = 0.005
 """Seconds after which a scan yields to other work."""
 RECENT_END_MS = 86_400_000
 """How long a task without a schedule stays in its alert after it has ended."""
+SETTLE_MS = 60_000
+"""How long after the start or the end of a node new runs may still be slow."""
 
 
 class SymptomScanner:
@@ -58,6 +62,8 @@ class SymptomScanner:
         self.groups: list[AlertGroup] | None = None
         self.notices: list[AlertGroup] = []
         self.checked = CheckedTasks()
+        self._live_boots: set[tuple[NodeId, Boot]] = set()
+        self._settled_ms = 0
         self._lagging: dict[str, list[TaskLag]] = {}
         self._ended: dict[int, tuple[object, list[Symptom], CheckedTasks]] = {}
         """Slot -> the state in which it was read, and the findings about its tasks that have ended."""
@@ -65,6 +71,10 @@ class SymptomScanner:
     async def scan_symptoms(self, silences: Sequence[Silence]) -> float:
         """Scan once. Returns the seconds that should pass before the next scan."""
         await self.stalls.begin_scan()
+        boots = {(node.id, node.boot) for node in self._core.ownership.members.values() if node.state in LIVE}
+        if boots != self._live_boots:
+            self._live_boots = boots
+            self._settled_ms = read_wall_ms() + SETTLE_MS
         all_symptoms = [*self._scan_node(), *self.raised.list_symptoms()]
         spent = 0.0
         began = time.thread_time()
@@ -135,7 +145,7 @@ class SymptomScanner:
             for task in live.values():
                 _record_lag(task, behind.setdefault(task.tenant, []))
                 watched = task.facts.runs or task.scheduled or task.effective.spec.expect.deadline
-                yield list(find_symptoms(task, rules, now_ms=read_wall_ms(), linger=linger)) if watched else []
+                yield self._list_symptoms(task, rules, linger) if watched else []
                 yield [*self.stalls.check_task(task), *find_dead_letters(task)]
                 self.changes.watch_task(task)
                 self.backlogs.watch_task(task)
@@ -146,6 +156,9 @@ class SymptomScanner:
             if group in scheduler.bulk.get((group.slot, group.batch), ()):  # it may have ended or moved meanwhile
                 yield list(self.stalls.check_group(group))
         self._lagging = behind
+
+    def _list_symptoms(self, task: LiveTask, rules: Mapping[str, AlertRule], linger: float) -> list[Symptom]:
+        return list(find_symptoms(task, rules, now_ms=read_wall_ms(), linger=linger, settled_ms=self._settled_ms))
 
     def _scan_ended_tasks(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[list[Symptom]]:
         """Yield the symptoms of ended tasks. A slot is read again when it has changed, and once an hour."""
@@ -183,7 +196,7 @@ class SymptomScanner:
                     symptoms += find_dead_letters(live_task)
                     self.changes.watch_task(live_task)
                     self.backlogs.watch_task(live_task)
-                    symptoms += find_symptoms(live_task, {}, now_ms=read_wall_ms(), linger=0) if is_recent else ()
+                    symptoms += self._list_symptoms(live_task, {}, linger=0) if is_recent else ()
                     if is_recent:
                         checked.note_task(live_task, read_wall_ms())
                 yield symptoms

@@ -27,6 +27,8 @@ MAX_TEXT_LENGTH = 400
 """Maximum characters in a cause or an example."""
 FAILED_SHARE_RUNS = 20
 """The number of recent runs that `failed_share` covers."""
+_SLOW_RUN = "duration above normal"
+"""The cause of that anomaly."""
 
 
 class Symptom(NamedTuple):
@@ -64,8 +66,13 @@ def _list_run_warnings(task: LiveTask) -> list[str]:
     return [*totals.warnings, *changed]
 
 
-def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int, linger: float) -> Iterator[Symptom]:
-    """Check one task. `linger`: seconds for which an unusual run counts although later runs were normal."""
+def find_symptoms(
+    task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int, linger: float, settled_ms: int = 0
+) -> Iterator[Symptom]:
+    """Check one task. `linger`: seconds for which an unusual run counts although later runs were normal.
+
+    `settled_ms`: a run that began before this time may be slow, because nodes have stopped or started.
+    """
     name = task.group.name or str(task.id)
     if is_companion_name(name):
         yield from _find_differences(task)
@@ -98,7 +105,12 @@ def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int
     if last and (has_failed or (last.error and last.state in ("failed", "partial"))) and not task.is_streaming:
         yield build_symptom("failed", normalize_error(last.error), last.error, severity="critical", fault=last.fault)
     fresh = [run for run in runs if run is runs[-1] or now_ms - run.fact.finished_ms < linger * 1000]
-    unusual = {anomaly.cause: anomaly.text for run in fresh for anomaly in run.anomalies}
+    unusual = {
+        anomaly.cause: anomaly.text
+        for run in fresh
+        for anomaly in run.anomalies
+        if anomaly.cause != _SLOW_RUN or run.fact.started_ms >= settled_ms
+    }
     if late := task.measure_lateness(now_ms):
         unusual.pop(DEADLINE_MISSED, None)
         cause = DEADLINE_MISSED if task.effective.spec.expect.deadline else "later than usual"

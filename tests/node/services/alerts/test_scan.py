@@ -8,8 +8,14 @@ import pytest
 from collect_node import AsyncClient
 from collect_node.plugin.changes import ChangePosition, TableState, build_stop_alert
 from collect_node.schema.alerts import AlertExample
+from node.calls import find_handlers
+from node.core.protocol.jobs import JobCounts
 from node.services.alerts.raised import RaisedAlert, is_table_stopped
+from node.services.alerts.scan import SymptomScanner
+from node.services.alerts.settings import SETTINGS
 from node.services.alerts.symptoms import Symptom
+from tests.node.core.forecast.test_past_runs import ScheduledTask
+from tests.node.host import open_host
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.alerts.inbox import configure_alerts, wait_for_alert
 from tests.scenarios.mesh import wait_until
@@ -85,3 +91,22 @@ async def test_dead_letters_of_an_old_archived_task_are_found(tmp_path: Path, mo
                 return not (await client.get_cluster()).warnings
 
             await wait_until(is_healthy, "the alert is resolved")
+
+
+@pytest.mark.parametrize(("calm_runs", "alerts"), [(0, False), (3, True)])
+async def test_a_slow_run_just_after_a_restart_raises_no_alert(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, calm_runs: int, *, alerts: bool
+) -> None:
+    feed = ScheduledTask()
+    monkeypatch.setattr("node.services.alerts.scan.read_wall_ms", lambda: feed.desk.wall)
+    async with open_host(feed.desk, tmp_path) as host:
+        host.settings.declare_settings(SETTINGS)
+        scan = SymptomScanner(host)
+        host.rpc.register_operations(find_handlers(scan.stalls))
+        await scan.scan_symptoms(())
+        for _ in range(calm_runs):
+            feed.run(JobCounts(1000, 1000))
+        assert len(feed.run(JobCounts(400, 400), seconds=20)) == 2
+        await scan.scan_symptoms(())
+    causes = [group.cause for group in scan.groups or () if group.rule == "anomaly"]
+    assert (len(causes), "duration above normal" in causes) == (1 + alerts, alerts)
