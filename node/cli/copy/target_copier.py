@@ -19,6 +19,7 @@ from state.facts import TargetTotals
 
 MAX_FAILURES = 1000
 """The failed targets that the result names."""
+ACCEPTED_WARNING = "earlier rows lack any accepted columns until they change; --full-refresh fills them"
 
 
 class TargetCopier(Copier):
@@ -62,6 +63,8 @@ class TargetCopier(Copier):
             self._node.refresh_all_tables()
         if self._options.accept_new:
             self._node.accept_all_columns()
+            if reader is None and self._hides_fields and self._is_incremental and not self._options.full_refresh:
+                self.result.warnings.append(ACCEPTED_WARNING)
         is_open = reader is not None and reader.describe_task().state not in TERMINAL
         self.result.resumed = is_open and not (self._is_incremental or self._options.full_refresh)
         if not self.result.resumed:

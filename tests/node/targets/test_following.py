@@ -231,7 +231,6 @@ def test_a_new_container_accepts_what_was_held_back(
         mask = '--set=transform=[{"plugin": "fields", "mask": {"note": "redact"}}]'
         done = run_copy(tenants.url, "all.db", *follow, mask, *options)
         assert done.returncode == 0, done.stderr
-        print(done.stderr)
         return done.stderr
 
     monkeypatch.chdir(tmp_path)
@@ -242,11 +241,10 @@ def test_a_new_container_accepts_what_was_held_back(
     base.run("CREATE TABLE added (id int PRIMARY KEY)", "INSERT INTO added VALUES (1)")
     assert "held back" in copy_changes()
     base.run("INSERT INTO orders VALUES (5)")
-    assert "held back" not in copy_changes("--accept-new")
+    assert "earlier rows lack" in copy_changes("--accept-new")
     base.run("INSERT INTO orders VALUES (6)")
     assert "held back" not in copy_changes()
     with closing(sqlite3.connect("all.db")) as db:
-        print(db.execute("SELECT * FROM orders").fetchall())
         assert db.execute("SELECT extra FROM orders WHERE id > 4").fetchall() == [(7,), (7,)]
         assert db.execute("SELECT id FROM added").fetchall() == [(1,)]
 
