@@ -123,7 +123,7 @@ docs-serve: $(VENV)/ready
 	$(MKDOCS) serve
 
 pictures: $(VENV)/ready
-	PICTURES=docs/pictures $(BIN)/python -m pytest -q tests/page
+	CAMPAIGN=1 PICTURES=docs/pictures $(BIN)/python -m pytest -q tests/page tests/tui/picture.py $(PYTEST_ARGS)
 
 sim: $(VENV)/ready
 	$(BIN)/python -m tests.sim.run --seed $(SEED) --seeds $(SEEDS) --nodes $(NODES) --seconds $(SECONDS) --processes $(WORKERS)
