@@ -149,8 +149,8 @@ class ImageDecoder:
     `columns`: those that the records shall have, from `describe_table` and optionally `make_exact`. Each value
     is passed through its `Column.to_json`. Raises TableMismatch if the map does not fit the `layout`.
 
-    The map may lack columns at the end of the table, which were added since. `names` has those of `columns` that it
-    does have. If the map has names, columns are matched by name, and those that are not in `columns` need not fit.
+    The map may lack columns at the end of the table, which were added since. If the map has names, columns are
+    matched by name, and those that are not in `columns` need not fit.
     """
 
     def __init__(self, table: TableMap, layout: TableLayout, columns: Iterable[Column]) -> None:
@@ -162,7 +162,6 @@ class ImageDecoder:
             if not layout.hidden < len(table.types) <= len(declared):
                 raise TableMismatch(f"the log has {len(table.types)} columns for it, but it has {len(declared)}")
             names = own[: len(table.types) - layout.hidden] + [*declared][len(own) :]
-        self.names = [name for name in wanted if name in names]
         earlier = own[: max((index + 1 for index, name in enumerate(own) if name in names), default=len(own))]
         if missing := (wanted.keys() - declared.keys()) | (wanted.keys() & earlier).difference(names):
             raise TableMismatch(f"the log lacks its column {min(missing)}")

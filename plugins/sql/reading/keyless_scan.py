@@ -24,7 +24,7 @@ _ENCODER = msgspec.json.Encoder(enc_hook=tuple)
 class SnapshotScan(scan.KeysetScan):
     """A scan whose pages follow no order. Its positions are texts such as `5000x1a2b3c4d`."""
 
-    _rows = _checksum = _bytes = 0
+    _rows = _checksum = 0
 
     def _list_selected(self) -> list[str]:
         return [column.select for column in self._relation.columns.values()]
