@@ -8,7 +8,7 @@
     shards           cuts a relation into ranges of its key
     scan, keyset     read a range page by page, in the order of its key
     keyless_scan     reads a relation that has no key
-    key_lookup       reads the rows that have given keys, for `collect diff`
+    key_lookup       reads the rows that have given keys, for `collect diff` and change streams
     row_filter       leaves out the rows that a range or a cursor does not select
     incremental      plans an incremental run, with the next two
     cursor_boundary  finds the upper bound of an incremental run, and the rows at that bound

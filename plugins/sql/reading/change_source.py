@@ -32,10 +32,10 @@ from plugins.changes.source import ChangeSource
 from plugins.reading.snapshots import SnapshotLost
 from plugins.sql.catalog import read_selected_definitions
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database
-from plugins.sql.database import PLACEHOLDER, STATE_TABLE_LIST, Database, RowPage, TableSurvey, match_keys
+from plugins.sql.database import PLACEHOLDER, STATE_TABLE_LIST, Database, RowPage, TableSurvey
 from plugins.sql.reading import relation, scan
 from plugins.sql.reading.batches import estimate_bytes
-from plugins.sql.reading.key_lookup import KEYS_PER_STATEMENT, count_rows, read_selection, split_integer_key
+from plugins.sql.reading.key_lookup import count_rows, read_keyed_rows, read_selection, split_integer_key
 from plugins.sql.reading.keyless_scan import SnapshotScan
 from plugins.sql.reading.probing import probe_fields
 from plugins.sql.reading.relation import Relation
@@ -329,10 +329,8 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
             described = await self.describe_relation(db, table)
             described = described.read_exactly(db, Schema(), self.context.count_changed_values, typed=False)
             wanted = [[record[column.name] for column in described.key] for record in keys]
-            for start in range(0, len(wanted), KEYS_PER_STATEMENT):
-                where = match_keys(db, described.key, wanted[start : start + KEYS_PER_STATEMENT])
-                async for chunk in KeysetScan(db, described, described.order, [where]).read_chunks(None, None, 1000):
-                    rows |= {_format_key([row[column.name] for column in described.key]): row for row in chunk.records}
+            async for records, _ in read_keyed_rows(db, described, wanted):
+                rows |= {_format_key([row[column.name] for column in described.key]): row for row in records}
         return [rows.get(_format_key(key)) for key in wanted]
 
 

@@ -1,11 +1,13 @@
-"""Reads some rows of a source's relation by their primary key, for a comparison with their copy."""
+"""Reads some rows of a source's relation by their primary key, for a comparison or a change stream."""
 
 import contextlib
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, CollectContext, CollectRequest, ShardPlan
+from collect_node.grouping import chunk_by_count
+from collect_node.plugin import Batch, CollectContext, CollectRequest, Record, Rejected, ShardPlan
 from collect_node.plugin.copies import ALL_ROWS, RowSelection
 from plugins.sql.database import Database, SqlCondition, match_keys
 from plugins.sql.reading.batches import BatchReader
@@ -31,6 +33,17 @@ async def split_integer_key(db: Database, table: Relation, count: int) -> list[i
     return cuts if all(type(cut) is int for cut in cuts) else []
 
 
+async def read_keyed_rows(
+    db: Database, table: Relation, keys: Sequence[Sequence[Any]]
+) -> AsyncIterator[tuple[list[Record], Sequence[Rejected]]]:
+    """Yield the valid and the rejected rows that have these keys, page by page."""
+    for chunk in chunk_by_count(keys, KEYS_PER_STATEMENT):
+        scan = KeysetScan(db, table, table.order, [match_keys(db, table.key, chunk)])
+        async with contextlib.aclosing(scan.read_slices(None, None, 1000)) as slices:
+            async for page, _ in slices:
+                yield scan.convert_page(page)
+
+
 async def read_selection(
     db: Database, table: Relation, selection: RowSelection, context: CollectContext, empty: Batch
 ) -> AsyncGenerator[Batch, None]:
@@ -38,10 +51,8 @@ async def read_selection(
     yield empty
     selection = selection if table.is_ordered_by_primary_key else ALL_ROWS
     if (keys := selection.keys) is not None and not any(None in key for key in keys):
-        for start in range(0, len(keys), KEYS_PER_STATEMENT):
-            where = match_keys(db, table.key, keys[start : start + KEYS_PER_STATEMENT])
-            async for chunk in KeysetScan(db, table, table.order, [where]).read_chunks(None, None, 1000):
-                yield replace(empty, records=chunk.records, rejected=chunk.rejected)
+        async for records, rejected in read_keyed_rows(db, table, keys):
+            yield replace(empty, records=records, rejected=rejected)
         return
     is_whole = selection.above is None and selection.up_to is None
     ordered = table.adapt_order(irregular=await has_irregular_key(db, table), index_order=is_whole)

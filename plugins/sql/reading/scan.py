@@ -63,14 +63,6 @@ class SeveralPages(Exception):
     """The rows of a scan with `single_page` do not fit into one statement. None of them was returned."""
 
 
-class RowChunk(msgspec.Struct):
-    """Rows that were read. `end`: the position after them."""
-
-    records: list[Record]
-    end: Position
-    rejected: Sequence[Rejected] = ()
-
-
 class PageSize(msgspec.Struct):
     """The `rows` to ask for in the next page, so that it has about `bytes`."""
 
@@ -124,17 +116,10 @@ class KeysetScan:
         selected = [column.select for column in self.columns.values()]
         return selected + [key.select for key in self._keyset.keys if key.select not in selected]
 
-    async def read_chunks(self, low: Position, end: Position, max_records: int) -> AsyncIterator[RowChunk]:
-        """Yield the rows with `low < position <= end`, in chunks of about `max_records`."""
-        async with contextlib.aclosing(self.read_slices(low, end, max_records)) as slices:
-            async for page, last in slices:
-                records, rejected = self.convert_page(page)
-                yield RowChunk(records, last, rejected)
-
     def read_slices(
         self, low: Position, end: Position, max_records: int, max_bytes: int = 0
     ) -> AsyncGenerator[tuple[RowPage, Position], None]:
-        """Yield the rows of `read_chunks` as the database has sent them, each time with the position after them.
+        """Yield the raw rows with `low < position <= end`, about `max_records` at a time, and the position after them.
 
         With `max_bytes`, pages are of about that size, and the database may send them as columns.
         """
