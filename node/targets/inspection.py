@@ -3,6 +3,7 @@
 import msgspec
 from msgspec.structs import replace
 
+from collect_node.grouping import group_pairs
 from node.execution.host.job_calls import JobCall
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.inspection import InspectedStream, describe_sink_content
@@ -34,10 +35,7 @@ async def inspect_tables(plugins: JobPlugins) -> TargetInspection:
     """Describe each table by the target that has written there last. One call writes all targets in the same way."""
     stored = await TargetStore(plugins).read_targets()
     stored.sort(key=lambda entry: (entry[1].success_ms, entry[1].rows), reverse=True)
-    writers: dict[tuple[str, str], list[str]] = {}
-    for listed, status in stored:
-        for table in status.tables.items():
-            writers.setdefault(table, []).append(listed.target.id)
+    writers = group_pairs((table, listed.target.id) for listed, status in stored for table in status.tables.items())
     previous = (listed.target for listed, _ in stored if not listed.is_missing)
     call = InspectTargetsJob.from_job(plugins.facts.job)
     return TargetInspection(

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
+from collect_node.grouping import group_pairs
 from collect_node.plurals import format_count
 from collect_node.schema.copy import CopiedTable, CopyResult
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
@@ -233,9 +234,7 @@ def print_summary(result: CopyResult, *, is_quiet: bool = False) -> None:
 
 def _describe_failed_targets(errors: Mapping[str, str]) -> list[str]:
     """Return one line for each error, with the targets that have it."""
-    targets: dict[str, list[str]] = {}
-    for name, error in errors.items():
-        targets.setdefault(error, []).append(name)
+    targets = group_pairs((error, name) for name, error in errors.items())
     lines = [f"{abbreviate_names(names)} failed: {error}" for error, names in targets.items()]
     return (
         lines

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 
+from collect_node.grouping import group_pairs
 from collect_node.schema.alerts import AlertExample
 from collect_node.schema.sites import Site
 from collect_node.site_status import CRITICAL, PROBLEM_RULES
@@ -28,9 +29,7 @@ def find_site_symptoms(sites: Iterable[Site]) -> Iterator[Symptom]:
     """Yield one symptom for each site and cause."""
     for site in sites:
         names = {task.task: task.name for task in site.tasks}
-        texts = dict[tuple[str, str | None], list[str]]()
-        for problem in site.problems:
-            texts.setdefault((problem.status, problem.task), []).append(problem.text)
+        texts = group_pairs(((problem.status, problem.task), problem.text) for problem in site.problems)
         for (status, task), same in texts.items():
             name = names.get(task or "", "")
             text = "; ".join(same)

@@ -11,6 +11,7 @@ import operator
 from collections.abc import AsyncIterator, Collection, Iterable, Sequence
 from typing import Any
 
+from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Batch, Columns, Permanent, Record, RecordError, Schema
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, PREVIOUS_KEY, UNCHANGED
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
@@ -230,8 +231,8 @@ class ChangeWriter(ShardWriter):
         await self._create_scratch_table(MOVED_ROWS, f"{listed} FROM {table}")
         columns, keys = await self._encode_fields(write, self._key)
         keys = [*dict.fromkeys(keys)]
-        for start in range(0, len(keys), ROWS_PER_STATEMENT):
-            where = db.writer.match_encoded_keys(columns, keys[start : start + ROWS_PER_STATEMENT])
+        for chunk in chunk_by_count(keys, ROWS_PER_STATEMENT):
+            where = db.writer.match_encoded_keys(columns, chunk)
             await db.execute(f"INSERT INTO {MOVED_ROWS} SELECT {listed} FROM {table} WHERE {where.text}", *where.values)
 
     async def _create_scratch_table(self, name: str, selected: str) -> None:
@@ -304,8 +305,7 @@ class ChangeWriter(ShardWriter):
             await db.execute(f"{into} {rows} {db.writer.build_upsert_clause(names, key_names)}")
 
     async def _require_rows(self, table: str, columns: Sequence[Column], keys: Sequence[Sequence[Any]]) -> None:
-        for start in range(0, len(keys), ROWS_PER_STATEMENT):
-            chunk = keys[start : start + ROWS_PER_STATEMENT]
+        for chunk in chunk_by_count(keys, ROWS_PER_STATEMENT):
             where = self.db.writer.match_encoded_keys(columns, chunk)
             [[count]] = await self.db.fetch_rows(f"SELECT count(*) FROM {table} WHERE {where.text}", *where.values)
             if count < len(chunk):

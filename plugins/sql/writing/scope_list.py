@@ -4,6 +4,7 @@
 import re
 from collections.abc import Mapping
 
+from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Permanent
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from plugins.capabilities import ScopePart
@@ -41,8 +42,7 @@ async def write_scope_rows(ownership: TableOwnership, part: ScopePart, texts: Ma
     columns = (*_KEY, part)
     rows = [(ownership.task, ownership.state.target, digest, text) for digest, text in sorted(texts.items())]
     async with db.transaction():
-        for start in range(0, len(rows), ROWS_PER_STATEMENT):
-            chunk = rows[start : start + ROWS_PER_STATEMENT]
+        for chunk in chunk_by_count(rows, ROWS_PER_STATEMENT):
             placeholders = ", ".join([f"({', '.join(PLACEHOLDER * len(columns))})"] * len(chunk))
             insert = f"INSERT INTO {table} ({', '.join(columns)}) VALUES {placeholders}"
             values = [value for row in chunk for value in row]

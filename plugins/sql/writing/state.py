@@ -22,6 +22,7 @@ from typing import Any
 
 import msgspec
 
+from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Checkpoint, CollectError, Permanent, RunSummary, SinkContext
 from collect_node.plugin.bookmarks import advance_bookmarks
 from collect_node.plugin.context import NO_SCOPE, Scope
@@ -247,8 +248,7 @@ class StateTables:
 
     async def update_shard_status(self, run: str, shards: Sequence[str], before: int, after: int) -> None:
         """Change the status of these shards from `before` to `after`, such as STAGED to MOVING."""
-        for start in range(0, len(shards), SHARDS_PER_STATEMENT):
-            chunk = shards[start : start + SHARDS_PER_STATEMENT]
+        for chunk in chunk_by_count(shards, SHARDS_PER_STATEMENT):
             text, values = self.build_where(run=run, published=before)
             update = f"UPDATE {self.quoted_names[POSITIONS]} SET published = {after} WHERE {text}"
             await self._db.execute(f"{update} AND shard IN ({', '.join(PLACEHOLDER * len(chunk))})", *values, *chunk)

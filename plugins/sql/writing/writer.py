@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from collect_node.grouping import chunk_by_count
 from collect_node.plugin import (
     Batch,
     Columns,
@@ -768,8 +769,7 @@ class ShardWriter(SinkPart):
             changes = tuple((field, row[field]) for field in change_fields if row.get(field) is not None)
             groups.setdefault(changes, []).append([row[field] for field in self._key])
         for changes, keys in groups.items():
-            for start in range(0, len(keys), ROWS_PER_STATEMENT):
-                chunk = keys[start : start + ROWS_PER_STATEMENT]
+            for chunk in chunk_by_count(keys, ROWS_PER_STATEMENT):
                 where = db.writer.match_encoded_keys([columns[field] for field in self._key], chunk)
                 if on_delete == "delete":
                     await delete_rows(db, quoted_name, destination.references, where)

@@ -6,6 +6,7 @@ The rules read DuckDB's catalogue, so a function of a later version is refused u
 import functools
 from typing import NamedTuple
 
+from collect_node.grouping import group_pairs
 from plugins.options.decoding import find_nearest_name
 from plugins.transforms.expressions.engine import open_cursor
 from plugins.transforms.expressions.trees import InvalidExpression, Node, iter_nodes, parse_own_tree
@@ -38,11 +39,8 @@ class _Overload(NamedTuple):
 @functools.cache
 def _load_catalogue() -> dict[str, list[_Overload]]:
     query = "SELECT DISTINCT lower(function_name), function_type, stability, macro_definition FROM duckdb_functions()"
-    catalogue: dict[str, list[_Overload]] = {}
     with open_cursor() as cursor:
-        for name, *overload in cursor.execute(query).fetchall():
-            catalogue.setdefault(name, []).append(_Overload(*overload))
-    return catalogue
+        return group_pairs((name, _Overload(*overload)) for name, *overload in cursor.execute(query).fetchall())
 
 
 def check_function(name: str) -> None:
