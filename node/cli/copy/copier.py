@@ -388,7 +388,7 @@ class Copier:
             is_current = identity.row_filter is not None  # version 3.0.0 does not tell tasks from commands
             may_join = self._has_cursors_in_sink and sink.content.is_foreign  # a folder shows its owner's identity
             has_own_cursor = self._is_incremental and identity.run and is_current and not may_join
-            if sink.content.history.bookmarks or has_own_cursor:
+            if (sink.content.history.bookmarks and (is_current or not self._is_own(sink))) or has_own_cursor:
                 raise CopyFailed(
                     f"the task {name} has taken over {describe_sink(sink.table)}; `collect run {name}` runs it. To use "
                     "this command again, delete that task, and add --full-refresh, which loads all rows again",

@@ -55,6 +55,11 @@ class FolderState:
         if (stored := stream.saved) and not (is_own and stored.generation < local.generation):
             if stored.run == local.run:
                 stream.saved = replace(local, places=stored.places)
+            if sink.identity and sink.identity.row_filter is None and sink.content.history.run > stored.run:
+                # After a downgrade, version 3.0.0 has published runs without moving the bookmark.
+                is_current = is_own and sink.content.history.run == local.run
+                stream.saved = replace(local, run=stored.run) if is_current else stored.drop_cursor()
+                return False
             return stored.run in (local.run, *self._open_runs)
         if sink.identity is None:
             stream.saved = None if sink.content.has_records else local
