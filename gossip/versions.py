@@ -24,8 +24,9 @@ Rules for changing a format that is sent or stored:
     header. An older program then refuses the file, says why and changes nothing.
 
 Protocol 4 is that of version 3.0.0. Nodes of earlier versions cannot enter a mesh: their join protocol is refused
-(`node.membership.join_server.VERSION`).
+(`node.membership.join_server.VERSION`). Protocol 5 is that of version 3.1.0. It has no new message, but an older
+steward would ignore parts of a task, such as its targets, and an older executor cannot read an encrypted checkpoint.
 """
 
-PROTOCOL = 4
+PROTOCOL = 5
 OLDEST_PROTOCOL = 4

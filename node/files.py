@@ -15,8 +15,8 @@ from pathlib import Path
 from collect_node.platform.files import get_permissions, is_own_file, lock_file, open_descriptor
 from state.storage.durable import replace_file
 
-FORMAT = 4
-FORMAT_PROTOCOL = 4
+FORMAT = 5
+FORMAT_PROTOCOL = 5
 """The protocol that came with `FORMAT`. A node whose directory has that format speaks no older protocol."""
 OLDEST_FORMAT = 4
 """The oldest format that this version reads. A new directory starts with it, so that it can join an older mesh."""
@@ -70,6 +70,7 @@ class DataDirectory:
         except CannotStart:
             os.close(self._fd)
             raise
+        self.is_new = not (path / FORMAT_FILE).exists()
 
     def record_version(self, version: str, *, upgraded: bool = True) -> None:
         """Record the format and version that now write this directory, so that an older version can refuse it.

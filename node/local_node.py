@@ -167,7 +167,7 @@ class LocalNode(abc.ABC):
             secrets=self._secrets,
             driver=self.driver,
             data=self._data,
-            members=lambda: len(self.roster.list_entries()),
+            members=self.roster.list_entries,
         )
 
     def _build_host(self, start: StartDecision, runner: Runner) -> ServiceHost:

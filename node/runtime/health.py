@@ -21,7 +21,7 @@ from collect_node.schema.cluster import NODE_ROLES
 from collect_node.schema.connections import ConnectionInfo
 from gossip.effects import Conflict
 from gossip.identity import Boot
-from gossip.member import LIVE, Meta, describe_incompatible_members
+from gossip.member import LIVE, MemberState, Meta, describe_incompatible_members
 from gossip.versions import OLDEST_PROTOCOL
 from node.address import get_host
 from node.clock import read_boottime, read_wall_ms
@@ -39,6 +39,7 @@ from node.membership.clones import ORIGINAL_FILE, describe_clone, save_addresses
 from node.problems import build_refusal
 from node.runtime.driver import CoreDriver
 from node.security.keys import BadKey, increment_boot
+from node.security.roster import RosterEntry
 from node.security.secret_catalog import SecretCatalog
 from node.spec.effective import COMPONENTS_SUFFIX
 from node.spec.model import SpecContext
@@ -162,7 +163,7 @@ INITIAL_SYNC_TIMEOUT = 5.0
 class NodeHealth:
     """The health of this node, and the facts that it reports.
 
-    `url`: the URL of this node's API. `members`: how many nodes the roster names. `synced`: whether this node has
+    `url`: the URL of this node's API. `members`: lists the entries of the roster. `synced`: whether this node has
     compared its state with its peers since it started. `roots`: name -> (shared, fingerprint) of this node's folders.
     `root_errors`: name -> why the node cannot use this root. The fingerprint of such a root is empty.
     """
@@ -178,7 +179,7 @@ class NodeHealth:
         secrets: Secrets,
         driver: CoreDriver,
         data: DataDirectory,
-        members: Callable[[], int],
+        members: Callable[[], Sequence[RosterEntry]],
     ) -> None:
         self._config = config
         self._version = version
@@ -269,7 +270,6 @@ class NodeHealth:
             zone=node.zone,
             holds=sorted({get_region(slot) for slot, ledger in self._core.replicator.ledgers.items() if ledger.heads}),
             bindings=self._secrets.list_host_bindings(),
-            decrypts_checkpoints=True,
             root_errors=self.root_errors,
         )
 
@@ -299,7 +299,7 @@ class NodeHealth:
             nodes=frozenset([*live, *(members[node].meta.name for node in live)]),
             programs=programs | self.list_programs(),
             regions=regions,
-            outdated_nodes=[facts.name for facts in live_facts if not facts.decrypts_checkpoints],
+            outdated_nodes=self._core.scheduler.outdated_nodes,
             voters=voters_in(self._config.node.region),
             voters_in={region: voters_in(region) for region in regions},
         )
@@ -339,7 +339,7 @@ class NodeHealth:
     @property
     def is_authoritative(self) -> bool:
         """Whether this node can be sure that a task it does not know is unknown to the whole mesh."""
-        return self.synced or self._members() <= 1
+        return self.synced or len(self._members()) <= 1
 
     def measure_staleness(self) -> float | None:
         """Return the seconds for which changes on other nodes may be missing here. None if that is unknown."""
@@ -354,9 +354,7 @@ class NodeHealth:
         now = read_boottime()
         if not self.synced:
             self.synced = self._has_synced_with_peers(now - self._began)
-        if self.synced and self._data.format < FORMAT and self._core.protocol >= FORMAT_PROTOCOL:
-            with contextlib.suppress(OSError):  # the next check tries again
-                self._data.record_version(self._version)
+        self._track_upgrade(now)
         others = [member for member in self._core.ownership.members.values() if member.id != self._core.me]
         alive = [member for member in others if member.state in LIVE]
         metas = [member.meta for member in alive]
@@ -374,12 +372,35 @@ class NodeHealth:
             log.info("this node takes slots again")
         return self.build_gossip_meta()
 
+    def _track_upgrade(self, now: float) -> None:
+        """Hold back new features while a member is outdated. Then raise the format, which keeps such nodes out."""
+        core = self._core
+        core.scheduler.outdated_nodes = self._list_outdated_nodes(now)
+        if self._data.format >= FORMAT or core.scheduler.outdated_nodes or not self.synced:
+            return
+        has_tasks = any(ledger.batches for ledger in core.replicator.ledgers.values())
+        if has_tasks or len(core.ownership.members) > 1:  # otherwise it may be about to find an older mesh
+            with contextlib.suppress(OSError):  # the next check tries again
+                self._data.record_version(self._version)
+
+    def _list_outdated_nodes(self, now: float) -> list[str]:
+        """Name the members with an older protocol. A stopped one counts for a while, so that it can be restarted."""
+        members = self._core.ownership.members
+        older = [member for member in members.values() if member.meta.protocol < FORMAT_PROTOCOL]
+        if self._data.format >= FORMAT or any(member.meta.oldest >= FORMAT_PROTOCOL for member in members.values()):
+            return [member.meta.name for member in older if member.state in LIVE and member.meta.ready]
+        cutoff = now - self._core.config.ownership.replace_after
+        names = [member.meta.name for member in older if member.state is not MemberState.LEFT or member.since > cutoff]
+        if self._began > cutoff and not self._data.is_new:  # the restart has made it forget the stopped members
+            names += [entry.name for entry in self._members() if not entry.revoked and entry.id not in members]
+        return names
+
     def _has_synced_with_peers(self, waited: float) -> bool:
         """Check whether this node has compared its state with every live peer, or has waited long enough."""
         others = self._core.ownership.get_live_nodes() - {self._core.me}
         if others:
             return others <= self._core.replicator.synced or waited > INITIAL_SYNC_TIMEOUT
-        return waited > (INITIAL_SYNC_TIMEOUT if self._members() > 1 else 1.0)
+        return waited > (INITIAL_SYNC_TIMEOUT if len(self._members()) > 1 else 1.0)
 
     def _collect_issues(self, now: float) -> list[HealthIssue]:
         """Return the current issues. Keep their texts stable: each change is gossiped to the whole mesh."""

@@ -117,7 +117,7 @@ async def open_host(
         secrets = Secrets(data.path / "secrets")
         health = NodeHealth(
             config, "1.2.3", "", registry=plugins, roots=roots, secrets=secrets,
-            driver=driver, data=data, members=lambda: len(roster.list_entries()),
+            driver=driver, data=data, members=roster.list_entries,
         )  # fmt: skip
         try:
             yield ServiceHost(

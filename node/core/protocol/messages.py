@@ -52,7 +52,7 @@ class NodeFacts(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
 
     `holds`: the regions whose tasks it stores. `roots`: name -> (shared, fingerprint). `plugins`: "kind:name" ->
     version. `load`: see `collect_node.schema.cluster.Node.load`. `bindings`: secret -> the only hosts that it may go
-    to. `root_errors`: root -> why the node cannot use it. `decrypts_checkpoints`: false in version 3.0.0.
+    to. `root_errors`: root -> why the node cannot use it.
     """
 
     name: str
@@ -70,7 +70,6 @@ class NodeFacts(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
     bindings: dict[str, tuple[str, ...]] = {}
     collects: bool = True
     root_errors: dict[str, str] = {}
-    decrypts_checkpoints: bool = False
 
 
 class LeaseJobs(ReplicaMessage, frozen=True, array_like=True, tag="Lease"):

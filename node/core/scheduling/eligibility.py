@@ -31,8 +31,6 @@ class TaskRequirements(msgspec.Struct, frozen=True, kw_only=True):
     spec: TaskSpec | None = None
     has_placed_sides: bool = False
     steps: "TaskRequirements | None" = None
-    needs_upgrade: bool = False
-    """Version 3.0.0 would ignore a part of the task."""
 
 
 def explain_ineligible_node(
@@ -46,8 +44,6 @@ def explain_ineligible_node(
     reasons = []
     if not facts.collects:
         reasons.append("does not have the role collect")
-    if needs.needs_upgrade and not facts.decrypts_checkpoints:
-        reasons.append("runs version 3.0.0 (upgrade it)")
     if facts.paused:
         remedy = f"`collect cluster drain {node} --cancel` undoes that"
         reasons.append(f"is drained ({remedy})" if drained else "is paused")

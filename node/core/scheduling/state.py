@@ -69,6 +69,8 @@ class SchedulerState:
         self.keep_runs = KEEP_RUNS
         self.default_retry = Retry()
         """For tasks that have no retry policy of their own."""
+        self.outdated_nodes: list[str] = []
+        """Names of the members that run the previous version, or may return with it. The health checks set it."""
         self.default_attempts = DEFAULT_ATTEMPTS
         """For a retry policy without `attempts`."""
         self.unsaved: dict[tuple[int, str], int] = {}

@@ -492,7 +492,7 @@ def _derive_target_requirements(spec: TaskSpec, roots: dict[str, str], origin: s
     needs = derive_requirements(replace(spec, targets=None), roots, origin)
     listing = derive_requirements(build_list_spec(spec), {}, origin) if spec.targets and spec.targets.source else needs
     secrets = frozenset(name for name in needs.secrets | listing.secrets if MARK not in name)
-    return replace(needs, plugins=needs.plugins | listing.plugins, secrets=secrets, spec=spec, needs_upgrade=True)
+    return replace(needs, plugins=needs.plugins | listing.plugins, secrets=secrets, spec=spec)
 
 
 def derive_sink_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> TaskRequirements:

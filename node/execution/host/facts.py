@@ -104,7 +104,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @property
     def is_mesh_upgraded(self) -> bool:
-        """Whether all live nodes are newer than version 3.0.0. Until then, the steward withholds the checkpoint key."""
+        """Whether all nodes are newer than version 3.0.0. Until then, the steward withholds the checkpoint key."""
         return bool(self.job.checkpoint_key)
 
     @property

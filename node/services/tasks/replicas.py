@@ -100,7 +100,7 @@ class Replicas:
     """
 
     def __init__(self, core: Core, rpc: Rpc, health: NodeHealth) -> None:
-        self._core = core
+        self.core = core
         self._rpc = rpc
         self._health = health
         self.routes = SlotRouter(core)
@@ -108,7 +108,7 @@ class Replicas:
     async def read(self, slot: int, call: Call[R], *, home_only: bool = False) -> R:
         """Ask the first replica, then all others at once. `home_only`: a copy in this region cannot answer the call."""
         nodes = self.routes.list_replicas(slot, near=not home_only)
-        timeout = READ_TIMEOUT if self._core.me in nodes else CALL_TIMEOUT
+        timeout = READ_TIMEOUT if self.core.me in nodes else CALL_TIMEOUT
         misses: list[NoAnswer | Refused] = []
         for group in (nodes[:1], nodes[1:]):
             requests = (self._rpc.call_node(node, call, timeout=timeout) for node in group)
@@ -123,8 +123,8 @@ class Replicas:
     async def write(self, slot: int, call: Call[R]) -> R:
         """Ask one replica after the other. This node comes first if it is one."""
         nodes = self.routes.list_replicas(slot)
-        me = self._core.me
-        if me in self._core.ownership.placement.get_replicas(slot):
+        me = self.core.me
+        if me in self.core.ownership.placement.get_replicas(slot):
             nodes = [me, *(node for node in nodes if node != me)]
         misses: list[NoAnswer | Refused] = []
         for node in nodes:
@@ -144,7 +144,7 @@ class Replicas:
             return not_found[-1]
         else:
             which = "not every" if not_found else "no"
-            detail = f"{which} live replica of slot {format_slot(slot, self._core.config.region)} answered"
+            detail = f"{which} live replica of slot {format_slot(slot, self.core.config.region)} answered"
         return build_refusal(503, "no-replica", detail, retry_after=1.0)
 
     def require_node_caught_up(self) -> None:
@@ -215,8 +215,8 @@ class Replicas:
 
     def _list_slots(self, digest: bytes) -> list[int]:
         """List the slot of a name in each region, beginning with this node's region."""
-        slot = digest_to_slot(digest, self._core.config.slots)
-        return [make_slot(region, slot) for region in (self._core.config.region, *self.routes.list_other_regions())]
+        slot = digest_to_slot(digest, self.core.config.slots)
+        return [make_slot(region, slot) for region in (self.core.config.region, *self.routes.list_other_regions())]
 
     async def _find_similar_name(self, name: str, tenant: str) -> str | None:
         """Find the task that a mistyped name may mean. Nodes that do not answer at once are left out."""
@@ -235,7 +235,7 @@ class Replicas:
             raise build_not_found(f"there is no task {prefix!r}; {remedy}")
         by_node, _ = self.routes.group_slots_by_node()
         call = FindIdsByPrefix(prefix, [slot for slots in by_node.values() for slot in slots], tenant)
-        answers = await self._rpc.call_all(self._core.ownership.get_live_nodes(), call)
+        answers = await self._rpc.call_all(self.core.ownership.get_live_nodes(), call)
         ids = sorted({task for answer in answers.values() for task in answer or ()})
         if not ids:
             raise build_not_found(f"{prefix!r} is the beginning of no task")

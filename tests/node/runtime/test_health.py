@@ -9,7 +9,9 @@ from structlog.testing import capture_logs
 
 from gossip.effects import Conflict
 from gossip.identity import Boot, NodeId
-from gossip.member import Meta
+from gossip.member import MemberState, Meta
+from node.clock import read_boottime
+from node.files import FORMAT_PROTOCOL, OLDEST_FORMAT
 from node.problems import Refused
 from node.runtime.health import (
     RECOVERY_DELAY,
@@ -21,8 +23,9 @@ from node.runtime.health import (
     is_work_port_silent,
 )
 from node.security.keys import BOOT_FILE
+from node.security.roster import RosterEntry
 from node.service import ServiceHost
-from tests.node.core.harness import CoreHarness
+from tests.node.core.harness import CoreHarness, make_member, make_spec
 from tests.node.host import open_host
 
 DISK_FAULT = HealthIssue("disk", "no disk", 0.0, fatal=True)
@@ -209,3 +212,39 @@ def test_other_key_conflicts_are_logged_and_no_more(conditions: StopConditions, 
     assert [entry["log_level"] for entry in logged] == ["error", "error"]
     assert conditions.failure is None
     assert stopped == []
+
+
+def check_upgrade(host: ServiceHost) -> tuple[list[str], bool]:
+    """Return the nodes that hold back new features, and whether this node keeps the previous version out."""
+    host.health.synced = True
+    meta = host.health.run_checks(read_boottime())
+    return [*host.health.build_spec_context().outdated_nodes], meta.oldest == FORMAT_PROTOCOL
+
+
+@pytest.mark.parametrize("state", MemberState)
+async def test_an_older_node_is_kept_out_only_when_none_may_return(tmp_path: Path, state: MemberState) -> None:
+    desk = CoreHarness()
+    older = FORMAT_PROTOCOL - 1
+    now = read_boottime()
+    desk.set_members(make_member("a"), make_member("b", protocol=older, state=state, since=now))
+    async with open_host(desk, tmp_path) as host:
+        assert check_upgrade(host) == (["b"], False)
+        desk.set_members(make_member("a"), make_member("b", protocol=older, state=MemberState.LEFT, since=now - 601))
+        assert check_upgrade(host) == ([], True)
+        desk.set_members(make_member("a"), make_member("late", protocol=older, ready=False))
+        assert check_upgrade(host) == ([], True)
+
+
+async def test_a_restarted_node_waits_for_the_versions_of_absent_members(tmp_path: Path) -> None:
+    (tmp_path / ".a").mkdir()
+    (tmp_path / ".a/format").write_text(f"format = {OLDEST_FORMAT}\nversion = 3.0.0\n")
+    desk = CoreHarness()
+    desk.set_members()
+    absent = RosterEntry(public_key=b"0" * 40, name="b")
+    async with open_host(desk, tmp_path) as host:
+        assert check_upgrade(host) == ([], False), "an unused node can still join an older mesh"
+        desk.submit(make_spec())
+        host.roster.merge_entries([absent])
+        assert check_upgrade(host) == (["b"], False)
+        host.roster.merge_entries([absent.with_verdicts(1)])
+        assert check_upgrade(host) == ([], True)

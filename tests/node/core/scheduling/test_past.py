@@ -8,7 +8,7 @@ from node.core.protocol.jobs import Job, hash_position
 from node.core.scheduling.results import MAX_REPEATS
 from node.core.scheduling.run_start import list_covered_range_parts
 from state.facts import FIRST_RUN, SubmitPart
-from tests.node.core.harness import CoreHarness, make_node_facts, make_spec
+from tests.node.core.harness import CoreHarness, make_spec
 
 INCREMENTAL = {"mode": "incremental", "incremental": {"field": "n"}}
 
@@ -115,7 +115,6 @@ def test_a_task_that_two_nodes_accepted_has_both_identities(desk: CoreHarness) -
 
 @pytest.mark.parametrize("is_upgraded", [False, True])
 def test_checkpoints_are_encrypted_only_if_all_nodes_can_decrypt_them(desk: CoreHarness, *, is_upgraded: bool) -> None:
-    facts = make_node_facts(desk.name, decrypts_checkpoints=is_upgraded)
-    desk.core.handle_message(desk.name, facts, desk.now, desk.wall)
+    desk.core.scheduler.outdated_nodes = [] if is_upgraded else ["old"]
     desk.submit(make_spec("many"))
     assert bool(desk.only_job("plan").checkpoint_key) == is_upgraded

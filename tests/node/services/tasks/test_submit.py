@@ -18,7 +18,7 @@ from node.services.tasks.read import TaskPlacement, explain_task
 from node.services.tasks.replicas import ReadTask
 from node.services.tasks.submit import CreateTasks
 from state.facts import CommandFact
-from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_node_facts, make_spec
+from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
 from tests.node.host import open_host
 from tests.node.services.tasks.test_replicas import serve_tasks
 from tests.node.wire import FakeRpcNetwork
@@ -184,10 +184,6 @@ async def test_a_task_that_hides_a_field_gets_a_secret_key(
     plain = make_spec(name=name, tenant="t")
     hiding = make_spec(name=name, tenant="t", transform=[{"plugin": "t"}])
     async with open_replica_pair(tmp_path, connected=True) as both:
-        for desk in both.desks:
-            for node in both.desks:
-                facts = make_node_facts(node.name, decrypts_checkpoints=True)
-                desk.core.handle_message(node.name, facts, desk.now, desk.wall)
         await both.submit(0, plain if is_edited else hiding, name)
         if is_edited:
             options = ControlOptions(spec=hiding, confirmed=True)
