@@ -21,6 +21,8 @@ import pytest
 
 from node.backup.objects import generate_keys
 from tests.docs.blocks import DEPLOY_README, INSTALL_PAGES, read_blocks, read_commands
+from tests.plugins.databases import ScratchDatabase
+from tests.scenarios.continuity import Shop, ShopTasks, select_rows
 from tests.scenarios.load import Load
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, submit_task, wait_for_end, wait_until
 from tests.scenarios.versions import build_later_version
@@ -89,9 +91,9 @@ def unpack_release(revision: str, folder: Path) -> Path:
     return folder / "previous"
 
 
-async def run_collect(node: Node, line: str) -> str:
-    """Run `collect` in the same version as the node."""
-    program = node.program.with_name("collect")
+async def run_collect(node: Node, line: str, program: Path | None = None) -> str:
+    """Run `collect` in the same version as `program`, by default that of the node."""
+    program = (program or node.program).with_name("collect")
     return await asyncio.to_thread(run_command, program, *line.split(), "--url", node.url, cwd=Path.cwd())
 
 
@@ -119,6 +121,13 @@ async def replace_program(mesh: Mesh, node: Node, program: Path) -> None:
     print({member.name: member.version for member in (await fetch_cluster(node)).nodes})
 
 
+async def check_other_clients(first: Node, second: Node) -> None:
+    """The `collect` of each node's version works with the other node."""
+    for node, other in ((first, second), (second, first)):
+        for line in ("cluster", "show mirror", "run nightly --wait"):
+            await run_collect(node, line, other.program)
+
+
 async def check_old_node_cannot_join(mesh: Mesh, program: Path) -> None:
     """A node of the previous release stops when it meets the upgraded mesh, and does not hold the mesh back."""
     late = Node("late", mesh.folder, mesh.config, mesh.nodes[0].place)
@@ -138,8 +147,13 @@ def programs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     return install_wheel(SOURCE, folder / "old"), install_wheel(build_next_release(folder), folder / "new")
 
 
-async def test_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, programs: tuple[Path, Path]) -> None:
-    """One node after the other, under load, with an encrypted state and a backup. One node goes back on the way."""
+async def test_upgrade(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, programs: tuple[Path, Path], postgresql_logical: str
+) -> None:
+    """One node after the other, under load, with an encrypted state and a backup.
+
+    On the way, one node goes back, and the last old one is restarted. The tasks of the shop load no row again.
+    """
     old, new = programs
     monkeypatch.chdir(tmp_path)
     mesh, keys = Mesh(tmp_path, place=lambda _: NodeSetup(flags=())), generate_keys()
@@ -148,6 +162,7 @@ async def test_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, programs
     mesh.config.write_text(
         f'{mesh.config.read_text()}[backup]\nurl = "{tmp_path}/backup"\nrecipients = ["{keys.recipient}"]\n'
         f'[encryption]\nkey = "file:{tmp_path}/key"\nstate = true\n'
+        '[network]\nallow = ["127.0.0.1"]\n'
     )
     a, b, c = mesh.nodes
     a.program = b.program = c.program = old
@@ -155,11 +170,20 @@ async def test_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, programs
         await run_collect(a, "tenant create sales")
         (tmp_path / "token").write_text(await run_collect(a, "access create anna --role admin --tenant sales"))
         await grow_source(mesh, 5)
+        tasks = ShopTasks(postgresql_logical, a, pinned_to=b)
+        await tasks.start()
         old_format = (a.data / "format").read_text().splitlines()[0]
         async with Load(mesh, random.Random(1), seconds=90, every=8, strict=True) as load:
-            for step, (node, program) in enumerate([(a, new), (b, new), (b, old), (b, new), (c, new)], 1):
+            for step, (node, program) in enumerate([(a, new), (b, new), (b, old), (b, new), (c, old), (c, new)], 1):
                 await replace_program(mesh, node, program)
                 await grow_source(mesh, 10 * step)
+                await tasks.check_progress()
+                if step == 1:
+                    await check_other_clients(a, c)
+                    if "3.0.0" in {member.version for member in (await fetch_cluster(a)).nodes}:
+                        with pytest.raises(AssertionError, match="upgrade all nodes"):
+                            await run_collect(a, "state set nightly 1 --stream orders --yes")
+        await tasks.finish()
         await load.check()
         assert {member.version for member in (await fetch_cluster(a)).nodes} == {VERSION}
         for line in (
@@ -176,6 +200,41 @@ async def test_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, programs
             a.program = old
             print(output := (await a.start_and_fail())[1])
             assert f"start {VERSION} or later" in output
+
+
+@pytest.mark.parametrize(
+    ("sink", "tables", "goes_back"),
+    [
+        ("postgresql", ["orders"], False),
+        ("postgresql", Shop.TABLES, True),
+        ("lake/", Shop.TABLES, False),
+        ("copy.db", ["orders"], True),
+        ("copy.duckdb", Shop.TABLES, False),
+    ],
+)
+def test_upgrade_of_a_command(
+    tmp_path: Path,
+    programs: tuple[Path, Path],
+    postgresql_logical: str,
+    sink: str,
+    tables: list[str],
+    *,
+    goes_back: bool,
+) -> None:
+    """An incremental `collect copy` continues: it does not see a change behind its cursor, and keeps its files."""
+    old, new = (program.with_name("collect") for program in programs)
+    shop = Shop(postgresql_logical)
+    target = ScratchDatabase(postgresql_logical).url if sink == "postgresql" else f"{tmp_path}/{sink}"
+    arguments = ["copy", shop.url, target, "--incremental", "version", *(f"--table={table}" for table in tables)]
+    for call, program in enumerate((old, new, old, new, new) if goes_back else (old, new)):
+        files = set(tmp_path.glob("lake/*/*.parquet"))
+        shop.add_rows()
+        shop.set_first_email("loaded again" if call else "first")
+        run_command(program, *arguments, cwd=tmp_path, XDG_STATE_HOME=str(tmp_path / "state"))
+        shop.set_first_email("first")
+        assert files <= set(tmp_path.glob("lake/*/*.parquet"))
+        for table in tables:
+            assert select_rows(target, table) == select_rows(shop.url, table)
 
 
 @pytest.fixture(scope="module")
