@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from collect_node.plugin.changes import CHANGE_FIELDS
 from collect_node.schema.tasks import Anomaly
 from state.facts import StreamProfile
 
@@ -102,7 +103,7 @@ class SchemaTracker:
 def _diff_fields(before: Mapping[str, int], current: Mapping[str, int]) -> Iterator[tuple[str, str]]:
     for name, bits in {**before, **current}.items():
         if name not in before or name not in current:
-            if not bits & OPTIONAL_BIT:
+            if not bits & OPTIONAL_BIT and name not in CHANGE_FIELDS:  # the rows of a first load lack these
                 yield name, "is new" if name in current else "is gone"
         elif (old := _describe_types(before[name])) and (new := _describe_types(bits)) and set(old).isdisjoint(new):
             yield name, f"is {' or '.join(new)} instead of {' or '.join(old)}"

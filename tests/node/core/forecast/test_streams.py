@@ -15,6 +15,7 @@ USUAL_RECORDS = [{"id": 1, "total": 2.5}, {"id": 2, "total": 3, "note": "x"}] * 
         ([{"id": 1, "total": None}], []),
         ([{"id": 1, "total": 1, "gift": True}, {"id": 2, "total": 1}], []),
         ([{"id": 1, "sum": 2}], ["total is gone, sum is new"]),
+        ([{"id": 1, "sum": 2, "_changed_at": "2026-01-01"}], ["total is gone, sum is new"]),
         ([{"id": "1", "total": 2}], ["id is text instead of a number"]),
         ([{str(n): n for n in range(1000)}], []),
     ],
