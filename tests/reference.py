@@ -44,9 +44,14 @@ EXPLAINED = (
     r"\A.*?(?=\*\*Commands\*\*)",
     r"\n\*\*Connection\*\*:\n.*?(?=\n#|\Z)",
     r"\n\* `--output, -o CHOICE`[^\n]*",
-    r"\n\*\*Parameters\*\*:\n(?=\n+#|\n*\Z)",
+    r"\n\* `ID`: The task: its id[^\n]*",
+    r"(?<=`): (Do not ask for confirmation|The tenant of a task that is given by name)\.(?=\n)",
+    r"(?<=\n)\*\*Commands\*\*:\n\n(\* [^\n]*\n)+",
+    r"\*\*(Arguments|Parameters)\*\*:\n",
+    r"\s+For example:(?=\n)",
+    r' \*\[default: ""\]\*',
 )
-"""Parts of the generated help that docs/commands.md says once: the title, how to choose a node, the output."""
+"""Parts of the help that docs/commands.md says once, such as how to choose a node, or that its layout shows."""
 TASK_FILTER = re.compile(r"^\* `--[^`]+`: Tasks\b.*\n", re.MULTILINE)
 """The help of an option that selects tasks. docs/commands.md lists those that several commands share once."""
 STORE_TABLES = frozenset(STORE_OPTIONS.values())
@@ -325,7 +330,8 @@ def _render_commands() -> str:
         text = build_app([]).generate_docs()
     for pattern in EXPLAINED:
         text = re.sub(pattern, "", text, flags=re.DOTALL)
-    return _link_task_filters(text)
+    text = re.sub(r"(?m)^(\* .*\n(?:    .*\n)*)\n+(?=\* )", r"\1", text)  # arguments and options form one list
+    return _link_task_filters(re.sub(r"\n{3,}", "\n\n", text))
 
 
 def _link_task_filters(text: str) -> str:

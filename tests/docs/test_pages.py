@@ -44,11 +44,40 @@ MODES = {"incremental": {"field": "at"}, "range": {"field": "at", "from": "2013-
 FIELDS = {"types": {"price": "number", "sold": "date"}, "mask": {"email": "hash"}}
 """Some examples of single keys need these beside them."""
 
-NEW_MAIL = '''
+GUIDE_TESTS = '''
+import pytest
+
+from collect_node.plugin import CollectRequest, RecordsRefused, SinkContext
+from collect_node.plugin.testing import make_context
+
+
+def test_typed_sources() -> None:
+    for name, records in SHOP.items():
+        request = CollectRequest(task="task", run="run", stream=name)
+        asyncio.run(check_source(ShopSource, PluginOptions(), request=request, expected=records))
+    assert len(asyncio.run(check_source(NumberSource, PluginOptions()))) == 100
+
+
+def test_table(tmp_path: Path) -> None:
+    sink = TableSink()
+    asyncio.run(sink.initialize(make_context(JournalOptions(path="orders"), roots=FolderRoots(tmp_path))))
+    asyncio.run(sink.open(SinkContext(task="task", run="run", shard="0")))
+    asyncio.run(sink.write(Batch("orders", SHOP["orders"], None, 2, schema=SCHEMAS["orders"])))
+    with pytest.raises(RecordsRefused, match="would be rounded"):
+        asyncio.run(sink.write(Batch("orders", [{"id": 3, "total": "1.005"}], 2, 3, schema=SCHEMAS["orders"])))
+    assert len((tmp_path / "orders/0/rows.jsonl").read_text().splitlines()) == 2
+
+
+def test_changed_values(tmp_path: Path) -> None:
+    sink, counts = ShortJournalSink(), []
+    context = make_context(JournalOptions(path="journal"), roots=FolderRoots(tmp_path))
+    asyncio.run(sink.initialize(msgspec.structs.replace(context, count_changed_values=lambda *c: counts.append(c))))
+    asyncio.run(sink.write(Batch("", [{"subject": "x" * 21}, {"subject": "x"}], None, 2)))
+    assert counts == [("subject", "a text was cut to 20 characters", 1)]
+
 
 def test_new_mail(tmp_path: Path) -> None:
-    """The page leaves this one out: it shows nothing new to a reader."""
-    from collect_node.plugin import CollectRequest, Since
+    from collect_node.plugin import Since
 
     test_mail(tmp_path)
     request = CollectRequest(task="t", run="r", mode="incremental", since=Since("", 15))
@@ -57,6 +86,7 @@ def test_new_mail(tmp_path: Path) -> None:
     )
     assert [record["subject"] for record in found] == ["15", "16", "17", "18", "19"]
 '''
+"""More tests for the plugins of the guide. The page leaves them out, because they show nothing new to a reader."""
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
@@ -121,7 +151,7 @@ def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
 def test_the_plugins_of_the_guide_keep_the_contract(tmp_path: Path) -> None:
     """Its Python blocks are one module, with tests of its own."""
     code = "\n\n".join(read_blocks(DOCS / "writing-plugins.md", "python"))
-    (tmp_path / "test_guide.py").write_text(code + NEW_MAIL)
+    (tmp_path / "test_guide.py").write_text(code + GUIDE_TESTS)
     command = [
         sys.executable,
         "-m",

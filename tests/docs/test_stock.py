@@ -38,7 +38,7 @@ BLOCKS = {
     ("resources.md", "python"): 1,  # test_service.py
     ("stores.md", "sql"): 1,  # test_tasks.py
     ("warehouses.md", "sql untested"): 3,  # the page says that nothing runs them
-    ("writing-plugins.md", "python"): 13,  # test_pages.py
+    ("writing-plugins.md", "python"): 12,  # test_pages.py
     ("writing-plugins.md", "toml pyproject"): 2,  # below
 }
 FILES = (
