@@ -44,7 +44,7 @@ MODES = {"incremental": {"field": "at"}, "range": {"field": "at", "from": "2013-
 FIELDS = {"types": {"price": "number", "sold": "date"}, "mask": {"email": "hash"}}
 """Some examples of single keys need these beside them."""
 
-GUIDE_TESTS = '''
+GUIDE_TESTS = """
 import pytest
 
 from collect_node.plugin import CollectRequest, RecordsRefused, SinkContext
@@ -85,7 +85,7 @@ def test_new_mail(tmp_path: Path) -> None:
         check_source(NewMailSource, MailOptions(path="inbox.mbox"), roots=FolderRoots(tmp_path), request=request)
     )
     assert [record["subject"] for record in found] == ["15", "16", "17", "18", "19"]
-'''
+"""
 """More tests for the plugins of the guide. The page leaves them out, because they show nothing new to a reader."""
 
 
