@@ -11,7 +11,6 @@ from collect_node.plugin.errors import Permanent, Retryable
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin.remedies import Phrase, SetOption
 from collect_node.plugin.types import Field
-from collect_node.plurals import format_count
 
 RESERVED_NAME = "the name is reserved, so it was stored as {}"
 """What the user is told after `rename_reserved_field`."""
@@ -173,7 +172,7 @@ def explain_kept_rows(place: str) -> str:
 
 def explain_missed_deletes(place: str, rows: int, remedy: str) -> str:
     """Return the warning of a sink whose first run with `on_delete` has left rows that its source does not have."""
-    count = format_count(rows, "row")
+    count = "1 row" if rows == 1 else f"{rows:,} rows"
     return (
         f"{place} keeps {count} that this source lacks: on_delete spares other writers' rows, and those "
         f"gone before it was set; delete the latter, or if nothing else writes there, {remedy}"
