@@ -14,7 +14,6 @@ from collect_node import AsyncClient
 from tests.page.test_overview import execute_sql
 from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
 from tui import watcher
-from tui.app import open_watchers
 from tui.frame import render_frame
 from tui.view import HISTORY_LENGTH, Snapshot, UiState
 
@@ -50,7 +49,7 @@ async def test_top_shows_all_nodes_at_work(tmp_path: Path, postgresql_logical: s
     async with (
         Mesh(tmp_path, NODES, place=lambda _: LAN_SETUP) as mesh,
         mesh.nodes[0].open_client() as client,
-        open_watchers([watcher.Mesh("mesh", (mesh.nodes[0].url,), None)]) as (top,),
+        watcher.open_watchers([watcher.Mesh("mesh", (mesh.nodes[0].url,), None)]) as (top,),
     ):
         for name in ("shop", "warehouse"):
             await execute_sql(f"{postgresql_logical}/postgres", f"CREATE DATABASE top_{name}")
