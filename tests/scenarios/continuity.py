@@ -19,7 +19,7 @@ def select_rows(place: str, table: str) -> list[tuple[Any, ...]]:
         with connect_session(place) as session:
             return [tuple(row) for row in session.run(SELECT.format(table))]
     if place.endswith("/"):
-        return duckdb.sql(SELECT.format(f"'{place}{table}/*.parquet'")).fetchall()
+        return duckdb.execute(SELECT.format(f"'{place}{table}/*.parquet'")).fetchall()
     return (query_sqlite if place.endswith(".db") else query_file)(Path(place), SELECT.format(table))
 
 
