@@ -69,7 +69,7 @@ nav:
           - Many hosts: guides/many-hosts.md
           - Sites behind firewalls: sites.md
           - Airflow and dbt: guides/airflow-and-dbt.md
-          - Query from a warehouse: guides/warehouses.md
+          - Load a warehouse: guides/warehouses.md
       - Topics:
           - Copy with one command: copy.md
           - Connections: connections.md

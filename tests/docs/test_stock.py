@@ -38,6 +38,7 @@ BLOCKS = {
     ("resources.md", "python"): 1,  # test_service.py
     ("stores.md", "sql"): 1,  # test_tasks.py
     ("warehouses.md", "sql untested"): 3,  # the page says that nothing runs them
+    ("warehouses.md", "toml dlt"): 2,  # tests/interop/check_dlt.py
     ("writing-plugins.md", "python"): 12,  # test_pages.py
     ("writing-plugins.md", "toml pyproject"): 2,  # below
 }
@@ -45,6 +46,7 @@ FILES = (
     r"(__init__|demo|demo_sites|nodes|bars)\.py",  # make demo demo-sites
     r"helpdesk\.py",  # test_tutorials.py
     r"(airflow_dag|dagster_asset)\.py",  # make orchestrators
+    r"dlt_step\.py",  # make interop
     r"data/.*|.*README\.md",
     r"deploy/collect-node\.service",  # make install-test
     r"deploy/(Containerfile|compose\.yaml|kubernetes/(kustomization|network|nodes)\.yaml)",  # make deploy-test

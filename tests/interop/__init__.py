@@ -7,6 +7,7 @@ Each file `check_NAME.py` is a module of pytest, so a new one joins by its name,
     check_consumers  gives our change events to Flink and Iceberg, through Consumers.java
     check_databases  copies real databases into five kinds of sinks, and into their own empty schemas
     check_debezium   compares our change events with those of Debezium, and mirrors its topics
+    check_dlt        loads PostgreSQL through the example step for dlt, and kills that step
     check_migrations follows Wagtail through all its migrations, and counts the tables that are loaded again
     check_spark      lets Spark read our Parquet files and lake tables, and reads those of Spark
     check_sqlalchemy writes JSON into MySQL through SQLAlchemy
