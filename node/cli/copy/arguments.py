@@ -527,7 +527,7 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
         return (*tables, "query" if arguments.query else stem)[0]
     schema, tables = _choose_schema(source, arguments) if option == "table" else (arguments.schema, tables)
     source |= {"schema": schema} if schema else {}
-    if len(tables) == 1 and not is_stream_pattern(tables[0]):
+    if len(tables) == 1 and not (is_stream_pattern(tables[0]) or _needs_table_rules(task["sink"], arguments)):
         source[option] = tables[0]
         return tables[0]
     if get_traits(source).has_dialect:
@@ -537,6 +537,14 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
     if tables:
         task["streams"] = {"*": {"skip": True}} | {name: {"skip": False} for name in tables}
     return STREAM_PLACEHOLDER
+
+
+def _needs_table_rules(sink: Table, arguments: CopyArguments) -> bool:
+    """Check for `--set streams.…`. A single table is then selected like several, unless that changes its place."""
+    traits = get_traits(sink)
+    is_folder = traits.is_file or (traits.is_lake and arguments.sink.endswith("/"))
+    takes_several = bool(is_folder or find_table_option(sink["plugin"])) and not _takes_one_table(sink, arguments)
+    return takes_several and any(setting.startswith("streams.") for setting in arguments.settings)
 
 
 def _choose_schema(source: Table, arguments: CopyArguments) -> tuple[str, tuple[str, ...]]:

@@ -704,9 +704,24 @@ class Copier:
         replaced = [
             sink for sink in self._list_sinks() if replaces or (sink.is_always_replaced and not sink.has_cursor)
         ]
+        await self._protect_cursors(replaced)
         if not only and any(sink.content.is_foreign for sink in replaced):
             await self._inspect_task(InspectJob(take_over=True, keeps_rows=not replaces))
         return decisions
+
+    async def _protect_cursors(self, replaced: Sequence[InspectedSink]) -> None:
+        """Refuse empty files now. The run would do so too, but only after it has voided the cursors in these sinks."""
+        spec = self._job.task.spec
+        if not get_traits(spec.source).is_file or spec.targets:
+            return
+        shared = [
+            sink
+            for sink in replaced
+            if sink.can_replace and sink.content.has_records
+            if sink.content.history.others or (sink.identity and sink.identity.keeps_rows)
+        ]
+        if names := [stream.name for stream in self._streams if any(sink in shared for sink in stream.sinks)]:
+            await self._inspect_task(InspectJob(needs_rows=names))
 
     def _abandon_open_run(self) -> list[Command]:
         request = self._node.open_task().live_task.find_next_request()
@@ -801,6 +816,8 @@ class Copier:
             reason = next((stream.error for stream in task.streams if stream.error), None) or task.reason
             raise CopyFailed(reason or f"the copy was {task.state}", code, fault=task.last_fault)
         self._deliver_files(is_empty=self._check_empty_file(task))
+        with contextlib.suppress(OSError):  # it only serves a hint
+            job.name_mark.write_text(job.folder.name)
         self._has_written_rows |= bool(task.run and task.run.records.written)
         for row in task.streams:
             shown = self._shown_warnings.get(row.name, [])

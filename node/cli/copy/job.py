@@ -108,7 +108,10 @@ class CopyJob:
 
     @property
     def name_mark(self) -> Path:
-        """An empty file that tells `--save` that a sink may know the copy by its present name."""
+        """A file that tells `--save` that a sink may know the copy by its present name.
+
+        It names the state folder of the last call that has succeeded, which is a digest of its options.
+        """
         return files.locate_state_folder() / "names" / str(self.task.name)
 
     @property

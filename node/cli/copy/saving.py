@@ -95,8 +95,8 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path, takeov
     return [*(f"  - {step}" for step in dict.fromkeys(steps)), *([CONNECTION_HINT] if private_hosts else [])]
 
 
-def list_takeover_steps(job: CopyJob, registry: Registry, name: str) -> list[str]:
-    """Say what becomes of the rows that the command has copied. `name`: that of the task."""
+def list_takeover_steps(job: CopyJob, registry: Registry, name: str, tenant: str | None) -> list[str]:
+    """Say what becomes of the rows that the command has copied. `name`, `tenant`: those of the task."""
     from node.execution.jobs.source_identity import can_keep_bookmarks  # it imports the node
 
     spec = job.task.spec
@@ -105,6 +105,15 @@ def list_takeover_steps(job: CopyJob, registry: Registry, name: str) -> list[str
             (
                 "Another task file here has the name by which the sink knows this copy. So load the sink again under "
                 f"the new name: repeat the command with --set name={name}, and without --save"
+            )
+        ]
+    if tenant not in (None, job.task.tenant):
+        return [f"Give the task a sink of its own: the tenant {tenant} cannot take over the rows of a command"]
+    if job.name_mark.read_text() != job.folder.name:
+        return [
+            (
+                "If the sink has rows of an earlier call, run this command without --save, and then save it again. "
+                "A task takes over only a finished copy with the same options"
             )
         ]
     steps = []
@@ -120,7 +129,7 @@ def list_takeover_steps(job: CopyJob, registry: Registry, name: str) -> list[str
     elif spec.source.get("temporary_slot"):
         effect = "loads all tables again, because the command ran without --keep-slot"
     elif not (can_keep_bookmarks(spec, registry) or registry.get_source(spec.source["plugin"]).captures_changes):
-        effect = "starts from the beginning, because the sink does not have the state of this copy"
+        effect = "starts from the beginning and may need --full-refresh, because the sink has no state of this copy"
     elif spec.incremental and hides_cursor(spec, "") and not list_mask_secrets(list_all_transforms(spec)):
         effect = (
             "cannot continue from a hidden cursor without a mask_key: an upsert reads all rows again, and an append "

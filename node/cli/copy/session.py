@@ -425,7 +425,7 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
     has_run = job.name_mark.exists()
     recorded = job.task.name if has_run or job.task.spec.mode == "incremental" else None  # it may run on another host
     name = draft.table["name"] if job.is_named else choose_task_name(file, recorded)
-    takeover = list_takeover_steps(job, registry, name) if has_run else []
+    takeover = list_takeover_steps(job, registry, name, draft.table.get("tenant")) if has_run else []
     if name != draft.table["name"]:
         arguments = dataclasses.replace(arguments, settings=(*arguments.settings, f'name="{name}"'))
         draft, job = _prepare_saved_task(arguments, connections, registry)

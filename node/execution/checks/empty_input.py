@@ -7,16 +7,20 @@ The check runs just before a run or one of its streams is published, and only if
 whether there are rows to lose, so it also holds for a task without a history, such as that of `collect copy`.
 """
 
-from collect_node.plugin import Permanent, Verifiable
+import contextlib
+
+from collect_node.plugin import Permanent, Source, Verifiable
 from collect_node.plugin.remedies import SetOption
 from collect_node.plurals import format_count
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import JobCounts
+from node.execution.checks.shared_names import read_first_records
 from node.execution.checks.subjects import FinishedRun
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.spec.effective import deletes_rows
 from node.spec.streams import has_placeholder
+from plugins.files.stores.inputs import NoMatchingFile
 from plugins.registry import PluginRegistry
 
 EMPTY_INPUT = "empty-input"
@@ -39,8 +43,12 @@ def explain_empty_result(spec: TaskSpec, registry: PluginRegistry, counts: JobCo
         )
     if counts.skipped or trusts_empty_input(spec, registry):
         return ""
+    return _explain_kept_result("is empty")
+
+
+def _explain_kept_result(problem: str) -> str:
     return (
-        "the input is empty, so the earlier result stays. Correct the input and run it again, or "
+        f"the input {problem}, so the earlier result stays. Correct the input and run it again, or "
         f"{SetOption('expect.records', 0)} if it may be empty"
     )
 
@@ -52,6 +60,17 @@ async def refuse_empty_result(run: FinishedRun) -> None:
         for index in range(len(facts.spec.sink)):
             if await _would_lose_rows(run.plugins, index):
                 raise Permanent(reason, code=EMPTY_INPUT)
+
+
+async def refuse_empty_files(plugins: JobPlugins, source: Source) -> None:
+    """Raise Permanent if the files of a stream have no row. A copy asks this before it discards cursors."""
+    facts = plugins.facts
+    with contextlib.suppress(NoMatchingFile):
+        if trusts_empty_input(facts.spec, facts.registry) or await read_first_records(
+            plugins, source, facts.stream_name
+        ):
+            return
+    raise Permanent(_explain_kept_result("is empty or has no usable row"), code=EMPTY_INPUT)
 
 
 async def _would_lose_rows(plugins: JobPlugins, index: int) -> bool:

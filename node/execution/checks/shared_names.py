@@ -199,15 +199,16 @@ class _NameSearch:
         schema = (await source.describe_stream(table)).schema
         if all(self._binder.has_closed_schema(table, use, schema) for use in self._binder.describe_stream(table).uses):
             return Batch(table, [], None, None, schema=schema)
-        return await self._read_first_records(source, table) or Batch(table, [], None, None, schema=schema)
+        return await read_first_records(self._plugins, source, table) or Batch(table, [], None, None, schema=schema)
 
-    async def _read_first_records(self, source: Source, table: str) -> Batch | None:
-        key = self._facts.job.key
-        request = CollectRequest(task=key.task, run=key.run, stream=table, hints={"shards": 1})
-        for shard in await source.plan(request):
-            if batch := await _read_first_batch(source, replace(request, schema=source.schema), shard):
-                return batch
-        return None
+
+async def read_first_records(plugins: JobPlugins, source: Source, table: str) -> Batch | None:
+    key = plugins.facts.job.key
+    request = CollectRequest(task=key.task, run=key.run, stream=table, hints={"shards": 1})
+    for shard in await source.plan(request):
+        if batch := await _read_first_batch(source, replace(request, schema=source.schema), shard):
+            return batch
+    return None
 
 
 async def _read_first_batch(source: Source, request: CollectRequest, shard: ShardPlan) -> Batch | None:

@@ -20,6 +20,7 @@ from collect_node.plugin.bookmarks import decode_bookmarks
 from collect_node.plugin.copies import CopyContext, RowSelection
 from collect_node.plugin.data import SinkContent, list_batch_fields
 from node.core.protocol.jobs import BookmarkDraft
+from node.execution.checks.empty_input import refuse_empty_files
 from node.execution.host.change_rules import build_change_context, locate_change_sink
 from node.execution.host.facts import JobFacts
 from node.execution.host.job_calls import JobCall
@@ -142,6 +143,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
         bookmarks: Read them, if the sink keeps any. See `draft_bookmarks` for `is_named` and `is_piped`.
         request: See `read_saved_log`.
         replaced: See `RunPlanner.choose_streams`.
+        needs_rows: Fail if the input of one of these streams is empty.
 
     """
 
@@ -160,6 +162,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
     is_piped: bool = False
     request: str = ""
     replaced: list[str] = []
+    needs_rows: list[str] = []
 
 
 class TaskInspector:
@@ -190,6 +193,9 @@ class TaskInspector:
                     if collects_several_streams(self._facts, source):
                         return Inspection([], awaits_files=True)
             streams = await self._list_streams(source)
+            for stream in streams:
+                if stream.facts.stream_name in call.needs_rows:
+                    await refuse_empty_files(stream, source)
             if call.bookmarks and can_keep_bookmarks(self._facts.spec, self._facts.registry):
                 drafts = await draft_bookmarks(
                     self._plugins, source, streams, is_named=call.is_named, is_piped=call.is_piped

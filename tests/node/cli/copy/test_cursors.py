@@ -17,7 +17,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from collect_node.schema.copy import CopyResult
-from tests.node.cli.copy.conftest import COMMAND, locate_state, read_result
+from tests.node.cli.copy.conftest import COMMAND, locate_state, read_error, read_result
 from tests.node.cli.copy.test_follow import wait_for
 from tests.node.cli.copy.test_servers import create_database, run_psql
 
@@ -162,6 +162,30 @@ def test_a_job_with_the_same_name_does_not_stop_on_delete() -> None:
     run_sql("shop.db", "DELETE FROM orders WHERE id = 1")
     read_result("shop.db", *sink, "--set", "sink.on_delete=delete")
     assert read_ids() == [2, 3, 9]
+
+
+@pytest.mark.parametrize("file", ["other.csv", "shop.csv"])
+def test_a_replacement_by_an_empty_file_keeps_the_cursors(file: str) -> None:
+    read_result(*APPEND)
+    Path(file).write_text("id,version,email\n")
+    replacement = (file, "dwh.db", "--table", "orders", "--write-mode", "replace", "--yes")
+    assert read_error(*replacement)[0] == "empty-input"
+    add_row(4)
+    expect_rows(copy_in_container(*APPEND), 1)
+    assert read_ids() == [1, 2, 3, 4]
+    Path(file).write_text("id,version,email\n9,9,x\n")
+    read_result(*replacement)
+    assert read_ids() == [9]
+
+
+def test_the_settings_of_a_table_hold_when_it_is_copied_alone() -> None:
+    add_row(1, "items")
+    alone = (*ORDERS, "--set", "streams.orders.cursor=id", "--set", "streams.orders.mode=append")
+    expect_rows(read_result(*alone, "--table", "items"), 4)
+    add_row(4, version=1)
+    add_row(2, "items")
+    expect_rows(read_result(*alone), 1)
+    assert (read_ids(), read_ids("items")) == ([1, 2, 3, 4], [1])
 
 
 def test_a_job_without_a_bookmark_takes_the_cursor_of_its_state_folder() -> None:
