@@ -35,6 +35,7 @@ from plugins.traits import get_traits
 from state.facts import SinkSettings, StreamPlan
 
 REPEATED_ROWS = "each run appends all its rows again"
+REPLACED_INBOX = "each run replaces its copy, so keep all files in their folder, or their rows are lost"
 MAX_PATH_NAME_BYTES = 200
 """Bytes of a stream's name in a path. File systems allow 255, and a sink may add a prefix or a suffix."""
 _POSITION = "\0"
@@ -126,6 +127,13 @@ def uses_position(spec: TaskSpec, rule: StreamSpec, registry: PluginRegistry) ->
     return resumes and spec.mode == "incremental" and rule.mode not in ("full", "replace")
 
 
+def _reads_inbox(spec: TaskSpec, rule: StreamSpec, source: type[Source]) -> bool:
+    """Check whether a stream comes from files that may be moved away once they are loaded, so that it must add rows."""
+    path = str(spec.source.get("path"))
+    has_many_files = source.tracks_changes and is_stream_pattern(path) and not path.startswith(("http://", "https://"))
+    return has_many_files and spec.mode == "incremental" and rule.mode not in ("full", "replace")
+
+
 def describe_missing_field(field: str) -> str:
     if field == _POSITION:
         return 'copied in full, because the source declares no cursor; if it has one, set mode = "incremental" for it'
@@ -186,6 +194,11 @@ def choose_stream_settings(
     tables = [(registry.get_sink_traits(table), _drop_default_mode(spec, table, registry)) for table in spec.sink]
     keys = [choose_sink_key(table, key, stream, rule, steps, several=bool(name)) for _, table in tables]
     rereads = bool(field) and not issubclass(source, ReadsOffsets)
+    if name and _reads_inbox(spec, rule, source):
+        rereads &= all(keys)
+        if was_replaced or warnings:
+            warnings.append(REPLACED_INBOX)
+        field = "" if REPLACED_INBOX in warnings else field or _POSITION
     modes = [_choose_sink_mode(sink, table, rule, incremental=rereads) for sink, table in tables]
     if lacking := [index for index, mode in enumerate(modes) if mode == "upsert" and not keys[index]]:
         required = any((rule.mode or spec.sink[index].get("mode")) == "upsert" for index in lacking)

@@ -48,6 +48,7 @@ from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
 from plugins.capabilities import HasReferences, ReadsOffsets, ReadsSmallStreams, References
+from plugins.files.stores.inputs import NoMatchingFile
 from plugins.options.decoding import suggest_nearest_name
 from plugins.tables.names import matches_name
 from state.facts import StreamPlan, StreamProfile, StreamState, make_publish_key, make_shard_key
@@ -168,7 +169,12 @@ class RunPlanner:
         """
         job = self._facts.job
         chosen = []
-        names = await source.list_streams()
+        try:
+            names = await source.list_streams()
+        except NoMatchingFile:
+            if job.mode != "incremental" or job.replaces:
+                raise
+            return _plan_empty_inbox(job.stream_states)
         unmatched = find_unmatched_patterns(self._facts, names)
         await bind_shared_names(self._plugins, names)
         labels = assign_stream_labels(self._plugins, names)
@@ -458,6 +464,12 @@ def _keep_published_settings(facts: JobFacts, stream: StreamPlan, before: Stream
 def _is_required_stream(facts: JobFacts, name: str) -> bool:
     """Only a table that is skipped, or that a pattern selects, may disappear."""
     return not (streams.is_stream_pattern(name) or streams.merge_stream_rules(facts.spec, name).skip)
+
+
+def _plan_empty_inbox(states: Mapping[str, StreamState]) -> list[StreamPlan]:
+    """Skip the sheets of earlier files. A plan must name a stream, or it would count as that of a single one."""
+    names = [name for name, state in states.items() if name and state.plan.sinks] or ["*"]
+    return [replace(_recall_stream(name, states.get(name)), status="skipped") for name in names]
 
 
 def _recall_stream(name: str, state: StreamState | None) -> StreamPlan:

@@ -45,7 +45,7 @@ from plugins.files.formats.sequence import Items, SequenceReader, SequenceSource
 from plugins.files.reading.shards import Segment, spread_evenly
 from plugins.files.reading.source import FileOptions, FilterFactory
 from plugins.files.stores.compression import detect_codec
-from plugins.files.stores.inputs import InputFile
+from plugins.files.stores.inputs import InputFile, NoMatchingFile
 
 PARSE_TIMEOUT = 900.0
 """Seconds. A sheet of the largest size that fits into memory takes about a minute."""
@@ -306,7 +306,9 @@ class ExcelSource(SequenceSource[ExcelOptions]):
 
     async def describe_stream(self, name: str) -> Stream:
         self._select_sheet(name)
-        return Stream(name=name, schema=await asyncio.to_thread(self._discover_schema))
+        with contextlib.suppress(NoMatchingFile):  # the plan decides whether an inbox may be empty
+            return Stream(name=name, schema=await asyncio.to_thread(self._discover_schema))
+        return Stream(name=name)
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         self._select_sheet(request.stream)

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import openpyxl
 import pyarrow.csv
 import pyarrow.parquet as pq
 import pytest
@@ -138,7 +139,7 @@ def test_a_task_takes_over_a_refreshed_copy_that_appends() -> None:
     read_result(*copy)
     read_result(*copy, "--full-refresh", "--yes")
     change_shop("once.db", "UPDATE orders SET id = 2")
-    collect("copy", *copy, "--save", "once.toml")
+    assert "continues where" in collect("copy", *copy, "--save", "once.toml")
     collect("submit", "once.toml", "--wait")
     assert read_rows("once-copy.db", "orders") == [(1, 1), (2, 1)]
     assert "has taken over" in collect("copy", *copy, code=1)
@@ -148,10 +149,40 @@ def test_a_task_with_another_filter_does_not_take_the_cursor() -> None:
     change_shop("other.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY, version); INSERT INTO orders VALUES (1, 1)")
     copy = ("other.db", "other-copy.db", "--table", "orders", "--incremental", "id")
     read_result(*copy)
-    collect("copy", *copy, "--where", "id > 0", "--save", "other.toml")
+    for change in (("--set", "tenant=acme"), ("--where", "id > 0")):
+        assert "continues where" not in collect("copy", *copy, *change, "--save", "other.toml", "--yes")
     assert "another task with the same name" in collect("submit", "other.toml", "--wait", code=1)
     collect("task", "delete", "other", "--yes")
     assert read_result(*copy).warnings == []
+
+
+def test_a_task_gets_the_name_that_its_command_has_taken() -> None:
+    change_shop("pair.db", "CREATE TABLE t (id INTEGER PRIMARY KEY, version); INSERT INTO t VALUES (1, 1), (2, 2)")
+    copy = ("pair.db", "pair-copy.db", "--table", "t", "--incremental", "version", "--key", "id", "--where")
+    read_result(*copy, "id = 1")
+    read_result(*copy, "id > 1")
+    change_shop("pair.db", "UPDATE t SET id = 3, version = 3 WHERE id = 2")
+    assert "continues where" in collect("copy", *copy, "id > 1", "--save", "pair.toml")
+    collect("submit", "pair.toml", "--wait")
+    assert read_rows("pair-copy.db", "t") == [(1, 1), (2, 2), (3, 3)]
+
+
+def test_a_task_waits_for_workbooks_in_an_empty_inbox() -> None:
+    Path("books").mkdir()
+    settings = ("--set=mode=incremental", "--set=source.min_age=0", "--set=schedule=every 24h")
+    follow_steps("books/*.xlsx", "books.db", *settings, "--save", "books.toml")
+    for day in (1, 2):
+        book = openpyxl.Workbook()
+        for sheet in map(book.create_sheet, "ab"):
+            sheet.append(["id", "version"])
+            sheet.append([day, day])
+        book.save(f"books/{day}.xlsx")
+        collect("run", "books", "--wait")
+        Path(f"books/{day}.xlsx").unlink()
+        assert "warning" not in collect("run", "books", "--wait").lower()
+    collect("run", "books", "--full-refresh", "--yes", "--wait", code=1)
+    collect("task", "delete", "books", "--yes")
+    assert read_rows("books.db", "a") == read_rows("books.db", "b") == [(1, 1), (2, 2)]
 
 
 def test_the_steps_start_a_node_and_allow_both_hosts_in_one_line() -> None:

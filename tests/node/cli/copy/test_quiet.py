@@ -42,18 +42,25 @@ def test_an_empty_inbox_is_no_error(options: tuple[str, ...]) -> None:
     assert run_sql("copy.db", "SELECT id FROM t ORDER BY id") == [(1,), (2,)]
 
 
-def test_an_inbox_of_workbooks_may_be_empty() -> None:
-    arguments = ("in/**/*.xlsx", "copy.db", *INBOX)
+@pytest.mark.parametrize("options", [(), ("--incremental", "id"), ("--table", "Sheet", "--incremental", "id")])
+def test_an_inbox_of_workbooks_may_be_empty(options: tuple[str, ...]) -> None:
+    arguments = ("in/**/*.xlsx", "copy.db", *INBOX, *options)
     assert "no such file" in read_error(*arguments, code=2)[1]
     Path("in").mkdir()
     book = openpyxl.Workbook()
     for row in (["id"], [1]):
         book.worksheets[0].append(row)
+    book.copy_worksheet(book.worksheets[0])
     book.save("in/a.xlsx")
     read_result(*arguments)
     Path("in/a.xlsx").unlink()
     assert read_result(*arguments).warnings == []
-    assert run_sql("copy.db", "SELECT id FROM Sheet") == [(1,)]
+    book.worksheets[0]["A2"] = 2
+    book.save("in/b.xlsx")
+    read_result(*arguments)
+    shutil.rmtree(locate_state())
+    read_result(*arguments)
+    assert run_sql("copy.db", "SELECT id FROM Sheet") == [(1,), (2,)]
 
 
 @pytest.mark.parametrize("sink", ["lake/", "copy.duckdb"])
