@@ -18,6 +18,10 @@ _NEVER_PUBLISHED = (
     'source.idle_timeout: with "never" the run does not end, and files become visible only at the end of a run; '
     'remove idle_timeout, and set a schedule, such as schedule = "every 1m"'
 )
+_NEVER_APPENDED = (
+    'source.idle_timeout: with "never" the run does not end, and appended rows become visible only at the end of a '
+    'run; set sink.key to upsert them, or remove idle_timeout and set a schedule, such as schedule = "every 1m"'
+)
 
 
 def check_streams(
@@ -42,8 +46,11 @@ def check_streams(
         if not problems.has_error_at(pointer := "/sink" if single else f"/sink/{index}"):
             sinks.append(sink := plugins.registry.get_sink_traits(table))
             is_file = sink.has(WritesFiles)
-            if spec.source.get("idle_timeout") == "never" and is_file and not source.captures_changes:
-                problems.hints.append(_NEVER_PUBLISHED)
+            if spec.source.get("idle_timeout") == "never" and not source.captures_changes:
+                if is_file:
+                    problems.hints.append(_NEVER_PUBLISHED)
+                elif sink.stages_runs and table.get("mode") != "upsert":
+                    problems.hints.append(_NEVER_APPENDED)
             _check_own_tables(spec, table, plugins, pointer, problems)
             _check_temporary_slot(spec, sink, problems)
             if (

@@ -179,3 +179,13 @@ def test_a_bulk_submit_checks_each_line() -> None:
 
 def test_a_stored_task_with_such_an_option_still_runs() -> None:
     assert decode_options(REGISTRY.get_source("csv").Options, {"path": "x.csv", "member": "*"}).member == "*"
+
+
+@pytest.mark.parametrize(
+    ("sink", "is_hidden"),
+    [(CSV, True), (SQLITE, True), (SQLITE | {"key": ["id"]}, False), ({"plugin": "discard"}, False)],
+)
+def test_an_endless_run_warns_if_its_rows_would_never_be_visible(sink: dict[str, Any], is_hidden: bool) -> None:
+    task = with_source(REDIS, plugin="redis-stream", key="events", idle_timeout="never") | with_sink(sink)
+    hints = make_checker().check_task_object(task | {"mode": "incremental"}).hints
+    assert any("visible only at the end" in hint for hint in hints) is is_hidden
