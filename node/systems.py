@@ -14,7 +14,8 @@ import msgspec
 from collect_node.plugin import System
 from plugins.entry_points import read_entry_points, read_name_and_version
 from plugins.files.stores.schemes import STORE_OPTIONS
-from plugins.registry import PluginInfo, format_plugin_error
+from plugins.maturity import ENVIRONMENTS
+from plugins.registry import PluginInfo, Registry, format_plugin_error
 
 ENTRY_POINTS = "collect_node.systems"
 FILE_SCHEMES = frozenset({"file", "delta", "iceberg", *STORE_OPTIONS})
@@ -95,6 +96,16 @@ def load_systems() -> SystemCatalog:
 @functools.lru_cache(maxsize=1)
 def _build_catalog(_path: tuple[str, ...]) -> SystemCatalog:
     return SystemCatalog()
+
+
+def describe_installation(registry: Registry) -> list[PluginInfo]:
+    """List the plugins, the systems that do not load, and the services and platforms. Imports every plugin."""
+    environments = [
+        PluginInfo(kind=kind, name=name, version="", maturity=mark.level, tested=mark.tested)
+        for kind, marks in ENVIRONMENTS.items()
+        for name, mark in marks.items()
+    ]
+    return [*registry.describe_all(), *load_systems().broken, *environments]
 
 
 def find_table_option(plugin: str) -> str:

@@ -21,6 +21,7 @@ from collect_node.launcher import INTERNAL_PACKAGES
 from collect_node.plugin import FollowsLog, Permanent, Plugin, Sink, SinkTraits, Source, Transform, WritesFiles
 from collect_node.plugin.base import find_fault
 from collect_node.plugin.data import OutputFiles
+from plugins import maturity
 from plugins.capabilities import BUFFER_SINK, CONVERSION_TRANSFORM
 from plugins.entry_points import rank_entry_point, read_all_entry_points, read_name_and_version
 from plugins.options.decoding import build_schema, find_nearest_name
@@ -51,7 +52,11 @@ class UnknownPlugin(Permanent):
 
 
 class PluginInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """One plugin as `/v1/plugins` shows it. `error`: why it is broken; most other fields are then empty."""
+    """One plugin as `/v1/plugins` shows it. `error`: why it is broken; most other fields are then empty.
+
+    `maturity`: stable, beta or experimental. `tested`: the reason for that. The kinds `service` and `platform` have
+    only these two and a name.
+    """
 
     kind: str
     name: str
@@ -64,6 +69,8 @@ class PluginInfo(msgspec.Struct, frozen=True, kw_only=True):
     reads_tables: bool = False
     options: dict[str, Any] = {}
     error: str | None = None
+    maturity: str | None = None
+    tested: str = ""
 
 
 class _Registration(msgspec.Struct):
@@ -208,7 +215,7 @@ class Registry:
     def has_loaded_only_own_plugins(self) -> bool:
         """Check whether all plugins that were used so far are part of collect-node."""
         used = (entry for entry in self._entries.values() if entry.loaded or entry.error)
-        return all(entry.loaded and entry.loaded.__module__.startswith("plugins.") for entry in used)
+        return all(entry.loaded and _is_built_in(entry.loaded) for entry in used)
 
     def list_versions(self) -> dict[str, str]:
         """Map `kind:name` to the version of every working plugin. A node announces this list."""
@@ -225,6 +232,7 @@ class Registry:
         version = self.get_version(kind, name)
         if plugin is None:
             return PluginInfo(kind=kind, name=name, version=version, error=entry.error)
+        mark = maturity.PLUGINS.get(name, maturity.UNTESTED) if _is_built_in(plugin) else maturity.UNTESTED
         return PluginInfo(
             kind=kind,
             name=name,
@@ -236,7 +244,13 @@ class Registry:
             inline=plugin.inline,
             reads_tables=issubclass(plugin, Source) and plugin.reads_tables,
             options=build_schema(plugin.Options),
+            maturity=mark.level,
+            tested=mark.tested,
         )
+
+
+def _is_built_in(plugin: type[Plugin]) -> bool:
+    return plugin.__module__.startswith("plugins.")
 
 
 def _load_plugin(kind: str, entry: _Registration) -> type[Plugin] | None:

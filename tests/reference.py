@@ -2,7 +2,7 @@
 
 A page marks such a part with the comments `<!-- generated: NAME -->` and `<!-- end -->`. `NAME` is "task",
 "commands", "node flags", "settings", "plugins", "capabilities", "stores", "types read", "types written",
-"source files", "sink files", or a kind and a name of a plugin, such as "sink csv".
+"source files", "sink files", "maturity service", "maturity platform", or the kind and name of a plugin: "sink csv".
 
 Options that several plugins or commands share are printed once, and the others link to that place.
 """
@@ -28,6 +28,7 @@ from node.config.config import read_example_config
 from node.services.catalog import SERVICES
 from plugins.duckdb import types as duckdb_types
 from plugins.files.stores.schemes import STORE_OPTIONS
+from plugins.maturity import ENVIRONMENTS
 from plugins.mongodb import types as mongodb_types
 from plugins.mysql import types as mysql_types
 from plugins.options.decoding import build_schema
@@ -113,6 +114,9 @@ def render_part(name: str) -> str:
             return _render_store_tables()
         case ["plugins"]:
             return _render_plugin_list()
+        case ["maturity", kind]:
+            marks = [(f"`{key}`", *mark) for key, mark in ENVIRONMENTS[kind].items()]
+            return _render_table((kind, "maturity", "tested"), marks)
         case [role, plugin]:
             return _render_plugin(role, plugin)
     raise ValueError(f"no part of the reference is called {name!r}")
@@ -260,13 +264,14 @@ def _render_plugin_list() -> str:
         (
             f"[`{info.name}`]({os.path.relpath(_find_page(f'{info.kind} {info.name}'), DOCS / 'plugins')})",
             info.kind,
+            str(info.maturity),
             _format_names(info.modes),
             info.effect or "",
             info.description,
         )
         for info in _describe_plugins()
     ]
-    return _render_table(("plugin", "is a", "modes", "each row", "does"), rows)
+    return _render_table(("plugin", "is a", "[maturity](#maturity)", "modes", "each row", "does"), rows)
 
 
 def _render_capabilities() -> str:
@@ -311,9 +316,13 @@ def _describe_plugin_tables(role: str, name: str) -> list[TableDoc]:
 
 def _render_plugin(role: str, name: str) -> str:
     options = _render_option_tables(f"{role} {name}", _describe_plugin_tables(role, name))
-    if name != "files" and (modes := _describe_plugin(role, name).modes):
-        return f"Modes: {_format_names(modes)}.\n\n{options}"
-    return options
+    if name == "files":
+        return options
+    info = _describe_plugin(role, name)
+    link = _relate_link("plugins/README.md#maturity", _find_page(f"{role} {name}"))
+    reason = f": tested {info.tested}" if info.maturity != "stable" else ""
+    modes = f" Modes: {_format_names(info.modes)}." if info.modes else ""
+    return f"[**{str(info.maturity).title()}**]({link}){reason}.{modes}\n\n{options}"
 
 
 def _format_names(names: Sequence[str]) -> str:

@@ -20,7 +20,7 @@ OVERVIEW = {
         "task": "Change, pause, retry, wait for, export or delete tasks.",
         "state": "Show, set or reset the cursor of an incremental task.",
         "secrets": "List, set and delete the passwords and keys that tasks use.",
-        "plugins": "List sources, sinks and transforms, and their options.",
+        "plugins": "List sources, sinks and transforms, their maturity and options.",
         "connectors": "Install Singer and Airbyte connectors, and show their options.",
         "alert": "List, acknowledge and silence alerts.",
     },

@@ -1,6 +1,7 @@
 """What all commands share: the options that choose a node, and the call to it."""
 
 import asyncio
+import os
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -11,7 +12,7 @@ from cyclopts import Group, Parameter
 
 from collect_node import AsyncClient, ProblemError, Unconfirmed, Unreachable
 from collect_node.client.connection import TIMEOUT
-from collect_node.client.contexts import ConnectionTarget, resolve_target, resolve_urls
+from collect_node.client.contexts import ConnectionTarget, get_current_context, resolve_target, resolve_urls
 from node.cli.failures import (
     FAILED,
     OK,
@@ -107,6 +108,11 @@ AtSite = Annotated[
 Output = Annotated[OutputFormat, Parameter(name=["-o", "--output"], help="Output format.")]
 Yes = Annotated[Flag, Parameter(name=["-y", "--yes"], help="Do not ask for confirmation.")]
 DEFAULT_ENDPOINT = Endpoint()
+
+
+def is_mesh_named(endpoint: Endpoint) -> bool:
+    """Check whether an option, the environment or the current context chooses the nodes."""
+    return endpoint != DEFAULT_ENDPOINT or bool(os.environ.get("COLLECT_URL") or get_current_context())
 
 
 def find_target(endpoint: Endpoint) -> ConnectionTarget:

@@ -96,7 +96,7 @@ class ClickHouseSinkOptions(ClickHouseOptions, kw_only=True):
 
 
 class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsCopies):
-    """Tables of ClickHouse. Tested against its engine (chdb), not against a server."""
+    """Tables of ClickHouse."""
 
     modes = frozenset({"upsert", "append", "replace"})
     operational_options = LOGIN | {"timeout"}

@@ -54,7 +54,7 @@ class ClickHouseSourceOptions(ClickHouseOptions, kw_only=True):
 
 
 class ClickHouseSource(Source[ClickHouseSourceOptions]):
-    """Tables and views of ClickHouse. Tested against its engine (chdb), not against a server."""
+    """Tables and views of ClickHouse."""
 
     declares_fields = True
     operational_options = LOGIN | {"timeout"}

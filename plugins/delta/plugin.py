@@ -23,14 +23,14 @@ class DeltaSinkOptions(LakeSinkOptions, kw_only=True):
 
 
 class DeltaSource(LakeSource[DeltaSourceOptions]):
-    """Delta Lake tables, in a folder, on S3 or in Azure. Tested against deltalake, SeaweedFS and Azurite."""
+    """Delta Lake tables, in a folder, on S3 or in Azure."""
 
     defining_options = frozenset({"path", "s3", "stream", "azure"})
     table_class = DeltaLakeTable
 
 
 class DeltaSink(LakeSink[DeltaSinkOptions]):
-    """Delta Lake tables, in a folder, on S3 or in Azure. Tested against deltalake, SeaweedFS and Azurite."""
+    """Delta Lake tables, in a folder, on S3 or in Azure."""
 
     defining_options = frozenset({"path", "s3", "partition", "types", "on_delete", "azure"})
     table_class = DeltaLakeTable

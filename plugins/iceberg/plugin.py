@@ -66,7 +66,7 @@ def _list_catalog_files(catalog: IcebergCatalog | None) -> Sequence[str]:
 
 
 class IcebergSource(_CatalogAccess, LakeSource[IcebergOptions]):
-    """Apache Iceberg tables, in a folder or on S3. Tested against pyiceberg, SeaweedFS and its REST catalog."""
+    """Apache Iceberg tables, in a folder or on S3."""
 
     defining_options = frozenset({"path", "s3", "stream", "catalog"})
     table_class = IcebergTable
@@ -86,7 +86,7 @@ class IcebergSource(_CatalogAccess, LakeSource[IcebergOptions]):
 
 
 class IcebergSink(_CatalogAccess, LakeSink[IcebergSinkOptions]):
-    """Apache Iceberg tables, in a folder or on S3. Tested against pyiceberg, SeaweedFS and its REST catalog."""
+    """Apache Iceberg tables, in a folder or on S3."""
 
     defining_options = frozenset({"path", "s3", "partition", "types", "on_delete", "catalog"})
     table_class = IcebergTable

@@ -106,7 +106,7 @@ class KafkaSinkOptions(KafkaOptions, kw_only=True):
 
 
 class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
-    """Messages to Kafka topics, in transactions. Tested against Apache Kafka."""
+    """Messages to Kafka topics, in transactions."""
 
     operational_options = LOGIN | {"partitions", "topic_config", "on_truncate", "value_schema"}
     defining_options = frozenset({"url", "topic", "state_topic", "format", "topic_prefix", "key_schema"})

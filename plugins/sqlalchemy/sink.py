@@ -59,7 +59,7 @@ class SqlAlchemySinkOptions(SqlAlchemyOptions, kw_only=True):
 
 
 class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable, ListsCopies):
-    """Tables of other SQL databases, through SQLAlchemy. Tested with Firebird."""
+    """Tables of other SQL databases, through SQLAlchemy."""
 
     modes = frozenset({"upsert", "append", "replace"})
     operational_options = frozenset({"allow_hidden_rows", "password", "timeout", "url.user"})

@@ -35,7 +35,7 @@ class SqlAlchemySourceOptions(SqlAlchemyOptions, kw_only=True):
 
 
 class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns):
-    """Tables and views of other SQL databases, through SQLAlchemy. Tested with Firebird."""
+    """Tables and views of other SQL databases, through SQLAlchemy."""
 
     declares_fields = True
     modes = frozenset({"full", "incremental"})

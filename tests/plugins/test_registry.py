@@ -5,8 +5,11 @@ import msgspec
 import pytest
 
 from collect_node.plugin import Batch, Permanent, PluginOptions, Sink
+from plugins import maturity
 from plugins.bench import BenchSource, DiscardSink
+from plugins.files.stores.schemes import STORE_OPTIONS
 from plugins.registry import Registry, UnknownPlugin
+from tests.reference import ROOT, load_project_plugins
 
 
 def make_entry_points(folder: Path, **entries: str) -> list[importlib.metadata.EntryPoint]:
@@ -95,3 +98,21 @@ def test_options_must_forbid_unknown_fields() -> None:
         Registry().add("source", "loose", type("Plugin", (BenchSource,), {"Options": loose}))
     with pytest.raises(ValueError, match="lacks commit, open"):
         Registry().add("sink", "incomplete", Incomplete)
+
+
+def test_every_built_in_plugin_and_store_is_marked() -> None:
+    infos = load_project_plugins(ROOT).describe_all()
+    assert {(info.name, (info.maturity, info.tested)) for info in infos} == {*maturity.PLUGINS.items()}
+    assert {*STORE_OPTIONS.values()} <= maturity.ENVIRONMENTS["service"].keys()
+    for marks in (maturity.PLUGINS, *maturity.ENVIRONMENTS.values()):
+        assert all(mark.tested for mark in marks.values() if mark.level != "stable")
+
+
+def test_a_plugin_of_another_package_gets_no_mark_from_our_class_or_name() -> None:
+    class AvroSink(DiscardSink):
+        pass
+
+    registry = Registry()
+    registry.add("sink", "avro", AvroSink)
+    registry.add("sink", "alias", DiscardSink)
+    assert [info.maturity for info in registry.describe_all()] == ["experimental", "experimental"]

@@ -1,7 +1,6 @@
 """The commands for named connections. They work on the mesh, or else on the user's own file."""
 
 import getpass
-import os
 import re
 import sys
 from dataclasses import dataclass
@@ -14,7 +13,6 @@ from cyclopts import Parameter
 from msgspec.structs import replace
 
 from collect_node import AsyncClient, ProblemError
-from collect_node.client.contexts import get_current_context
 from collect_node.platform.loops import run_standard_loop
 from collect_node.plugin import Permanent
 from collect_node.schema.connections import (
@@ -30,7 +28,17 @@ from node.cli.failures import OK, UNREACHABLE, CommandError, UsageError, sanitiz
 from node.cli.inputs import load_node_config, parse_value
 from node.cli.output import print_items, print_result, print_warning, print_warnings
 from node.cli.passwords import name_password_sources, prompt_password
-from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, Yes, call_mesh, send_confirmed
+from node.cli.session import (
+    DEFAULT_ENDPOINT,
+    Endpoint,
+    Flag,
+    Output,
+    RepeatedOption,
+    Yes,
+    call_mesh,
+    is_mesh_named,
+    send_confirmed,
+)
 from node.cli.text_files import read_text_file
 from node.spec.problems import redact_value
 from plugins.files.stores.schemes import get_store_option
@@ -346,8 +354,7 @@ def _should_use_file(endpoint: Endpoint, *, is_local: bool, needs_mesh: bool) ->
     """Choose the user's own file if that was asked for, or if no mesh was named and no local node answers."""
     if is_local and needs_mesh:
         raise UsageError("--tenant and --nodes apply to a mesh, so they cannot be used with --local")
-    is_named = endpoint != DEFAULT_ENDPOINT or os.environ.get("COLLECT_URL") or get_current_context()
-    if is_local or needs_mesh or is_named:
+    if is_local or needs_mesh or is_mesh_named(endpoint):
         return is_local
     try:
         call_mesh(endpoint, AsyncClient.list_connections)

@@ -7,12 +7,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
+import msgspec
 from cyclopts import Parameter
 
 from collect_node import AsyncClient
-from node.cli.failures import CommandError, UsageError
+from node.cli.failures import UNREACHABLE, CommandError, UsageError
 from node.cli.output import format_pairs, print_items, print_result
-from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh, is_mesh_named
 
 if TYPE_CHECKING:
     from plugins.options.reference import OptionDoc
@@ -26,19 +27,37 @@ NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
 
 
 def list_plugins(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
-    """List the sources, sinks and transforms that the answering node has, with their options.
+    """List the sources, sinks, transforms and platforms, each marked as stable, beta or experimental.
 
-    For example:
+    If no node is named and none runs here, it lists those of this installation. For example:
 
         collect plugins
     """
-    print_items(call_mesh(endpoint, AsyncClient.list_plugins), _build_plugin_row, output)
+    try:
+        plugins = call_mesh(endpoint, AsyncClient.list_plugins)
+    except CommandError as error:
+        if error.code != UNREACHABLE or is_mesh_named(endpoint):
+            raise
+        from node.systems import describe_installation
+        from plugins.registry import Registry
+
+        plugins = msgspec.to_builtins(describe_installation(Registry.from_entry_points()))
+    print_items(plugins, lambda plugin: _build_plugin_row(plugin, is_table=output == "table"), output)
 
 
-def _build_plugin_row(plugin: dict[str, Any]) -> dict[str, Any]:
+def _build_plugin_row(plugin: dict[str, Any], *, is_table: bool) -> dict[str, Any]:
+    """A table has no room for the options. A node of version 3.0.0 sends no maturity."""
     options = " ".join(sorted((plugin.get("options") or {}).get("properties", {}))) or "-"
-    options = f"does not load: {plugin['error']}" if plugin.get("error") else options
-    return {"kind": plugin["kind"], "name": plugin["name"], "version": plugin["version"], "options": options}
+    error = f"does not load: {plugin['error']}" if plugin.get("error") else None
+    return {
+        "kind": plugin["kind"],
+        "name": plugin["name"],
+        "version": plugin["version"],
+        "options": None if is_table else error or options,
+        "maturity": plugin.get("maturity"),
+        "tested": plugin.get("tested"),
+        "error": error,
+    }
 
 
 def show_plugin(
@@ -72,7 +91,13 @@ def _describe_plugin(info: "PluginInfo") -> Iterator[str]:
     from plugins.options.reference import describe_tables
 
     role = info.kind
-    head = {"modes": ", ".join(info.modes) or None, "stores rows": info.effect, "version": info.version}
+    head = {
+        "modes": ", ".join(info.modes) or None,
+        "stores rows": info.effect,
+        "version": info.version,
+        "maturity": info.maturity,
+        "tested": info.tested or None,
+    }
     yield f"{role} {info.name}: {info.description}\n{format_pairs(head)}"
     for path, meaning, options in describe_tables(info.options, role):
         if path != role:

@@ -20,7 +20,7 @@ from node.services.cluster.placement import PlacementReport
 from node.services.cluster.tenant_view import TenantView
 from node.services.cluster.verdict import judge_data, merge_scans
 from node.sites.protocol.service_calls import CountSites, ListSiteProblems
-from node.systems import load_systems
+from node.systems import describe_installation, load_systems
 from plugins.registry import PluginInfo
 
 PROBES = ("/healthz", "/readyz", "/metrics")
@@ -106,8 +106,8 @@ class ClusterService(Service):
 
     @get("/v1/plugins", role="viewer", scope="shared", answer_media=(JSON, NDJSON))
     async def list_plugins(self) -> list[PluginInfo]:
-        """List the plugins of this node, and the systems that do not load."""
-        return [*self.host.registry.describe_all(), *load_systems().broken]
+        """List the plugins of this node, the systems that do not load, and the maturity of services and platforms."""
+        return describe_installation(self.host.registry)
 
     @get("/v1/systems", role="viewer", scope="shared")
     async def list_systems(self) -> dict[str, System]:

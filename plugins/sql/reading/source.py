@@ -139,7 +139,7 @@ class SqlSource(
     ListsColumns,
     IdentifiesServer,
 ):
-    """Tables, views and queries of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
+    """Tables, views and queries of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB."""
 
     declares_fields = True
     modes = frozenset({"full", "incremental", "range"})

@@ -182,7 +182,7 @@ class SqlSink(
     ListsCopies,
     KeepsScopes,
 ):
-    """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
+    """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB."""
 
     operational_options = OPERATIONAL_OPTIONS | {"allow_hidden_rows"}
     defining_options = frozenset({"table", "schema", "types", "on_delete", "replace_by", "url", "path", "engine"})

@@ -552,6 +552,27 @@ def test_cluster_and_plugins_list_nodes_and_plugins(mesh: RunningNode, capsys: C
     assert "csv" in run_cli(capsys, "--url", mesh.url, "plugins", "-o", "json")[0]
 
 
+def test_plugins_are_listed_without_a_node_unless_one_is_named(
+    node: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nowhere = "http://127.0.0.1:1"
+    monkeypatch.setattr("collect_node.client.contexts.DEFAULT_URL", nowhere)
+    monkeypatch.delenv("COLLECT_URL", raising=False)
+    for options in ((), ("--url", node.url)):
+        table = run_cli(capsys, "plugins", *options)[0]
+        assert re.search(r"\nsink +clickhouse +\S+ +beta +with its engine", table)
+        assert re.search(r"\nplatform +linux +stable", table)
+    run_cli(capsys, "plugins", "--url", nowhere, code=4)
+    monkeypatch.setenv("COLLECT_URL", nowhere)
+    run_cli(capsys, "plugins", code=4)
+
+
+def test_the_plugins_of_an_older_node_are_listed(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    answer = [{"kind": "sink", "name": "csv", "version": "3.0.0", "options": {}, "error": None}]
+    monkeypatch.setattr("node.cli.connections.plugins.call_mesh", lambda *_: answer)
+    assert run_cli(capsys, "plugins")[0].split() == ["KIND", "NAME", "VERSION", "sink", "csv", "3.0.0"]
+
+
 def test_a_plugin_is_shown_in_full_without_a_node(capsys: Capture) -> None:
     out, _ = run_cli(capsys, "plugins", "show", "csv")
     assert "source csv: Rows of CSV files" in out
