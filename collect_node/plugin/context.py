@@ -2,7 +2,7 @@
 
 import hashlib
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from datetime import datetime
 from pathlib import Path
@@ -329,6 +329,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
             the job. A plugin that connects again later should fetch it from here.
         aws_keys: The AWS identity to use if `options` has no keys. Never look for one in the environment.
         aws_catalogs: The URLs of the only catalogs that may get requests signed with any AWS keys. None: no limit.
+        named_streams: The keys of the task's `[streams]`. A source lists a view only if its exact name is among them.
 
     """
 
@@ -374,6 +375,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     password: RenewedSecret[str] | None = None
     aws_keys: RenewedSecret[AwsKeys] | None = None
     aws_catalogs: Sequence[str] | None = None
+    named_streams: Collection[str] = ()
 
     @property
     def refresh_command(self) -> str:

@@ -163,7 +163,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
 
     async def discover(self) -> list[Stream]:
         with translate_mongo_errors(self.options):
-            return [await describe_collection(name) for name in await self._mongo.list_collections(views=False)]
+            return [await describe_collection(name) for name in await self._mongo.list_collections(views=())]
 
     # ---- the log
 

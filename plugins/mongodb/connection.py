@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import functools
 import re
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypeAlias
 from urllib.parse import parse_qs, unquote, urlsplit
 
@@ -128,11 +128,15 @@ class MongoConnection:
         """Return the collection of this name; by default that of the options."""
         return (await self.get_database())[name or self._options.collection]
 
-    async def list_collections(self, *, views: bool = True) -> list[Collection]:
-        """List the collections that the user may read."""
+    async def list_collections(self, *, views: Container[str] | None = None) -> list[Collection]:
+        """List the collections that the user may read. `views`: the only views to include; by default all."""
         database = (await self.get_client()).get_default_database()
         async with await database.list_collections(nameOnly=True, authorizedCollections=True) as entries:
-            names = [entry["name"] async for entry in entries if views or entry.get("type") != "view"]
+            names = [
+                entry["name"]
+                async for entry in entries
+                if views is None or entry["name"] in views or entry.get("type") != "view"
+            ]
         return [database[name] for name in sorted(names) if not name.startswith(("system.", INTERNAL_PREFIX))]
 
     async def require_collection(self, name: str = "") -> Collection:

@@ -124,7 +124,7 @@ class MongoSource(Source[MongoSourceOptions]):
 
     async def list_streams(self) -> list[str]:
         with translate_mongo_errors(self.options):
-            if collections := await self._mongo.list_collections(views=False):
+            if collections := await self._mongo.list_collections(views=self.context.named_streams):
                 return [collection.name for collection in collections]
         raise Permanent(f"the database has no collections; check its name in {THE_URL}", code="source-missing")
 

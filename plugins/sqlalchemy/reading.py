@@ -35,6 +35,15 @@ def list_tables(db: sa.Connection, schema: str | None) -> list[str]:
     return sorted(str(name) for name in sa.inspect(db).get_table_names(schema) if not name.startswith(INTERNAL_PREFIX))
 
 
+def list_views(db: sa.Connection, schema: str | None) -> list[str]:
+    inspector = sa.inspect(db)
+    views = []
+    for list_names in (inspector.get_view_names, inspector.get_materialized_view_names):
+        with contextlib.suppress(NotImplementedError):
+            views += list_names(schema)
+    return sorted(map(str, views))
+
+
 def reflect_table(db: sa.Connection, schema: str | None, name: str) -> sa.Table | None:
     """Read the definition of a table or view. Returns None if there is none."""
     if schema and not getattr(db.dialect, "supports_schemas", True):

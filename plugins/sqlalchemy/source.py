@@ -21,6 +21,7 @@ from plugins.capabilities import ListsColumns
 from plugins.reading.boundary import BoundaryPlan, BoundaryState, find_future_limit
 from plugins.reading.snapshots import hash_columns, require_planned_columns
 from plugins.sqlalchemy.connection import DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
+from plugins.tables.names import select_plain_names
 
 if TYPE_CHECKING:
     import sqlalchemy as sa
@@ -62,9 +63,12 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns):
 
     async def list_streams(self) -> list[str]:
         def list_names(db: "sa.Connection") -> list[str]:
-            from plugins.sqlalchemy.reading import list_tables
+            from plugins.sqlalchemy.reading import list_tables, list_views
 
-            return list_tables(db, self.options.schema)
+            tables = list_tables(db, self.options.schema)
+            if others := select_plain_names(self.context.named_streams).difference(tables):
+                tables += [name for name in list_views(db, self.options.schema) if name in others]
+            return tables
 
         return await self._db.run(list_names)
 

@@ -65,6 +65,11 @@ def list_matching_patterns(patterns: Iterable[str], name: str) -> list[str]:
     return [*matching, name] if name in plain else matching
 
 
+def select_plain_names(patterns: Iterable[str]) -> frozenset[str]:
+    """Return those without wildcards."""
+    return _split_patterns(tuple(patterns))[0]
+
+
 @functools.lru_cache(maxsize=32)
 def _split_patterns(patterns: tuple[str, ...]) -> tuple[frozenset[str], tuple[str, ...]]:
     wildcards = tuple(filter(_WILDCARD.search, patterns))

@@ -463,6 +463,7 @@ class JobPlugins:
             aws_catalogs=grant.aws_catalogs,
             read_only=self.facts.job.tenant == UPSTREAM,
             has_sibling_streams=bool(self.facts.stream_name) or self.facts.captures_changes,
+            named_streams=self.facts.spec.streams,
             secrets=secrets,
             max_download=max_download if self.facts.byte_quota is None else min(max_download, self.facts.byte_quota),
             settings=None if host.ask is None else PluginSettings(host.ask, plugin),

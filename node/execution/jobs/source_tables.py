@@ -5,7 +5,7 @@ from msgspec.structs import asdict, replace
 
 from collect_node.plugin import Permanent
 from collect_node.schema.connections import ConnectionStream
-from collect_node.schema.spec import PluginTable
+from collect_node.schema.spec import PluginTable, StreamSpec
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.probe import MAX_STREAMS, limit_probe, list_streams
@@ -34,7 +34,7 @@ async def list_source_tables(plugins: JobPlugins) -> list[SourceTable]:
     facts = plugins.facts
     spec = facts.spec
     source, table_option = _build_whole_source(facts)
-    listing_spec = replace(spec, source=source, streams={}, transform=[])
+    listing_spec = replace(spec, source=source, streams=dict.fromkeys(spec.streams, StreamSpec()), transform=[])
     lister = plugins.derive_for_spec(listing_spec)
     async with limit_probe():
         listing, discovered = await list_streams(lister, in_detail=True)

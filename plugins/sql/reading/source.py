@@ -73,7 +73,7 @@ from plugins.sql.reading.shards import (
 from plugins.sql.reading.side_effects import require_harmless_query
 from plugins.sql.reading.snapshot import SnapshotPlanner, read_data_version, read_snapshot_batches
 from plugins.tables.definitions import Definitions
-from plugins.tables.names import ALL_SCHEMAS, matches_name
+from plugins.tables.names import ALL_SCHEMAS, matches_name, select_plain_names
 
 _SAFE_NAME = re.compile(r"[A-Za-z0-9._-]{1,50}")
 
@@ -182,7 +182,7 @@ class SqlSource(
         db = await self._ensure_connected()
         schema = self.options.schema
         streams = []
-        sizes = await self._list_tables()
+        sizes = await self._list_tables_and_views()
         await self.describe_ahead([name for name in sizes if name not in self._described])
         for name, records in sizes.items():
             try:
@@ -218,7 +218,7 @@ class SqlSource(
     async def list_streams(self) -> list[str]:
         options = self.options
         db = await self._ensure_connected()
-        names = [name for name in await self._list_tables() if not options.excludes_table(name)]
+        names = [name for name in await self._list_tables_and_views() if not options.excludes_table(name)]
         if not names:
             place = "the database" if options.schema in (None, ALL_SCHEMAS) else f"the schema {options.schema!r}"
             unreadable = ", ".join(self._survey.unreadable_schemas) if self._survey else ""
@@ -226,6 +226,15 @@ class SqlSource(
             hint = Phrase("all-schemas", "") if options.schema == "public" else ""
             raise Permanent(f"{db.label}: {place} has no tables{reason or hint}", code="source-missing")
         return names
+
+    async def _list_tables_and_views(self) -> Mapping[str, int | None]:
+        """Add the views that the task names. Do not look each name up: some databases would ignore its case."""
+        tables = await self._list_tables()
+        if not (others := select_plain_names(self.context.named_streams).difference(tables)):
+            return tables
+        definitions = await (await self._ensure_connected()).catalog.read_definitions(self.options.schema, None)
+        views = others.intersection(item.table for item in definitions.objects if item.kind == "view")
+        return {**tables, **dict.fromkeys(sorted(views))}
 
     async def _list_tables(self) -> Mapping[str, int | None]:
         db = await self._ensure_connected()
@@ -235,7 +244,7 @@ class SqlSource(
         return self._survey.tables
 
     async def list_all_streams(self) -> list[str]:
-        return [*await self._list_tables()]
+        return [*await self._list_tables_and_views()]
 
     async def list_unreadable_tables(self) -> dict[str, str]:
         options = self.options
@@ -286,7 +295,10 @@ class SqlSource(
     async def read_small_streams(
         self, contexts: Mapping[str, CollectContext]
     ) -> AsyncGenerator[dict[str, SmallStream], None]:
-        """Read nothing if the run requires a snapshot: no table may then be published before all have been read."""
+        """Read nothing if the run requires a snapshot: no table may then be published before all have been read.
+
+        Views are left to shards, because nothing tells what it costs to try one.
+        """
         is_full = [wants_snapshot(self.context, context.request) for context in contexts.values()]
         if self.options.snapshot == "require" and any(is_full):
             return
@@ -296,7 +308,7 @@ class SqlSource(
             rows = await self._list_tables()
             sizes = await db.catalog.measure_tables(self.options.schema)
         partial = self._survey.user_rows if self._survey else {}
-        chosen = {name: context for name, context in contexts.items() if name not in partial}
+        chosen = {name: context for name, context in contexts.items() if name in rows and name not in partial}
         reader = small_tables.SmallTableReader(self.context, db, chosen, self._snapshots, rows, sizes)
         async for group in reader.read_groups():
             yield group
@@ -450,7 +462,7 @@ class SqlSource(
             return (await self._describe_relations(context.request.stream))[0]
         shard = context.shard.key
         label = shard.partition("-")[2]
-        for name in await self._list_tables():
+        for name in await self._list_tables_and_views():
             if _make_table_label(name) == label:
                 return await self._describe_schema_table(db, name)
         raise Permanent(f"{db.label}: the table of shard {shard} is gone", code="source-changed")
