@@ -29,6 +29,8 @@ LINGER = 0.05
 MAX_HOLD = 1.0
 POLL_INTERVAL = 0.04
 """Seconds between two attempts to open a locked file. After `MAX_HOLD`, a process pauses for twice as long."""
+STORAGE_VERSION = "v1.0.0"
+"""The format of new files. It holds all our types, and older versions of DuckDB cannot open the default one."""
 _LOG_SUFFIXES = (".wal", ".wal.checkpoint", ".wal.recovery")
 _CONFIG: dict[str, str | bool | int | float | list[str]] = {
     "autoinstall_known_extensions": False,
@@ -115,10 +117,11 @@ class SharedFile:
             if Path(name).resolve() != Path(name):  # DuckDB takes no descriptor, and follows links
                 self._close_instance()
                 raise Permanent(f"{Path(name).name} is a link, or lies behind one; use the file itself", code="path")
+        options = "TYPE duckdb" if writes else "TYPE duckdb, READ_ONLY"
         if writes and not self.path.exists():
             self._create_file()
+            options += "" if self.path.exists() else f", STORAGE_VERSION '{STORAGE_VERSION}'"
         try:
-            options = "TYPE duckdb" if writes else "TYPE duckdb, READ_ONLY"
             db.execute(f"ATTACH {quote_text(str(self.path))} AS {self._quoted} ({options}); USE {self._quoted}")
         except duckdb.Error as error:
             if not re.search("Could not set lock|Unique file handle conflict", str(error)):
@@ -136,7 +139,8 @@ class SharedFile:
         self.path.parent.mkdir(parents=True, exist_ok=True)
         if not Path(f"{self.path}.wal").exists():  # the log of a deleted file; DuckDB removes it if it creates the file
             with tempfile.TemporaryDirectory(prefix=".collect-", dir=self.path.parent) as folder:
-                duckdb.connect(new := Path(folder, "new.duckdb"), config=_CONFIG).close()
+                new = Path(folder, "new.duckdb")
+                duckdb.connect(new, config={**_CONFIG, "storage_compatibility_version": STORAGE_VERSION}).close()
                 with contextlib.suppress(OSError):  # another process was faster, or there are no hard links here
                     os.link(new, self.path)
 

@@ -222,3 +222,19 @@ def test_sql_cannot_read_the_proxy_of_the_node(tmp_path: Path, monkeypatch: pyte
     file.release()
     file.close()
     assert "swordfish" not in str(settings)
+
+
+@pytest.mark.parametrize(("before", "version"), [("nothing", "v1.0.0+"), ("log", "v1.0.0+"), ("file", "v2.0.0+")])
+def test_only_a_new_file_gets_the_old_storage_format(tmp_path: Path, before: str, version: str) -> None:
+    path = tmp_path / "a.duckdb"
+    if before == "log":
+        Path(f"{path}.wal").touch()
+    elif before == "file":
+        duckdb.connect(path, config={"storage_compatibility_version": "v2.0.0"}).close()
+    with contextlib.closing(open_shared_file(path)) as file:
+        db = file.acquire(writes=True)
+        try:
+            db.execute("CREATE TABLE t AS SELECT 1")
+        finally:
+            file.release()
+    assert query_file(path, "SELECT tags.storage_version FROM duckdb_databases() WHERE path NOT NULL") == [(version,)]
