@@ -568,7 +568,7 @@ def test_plugins_are_listed_without_a_node_unless_one_is_named(
 
 
 def test_the_plugins_of_an_older_node_are_listed(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
-    answer = [{"kind": "sink", "name": "csv", "version": "3.0.0", "options": {}, "error": None}]
+    answer: object = [{"kind": "sink", "name": "csv", "version": "3.0.0", "options": {}, "error": None}]
     monkeypatch.setattr("node.cli.connections.plugins.call_mesh", lambda *_: answer)
     assert run_cli(capsys, "plugins")[0].split() == ["KIND", "NAME", "VERSION", "sink", "csv", "3.0.0"]
 
