@@ -1,10 +1,13 @@
 """What `collect copy` must know about the output of a file sink: to read it back, and to hand it to a node."""
 
+import contextlib
+import json
 from pathlib import Path
 
 from plugins.files.writing.commits import OWNER_FILE, WORK_SUFFIX
 from plugins.files.writing.manifest import MANIFEST_FILE
 from plugins.files.writing.scope_list import SCOPES_FOLDER
+from plugins.tables.scopes import is_shared_owner
 
 __all__ = ["MANIFEST_FILE", "NO_PARTS", "WORK_SUFFIX", "is_table_of_targets", "locate_parts"]
 
@@ -20,4 +23,7 @@ def locate_parts(file: Path) -> Path:
 def is_table_of_targets(folder: Path) -> bool:
     """Check whether a folder is one table, with a folder for each target. Their list is in it, or beside it."""
     has_list = (folder / SCOPES_FOLDER).is_dir() or (folder / ".." / SCOPES_FOLDER).is_dir()
-    return has_list and (folder / OWNER_FILE).is_file() and any(folder.glob(f"*/{MANIFEST_FILE}"))
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+        owner = json.loads((folder / OWNER_FILE).read_bytes())["task"]
+        return has_list and is_shared_owner(owner) and any(folder.glob(f"*/{MANIFEST_FILE}"))
+    return False
