@@ -13,6 +13,7 @@ import pytest
 from collect_node.schema.copy import CopyResult
 
 COMMAND = [str(Path(sys.executable).with_name("collect")), "copy"]
+REAL_HOME = Path.home()
 
 
 @pytest.fixture(autouse=True)
@@ -50,4 +51,6 @@ def read_tree(folder: str | Path = ".") -> dict[str, Any]:
 
 
 def locate_state() -> Path:
+    """Return the state folder of the test's user. Tests delete it, so it must never be that of the real user."""
+    assert Path.home() != REAL_HOME, "import the fixture _home"
     return Path.home() / ".local" / "state" / "collect"
