@@ -200,6 +200,7 @@ class LocalNode(abc.ABC):
             notices=self._list_notices,
             run_in_worker=runner.run_in_worker,
             plugin_counts=runner.get_plugin_counts,
+            measure_cpu_seconds=runner.measure_cpu_seconds,
             memory=runner.memory,
         )
 

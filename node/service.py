@@ -107,6 +107,7 @@ class ServiceHost:
     notices: Callable[[], Iterable[str]]
     plugin_counts: Callable[[], Mapping[str, Mapping[str, int]]]
     """Plugin -> what it counts -> the sum since this node started."""
+    measure_cpu_seconds: Callable[[], float]
     memory: MemoryLimits
     run_in_worker: Callable[[Job, float], Awaitable[JobReport]]
     """Runs a job that belongs to no run, with a time limit in seconds, and returns its last report."""

@@ -297,7 +297,7 @@ def _build_member_row(node: Node) -> MemberRow:
         memory=f"{load['rss'] / 2**20:,.0f} MB" if "rss" in load else "-",
         running=format_number(load.get("running")),
         queued=format_number(load.get("queued")),
-        rate=format_number(load.get("records_per_s", 0)),
+        rate=format_number(load.get("written_per_s", load.get("records_per_s", 0))),
         note=", ".join(filter(None, remarks)),
     )
 

@@ -145,6 +145,7 @@ async def open_host(
                 notices=tuple,
                 run_in_worker=cast(Any, None),  # a desk runs no plugins
                 plugin_counts=dict,
+                measure_cpu_seconds=float,
                 memory=MemoryLimits(),
             )
         finally:

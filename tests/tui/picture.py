@@ -61,7 +61,7 @@ async def test_top_shows_all_nodes_at_work(tmp_path: Path, postgresql_logical: s
             await top.refresh_snapshot(UiState(), rows=LINES)
             loads = [node.load for node in top.snapshot.nodes]
             has_history = len(top.snapshot.history) == HISTORY_LENGTH
-            return has_history and all(load.get("running") and load.get("records_per_s") for load in loads)
+            return has_history and all(load.get("running") and load.get("written_per_s") for load in loads)
 
         await wait_until(is_busy, "each node copies rows", within=90, every=1)
         await asyncio.to_thread(save_picture, top.snapshot, Path(os.environ["PICTURES"], "top.svg"))
@@ -82,7 +82,7 @@ async def start_mirror(client: AsyncClient, server: str) -> None:
 
 
 async def start_copies(client: AsyncClient, server: str) -> None:
-    """Give each node one large copy to schedule, because its rate is that of the tasks that it schedules."""
+    """Give each node one large copy to schedule."""
     large: dict[str | None, str] = {}
     for number, table in enumerate(TABLES):
         if number >= SCHEDULED_TASKS and len(large) == len(NODES):

@@ -65,7 +65,7 @@ class _JobLease:
     same one.
     """
 
-    __slots__ = ("at", "diverged", "job", "owner", "positions", "stopping", "token")
+    __slots__ = ("at", "diverged", "job", "owner", "positions", "stopping", "token", "written")
 
     def __init__(self, job: Job, owner: NodeId, changed_at: float) -> None:
         self.job = job
@@ -74,6 +74,7 @@ class _JobLease:
         self.at = changed_at
         self.stopping = self.diverged = False
         self.positions = deque([job.resume], MAX_POSITIONS)
+        self.written = 0
 
     def renew(self, job: Job, owner: NodeId) -> None:
         """Take over the owner and token of a job that was leased again while it runs, by any steward."""
@@ -124,6 +125,8 @@ class Executor:
         self.concurrency = concurrency
         self.paused = False
         self.permits = permits or RunPermits(math.inf)
+        self.written = 0
+        """Records that the jobs of this node have written. It is only shown, and decides nothing."""
         self._steward_of = steward_of
         self._leases: dict[JobKey, _JobLease] = {}
         self._unacked_reports: dict[JobKey, tuple[JobReport, NodeId, float]] = {}
@@ -317,6 +320,11 @@ class Executor:
         if (report.token, report.attempt) != (lease.token, lease.job.attempt):
             report = msgspec.structs.replace(report, token=lease.token, attempt=lease.job.attempt)
         report = lease.filter_position(report)
+        if report.counts.written > lease.written:
+            self.written += report.counts.written - lease.written
+            lease.written = report.counts.written
+        for stream in report.stream_plans:
+            self.written += stream.copied.written if stream.copied else 0
         if report.state in FINAL_REPORT_STATES:
             del self._leases[report.key]
             self.permits.remove(report.key)
@@ -340,6 +348,7 @@ class Executor:
             if bundled_keys := [key for key in keys if key in members]:
                 members.difference_update(bundled_keys)
                 self._short_jobs -= len(bundled_keys)
+                self.written += counts.written * len(bundled_keys)
                 successes.append(messages.BundleSucceeded(bundled_keys, counts, bundle.first.token))
         if count := sum(len(keys) for _, keys in report.done):
             self._record_duration(report.seconds / count, count)

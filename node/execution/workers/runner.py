@@ -227,6 +227,10 @@ class Runner:
         """Return the counters of all plugins since the start: plugin -> name -> sum."""
         return self._counters.copy_counts()
 
+    def measure_cpu_seconds(self) -> float:
+        """Return the CPU time of this process and of its workers, including those that have exited."""
+        return time.process_time() + self._pool.cpu_seconds
+
     def list_worker_pids(self) -> list[int]:
         return [worker.pid for worker in self._pool.list_live_workers()]
 

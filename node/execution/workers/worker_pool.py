@@ -111,6 +111,7 @@ class WorkerPool:
         self._size = size
         self._memory = memory
         self.suspects = Suspects()
+        self.cpu_seconds = 0.0
         self._workers: list[Worker] = []
         """All workers that are not reaped yet."""
         self._queues: dict[_QueueKey, _Queue] = {}
@@ -187,7 +188,7 @@ class WorkerPool:
         if not (self._workers or self._memory.total):
             return
         for worker in self.list_live_workers():
-            worker.check_health(elapsed)
+            self.cpu_seconds += worker.check_health(elapsed)
             self._count_down_probation(worker, elapsed)
         self._enforce_memory_limits()
         self._stop_idle_workers(now)

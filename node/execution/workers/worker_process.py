@@ -170,8 +170,11 @@ class Worker(asyncio.Protocol):
         if not transport.is_closing():
             transport.write(b"".join(frames))
 
-    def check_health(self, elapsed: float) -> None:
-        """Measure the process, and kill it if the watchdog says so. `elapsed`: seconds since the last check."""
+    def check_health(self, elapsed: float) -> float:
+        """Measure the process, and kill it if the watchdog says so.
+
+        Returns the CPU time that it has used in the `elapsed` seconds since the last check.
+        """
         try:
             process = psutil.Process(self.pid)
             with process.oneshot():
@@ -180,7 +183,7 @@ class Worker(asyncio.Protocol):
                 status = process.status()
         except psutil.Error:  # it has just exited
             self.memory = 0
-            return
+            return 0.0
         self.memory = int(used.rss - getattr(used, "shared", 0))
         cpu = times.user + times.system - self._cpu
         self._cpu += cpu
@@ -188,6 +191,7 @@ class Worker(asyncio.Protocol):
             self.idle_cpu = max(0.0, self.idle_cpu + min(cpu, elapsed) - elapsed / 20)
         if verdict := self.watchdog.check(elapsed, cpu, _ACTIVITIES.get(status, "sleeping")):
             self.kill(verdict)
+        return float(cpu)
 
     def kill(self, verdict: KillReason) -> None:
         self._kill_reason = verdict

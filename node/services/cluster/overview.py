@@ -2,6 +2,7 @@
 
 import asyncio
 import heapq
+import os
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -56,7 +57,7 @@ class ClusterOverview:
         self._host = host
         self._drain = drain
         self.core = host.core
-        self._samples: deque[tuple[float, int, int]] = deque()
+        self._samples: deque[tuple[float, dict[str, float]]] = deque()
         self._process = psutil.Process()
         self._rate_history: deque[float] = deque(maxlen=HISTORY_LENGTH)
         self.report = HealthReport(host)
@@ -86,34 +87,37 @@ class ClusterOverview:
         return self.report.list_shared_concerns({node: status for node, status in answers.items() if status})
 
     def measure_load(self) -> dict[str, float]:
-        tasks, records = self._measure_rates()
+        rates = self._measure_rates()
         return {
-            "cpu": round(self._process.cpu_percent() / 100, 3),
+            **{name: round(rate, 1) for name, rate in rates.items()},
+            "cpu": round(min(1.0, rates["cpu"] / (os.cpu_count() or 1)), 3),
             "rss": float(self._process.memory_info().rss + self._host.memory.total),
             "running": float(self.core.executor.running_count),
             "queued": float(sum(len(g.pending) for gs in self.core.scheduler.bulk.values() for g in gs)),
-            "tasks_per_s": tasks,
-            "records_per_s": records,
             "refused": float(self._host.count_refused()),
             "replica_lag_p99": round(self.core.replicator.ack_latency.compute_p99(), 4),
         }
 
-    def _measure_rates(self) -> tuple[float, float]:
+    def _measure_rates(self) -> dict[str, float]:
         counters = self._host.run_counters
         now = time.monotonic()
-        runs = counters.runs.total()
-        written = counters.records["written"].total()
-        self._samples.append((now, runs, written))
+        totals = {
+            "cpu": self._host.measure_cpu_seconds(),
+            "tasks_per_s": counters.runs.total(),
+            "records_per_s": counters.records["written"].total(),
+            "written_per_s": self.core.executor.written,
+        }
+        self._samples.append((now, totals))
         while now - self._samples[0][0] > RATE_WINDOW and len(self._samples) > 2:
             self._samples.popleft()
-        then, runs_then, written_then = self._samples[0]
+        then, before = self._samples[0]
         seconds = max(now - then, 0.001)
         # The totals fall when a tenant is deleted.
-        return round(max(0, runs - runs_then) / seconds, 1), round(max(0, written - written_then) / seconds, 1)
+        return {name: max(0, total - before[name]) / seconds for name, total in totals.items()}
 
     def record_sample(self) -> None:
         """Extend the history. Call it every `HISTORY_STEP` seconds."""
-        self._rate_history.append(self._measure_rates()[1])
+        self._rate_history.append(self._measure_rates()["records_per_s"])
         self.judge_health_locally()
 
     def judge_health_locally(self) -> MeshHealth:

@@ -66,7 +66,7 @@ const renderNode = (node, work, mesh) => {
       ['share of the work', formatShare(node.slots, mesh.slots)],
       ['active tasks', ifKnown(work?.tasks, number)],
       ['running', ifKnown(load.running, (jobs) => count(jobs, 'job'))],
-      ['throughput', ifKnown(load.records_per_s, (rate) => `${number(rate)} rows/s`)],
+      ['throughput', ifKnown(load.written_per_s ?? load.records_per_s, (rate) => `${number(rate)} rows/s`)],
       ['CPU', ifKnown(load.cpu, (share) => bar(share, 'CPU'))],
       ['memory', ifKnown(load.rss, bytes)],
     ]),

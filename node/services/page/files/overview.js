@@ -118,7 +118,7 @@ const renderNodes = (mesh) => {
       h('a.name', { href: `#/mesh?node=${node.id}` }, node.name),
       state(node.state),
       bar(node.load.cpu, 'CPU'),
-      number(node.load.records_per_s),
+      number(node.load.written_per_s ?? node.load.records_per_s),
     ],
   });
   const sickFirst = mesh.nodes.toSorted((one, other) => (one.state === 'alive') - (other.state === 'alive'));

@@ -8,10 +8,12 @@ import pytest
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, RunJobs, SetRate, StopJob
-from node.core.protocol.jobs import Job, JobKey, JobReport
+from node.core.protocol.jobs import BundleReport, Job, JobBundle, JobCounts, JobKey, JobReport
+from node.core.protocol.streams import StreamPlan
 from node.core.quorum.permit import RunPermits
 from node.core.scheduling.executor import HOLDING_INTERVAL, MAX_SHORT_JOBS, RESEND_INTERVAL, Credit, Executor
 from sharding.ids import TaskId
+from state.facts import Totals
 from state.replication.messages import Send
 
 ME, OLD, NEW = NodeId("me"), NodeId("old"), NodeId("new")
@@ -60,6 +62,22 @@ def test_a_lease_is_run_once_and_its_reports_carry_its_token() -> None:
     assert bench.lease_job(job) == []
     ((to, report),) = bench.report_state(job, "progress")
     assert (to, report.token, report.state) == (OLD, job.token, "progress")
+
+
+def test_each_written_row_is_counted_once() -> None:
+    bench = ExecutorHarness()
+    executor = bench.executor
+    shard, plan, solo = (bench.make_job(kind=kind) for kind in ("shard", "plan", "solo"))
+    executor.accept_jobs(OLD, [shard, plan], 0.0)
+    for state, written in (("progress", 3), ("progress", 7), ("failed", 0)):
+        counts = JobCounts(written=written)
+        executor.handle_report(JobReport(key=shard.key, state=state, token=shard.token, counts=counts), 0.0)
+    tables = (StreamPlan("small", copied=Totals(written=20)), StreamPlan("large"))
+    executor.handle_report(JobReport(key=plan.key, state="planned", token=plan.token, stream_plans=tables), 0.0)
+    bundle = JobBundle(solo, dict.fromkeys((solo.key, bench.make_job(kind="solo").key), solo.spec))
+    executor.accept_jobs(OLD, bundle, 0.0)
+    executor.handle_bundle_report(BundleReport(bundle, [(JobCounts(written=100), [*bundle.specs])], 0.0, last=True), 0)
+    assert executor.written == 227
 
 
 def test_a_job_continues_under_the_newer_steward_that_leases_it_again() -> None:

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import textwrap
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -25,7 +26,7 @@ from node.execution.workers.worker_pool import IDLE_TIMEOUT, KEEP_WARM_SECONDS
 from plugins.network.net import NetworkRules
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import MemoryStore, registry
-from tests.waiting import HANG_TIMEOUT, NEVER, block_until
+from tests.waiting import HANG_TIMEOUT, NEVER, block_until, wait_until
 
 StoreFactory = Callable[[], tuple[dict[str, Any], MemoryStore]]
 SLOW = {"plugin": "heavy", "total": 10_000, "size": 10, "pause": 0.01}
@@ -194,6 +195,7 @@ async def test_a_heavy_job_runs_in_a_worker_from_plan_to_publish(desk: Desk) -> 
         while desk.runner.get_plugin_counts() != {"file": {"records": 4999}}:
             await asyncio.sleep(0.05)
     assert os.getpid() not in desk.runner.list_worker_pids()
+    await wait_until(lambda: desk.runner.measure_cpu_seconds() > time.process_time())
 
 
 @pytest.mark.processes

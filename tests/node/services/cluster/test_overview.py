@@ -5,8 +5,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from gossip.identity import NodeId
 from gossip.member import Member, MemberState
 from node.calls import find_handlers
+from node.core.protocol.jobs import Job, JobCounts, JobKey, JobReport
 from node.services.cluster import health
 from node.services.cluster.overview import ClusterOverview
 from tests.node.core.harness import CoreHarness, make_member
@@ -82,6 +84,21 @@ async def test_slots_without_a_node_are_a_failure(tmp_path: Path) -> None:
         mesh_health = ClusterOverview(host, no_drain).report.assess_health({})
     assert mesh_health.state == "failing"
     assert [concern.id for concern in mesh_health.concerns] == ["stewards", "unready a"]
+
+
+async def test_a_node_shows_the_rows_that_it_copies_for_another_steward(tmp_path: Path) -> None:
+    """They are no part of `records_per_s`, which nodes of all versions add up to the rate of the mesh."""
+    desk = CoreHarness("a")
+    desk.set_members(make_member("a"))
+    job = Job(key=JobKey("t", "run", "shard", "0"), tenant="t", spec=b"{}", token=(1, "b", 1))
+    report = JobReport(key=job.key, state="progress", token=job.token, counts=JobCounts(written=9000))
+    async with open_host(desk, tmp_path) as host:
+        view = ClusterOverview(host, no_drain)
+        view.record_sample()
+        host.core.executor.accept_jobs(NodeId("b"), [job], 0.0)
+        host.core.executor.handle_report(report, 0.0)
+        load = view.measure_load()
+    assert load["written_per_s"] > load["records_per_s"] == 0
 
 
 async def test_the_history_of_all_nodes_is_added_up(tmp_path: Path) -> None:
