@@ -629,7 +629,7 @@ def test_bench_tasks_counts_all(mesh: RunningNode, capsys: Capture) -> None:
 def test_bench_records_cleans_up(own_mesh: RunningNode, capsys: Capture) -> None:
     assert run_benchmark(["records", "--rows", "10", "--folder", str(own_mesh.root)]) == 0
     out = capsys.readouterr().out
-    assert re.search(r"^rate +[0-9,]+ rows/s \(", out, re.MULTILINE)
+    assert re.search(r"^rate +[0-9,]+ records/s \(", out, re.MULTILINE)
     assert list(own_mesh.root.glob("collect-bench-*")) == []
     run_cli(capsys, "cluster", "verify")
 

@@ -147,7 +147,7 @@ async def test_what_a_dead_reader_took_comes_again(redis: str, client: Any) -> N
     ("options", "record", "reason"),
     [
         ({"hash": "order:{id}"}, {"a": 1}, "the field 'id' of the key is missing or null"),
-        ({"table": "orders"}, {"a": None}, "the row has no fields with values"),
+        ({"stream": "orders"}, {"a": None}, "the row has no fields with values"),
     ],
 )
 async def test_a_record_that_redis_cannot_hold_is_refused(
