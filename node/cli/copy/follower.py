@@ -226,7 +226,7 @@ class Follower(Copier):
 
     def _needs_own_name(self) -> bool:
         """Each `topic_prefix` is a copy of its own. One that version 3.0.0 has begun keeps the plain name."""
-        if self._job.is_named or self._node.find_task() is not None or self._is_prefix_unknown:
+        if not self._streams or self._job.is_named or self._node.find_task() is not None or self._is_prefix_unknown:
             return False
         identity = self._streams[0].sinks[0].identity
         return self._job.topic_prefix != (identity.topic_prefix if identity else "")

@@ -95,6 +95,12 @@ def test_a_mirror_follows_until_ctrl_c_and_leaves_nothing(postgresql_logical: st
     assert run_psql(shop, LEFT) == []
 
 
+def test_a_database_without_tables_is_refused(postgresql_logical: str) -> None:
+    shop = create_database(postgresql_logical, "SELECT")
+    done = run_copy(shop, "lake/", "--follow")
+    assert (bool(done.returncode), "no table" in done.stderr, run_psql(shop, LEFT)) == (True, True, []), done.stderr
+
+
 def test_a_lake_mirror_asks_before_it_drops_the_rows_of_others(postgresql_logical: str) -> None:
     def add_tag(number: int) -> None:
         write_deltalake("lake/tags", pa.table({"id": pa.array([number], pa.int32())}), mode="append")
