@@ -9,11 +9,10 @@ from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, RunJobs, SetRate, StopJob
 from node.core.protocol.jobs import BundleReport, Job, JobBundle, JobCounts, JobKey, JobReport
-from node.core.protocol.streams import StreamPlan
 from node.core.quorum.permit import RunPermits
 from node.core.scheduling.executor import HOLDING_INTERVAL, MAX_SHORT_JOBS, RESEND_INTERVAL, Credit, Executor
 from sharding.ids import TaskId
-from state.facts import Totals
+from state.facts import StreamPlan, Totals
 from state.replication.messages import Send
 
 ME, OLD, NEW = NodeId("me"), NodeId("old"), NodeId("new")
