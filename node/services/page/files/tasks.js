@@ -19,6 +19,10 @@ const COLUMNS = [
   { title: 'Last runs', order: '-updated', kind: 'col-runs', render: renderRunStrip },
 ];
 const STATES = ['failed', 'partial', 'running', 'pending', 'scheduled', 'paused', 'succeeded', 'cancelled'];
+/** The nodes count and filter by state. These labels also name the status that most tasks in that state show. */
+const STATE_LABELS = {
+  failed: 'Failing or failed', running: 'Running or streaming', scheduled: 'Healthy or scheduled',
+};
 const ACTIONS = ['pause', 'resume', 'retry', 'cancel'];
 const PAGE_SIZE = 50;
 const MAX_CAUSES = 10;
@@ -91,7 +95,7 @@ const renderFilters = (mesh, filter, go) => {
   const toPattern = (text) => (!text || text.includes('*') ? text : `*${text.toLowerCase()}*`);
   const states = STATES.filter((word) => mesh.tasks[word] || word === filter.state);
   const renderStateChip = (word) => renderChip(
-    [capitalize(word), ' ', h('b', null, number(mesh.tasks[word] ?? 0))],
+    [STATE_LABELS[word] ?? capitalize(word), ' ', h('b', null, number(mesh.tasks[word] ?? 0))],
     filter.state === word,
     () => go({ state: word }));
   return h('div.filters', null,
