@@ -205,6 +205,7 @@ async def test_a_database_is_copied_and_its_password_repaired(
     await review(tab, "new-start")
     shown = tomllib.loads(await tab.page.inner_text(".toml pre"))
     assert shown["sink"]["mode"] == "upsert"
+    assert shown["streams"]["countries"]["mode"] == "full"
     await start_task(tab, shown["name"])
 
     assert await wait_for_runs(site.client, "shop-to-warehouse", 1) == ["succeeded"]
@@ -346,7 +347,7 @@ async def edit_tables(client: AsyncClient, tab: BrowserTab, shop: str, warehouse
     await tab.wait_for_text("no longer collects products")
     await review(tab, "task-edit-tables")
     await tab.click("Apply and run now")
-    await tab.wait_for_text("(customers: an unknown number of rows)")
+    await tab.wait_for_text("(countries, customers: an unknown number of rows)")
     await tab.page.locator("dialog").get_by_role("button", name="Continue").click()
 
     assert await wait_for_runs(client, "shop-to-warehouse", 4) == ["failed", *["succeeded"] * 3]
@@ -358,7 +359,7 @@ async def edit_tables(client: AsyncClient, tab: BrowserTab, shop: str, warehouse
         assert await select(warehouse, f"TABLE {table} ORDER BY 1") == await select(shop, f"{query} ORDER BY 1")
     assert await select(warehouse, "SELECT count(*) FROM products") == [(64,)]
     after = (await client.get_task("shop-to-warehouse")).spec
-    assert after["streams"]["audit_log"] == {"cursor": "created_at", "skip": False}
+    assert after["streams"]["audit_log"] == {"cursor": "created_at", "mode": "append", "skip": False}
     assert after["streams"]["products"] == {"cursor": "modified", "skip": True}
     assert after | {"streams": None} == before | {"streams": None}
 
@@ -368,6 +369,41 @@ async def is_reported_failing(client: AsyncClient, name: str) -> bool | None:
     overview = await client.request("GET", "/v1/overview", dict)
     failed = [each["name"] for group in overview["problems"] if group["rule"] == "failed" for each in group["examples"]]
     return name in failed if overview["scanned"] else None
+
+
+@pytest.mark.campaign
+async def test_an_update_by_key_copies_tables_without_a_key_or_a_cursor(
+    site: Site, tab: BrowserTab, postgresql: str
+) -> None:
+    tables = {"keyed": "id text PRIMARY KEY", "log": "id int, updated_at timestamp DEFAULT now()", "plain": "id text"}
+    urls = {name: await create_database(postgresql, name) for name in ("branch", "office")}
+    for row, (name, url) in enumerate(urls.items()):
+        await site.client.add_connection(name, url)
+        for table, columns in tables.items():
+            await execute(url, f"CREATE TABLE {table} ({columns}); INSERT INTO {table} VALUES ({row}); ANALYZE {table}")
+    await execute(urls["office"], "DROP TABLE plain")
+    await tab.page.reload()
+    await choose(tab, "Where is the data?", "branch")
+    await tab.click("Test and continue")
+    await tab.page.get_by_label("Cursor of log").select_option(label="updated_at")
+    await tab.click("Continue")
+    await choose(tab, "Where should the data go?", "office")
+    await tab.click("Test and continue")
+    await tab.click("Update them by key")
+    await tab.page.locator(".preview td").first.wait_for()
+    await tab.click("Continue")
+    await tab.page.get_by_label("On a schedule").check()
+    await tab.page.get_by_label("Repeat").select_option(label="Cron expression")
+    await enter(tab, "Cron expression", "0 6 29 2 *")
+    await tab.wait_for_text("In a table without a key, a changed row is added again.")
+    await start_task(tab, "branch-to-office")
+
+    assert await wait_for_runs(site.client, "branch-to-office", 1) == ["succeeded"]
+    stored = {table: await select(urls["office"], f"SELECT id FROM {table} ORDER BY id") for table in tables}
+    assert stored == {"keyed": [("0",), ("1",)], "log": [(0,), (1,)], "plain": [("0",)]}
+    await tab.visit("#/tasks")
+    await tab.page.get_by_role("button", name="Healthy or scheduled").click()
+    await tab.page.locator("tr", has_text="branch-to-office").locator("[data-state=healthy]").wait_for()
 
 
 @pytest.mark.campaign

@@ -113,6 +113,23 @@ export function setStream(task, name, settings) {
   task.streams[escapePattern(name)] = { ...task.streams[escapePattern(name)], ...settings };
 }
 
+/** List the sinks of a task, which may have one or a list. */
+export const listSinks = (task) => [task.sink ?? []].flat();
+
+/** Choose the mode of a table without a cursor in an incremental task. A stated upsert keeps the rows of the sink. */
+export const chooseFullMode = (task, { key }) =>
+  (listSinks(task).some((sink) => sink.mode === 'upsert' || sink.key) && key.length > 0 ? 'full' : 'replace');
+
+/** Give those of the tables that lack the key for a stated upsert a mode of their own. Otherwise they would stop. */
+export function setKeylessModes(task, tables) {
+  if (!listSinks(task).some((sink) => sink.mode === 'upsert' && !sink.key)) return;
+  for (const { name, key, cursor } of tables) {
+    const own = task.streams?.[escapePattern(name)] ?? {};
+    if (key.length > 0 || own.key || (own.mode ?? 'incremental') !== 'incremental') continue;
+    setStream(task, name, { mode: task.incremental && cursor ? 'append' : 'replace' });
+  }
+}
+
 function addTables(task, draft, selected) {
   const { schema, tables, hasOwnTables } = draft.listing;
   if (schema) task.source.schema = schema;
@@ -131,8 +148,8 @@ function addCursors(task, draft) {
   if (!field || !draft.source.entry.info.modes.includes('incremental')) return;
   Object.assign(task, { mode: 'incremental', incremental: { field } });
   if (!hasTables(draft) && draft.run.key) task.sink.key = [draft.run.key];
-  for (const { name, cursor } of tables) {
-    if (cursor !== field) setStream(task, name, cursor ? { cursor } : { mode: 'replace' });
+  for (const { name, key, cursor } of tables) {
+    if (cursor !== field) setStream(task, name, cursor ? { cursor } : { mode: chooseFullMode(task, { key }) });
   }
 }
 
@@ -173,6 +190,7 @@ export function buildTask(draft, { taken = [], withRun = false, only } = {}) {
   if (hasTables(draft) && draft.listing) addTables(task, draft, selected);
   if (kind === 'schedule') addSchedule(task, draft.run);
   if (kind === 'schedule' && draft.run.isIncremental) addCursors(task, draft);
+  if (kind !== 'continuous' && hasTables(draft)) setKeylessModes(task, selected);
   for (const stream of new Set([...draft.rules.keys(), ...draft.expressions.keys()])) {
     const transform = [];
     writeSteps([transform], draft, stream);

@@ -168,7 +168,8 @@ function describeRuns(draft, task) {
   const upserts = draft.sink.entry.info.modes.includes('upsert') && task.sink.mode !== 'append';
   const tables = listSelected(draft);
   const keyless = tables.filter(({ cursor, key }) => cursor && upserts && !key.length);
-  const appended = keyless.filter(({ cursor }) => task.streams?.['*'] || cursor !== task.incremental.field);
+  const appendsAll = task.streams?.['*'] || task.sink.mode === 'upsert';
+  const appended = keyless.filter(({ cursor }) => appendsAll || cursor !== task.incremental.field);
   const isFull = (table) => !table.cursor || (keyless.includes(table) && !appended.includes(table));
   const names = tables.filter(isFull).map(({ name }) => name);
   const listed = names.length > NAMED_TABLES ? count(names.length, 'table') : names.join(', ');

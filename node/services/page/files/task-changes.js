@@ -1,7 +1,7 @@
 // Applies the choices of the editor to a task. Only what the user has changed is written. Nothing here draws or sends.
 
 import { Problem } from './api.js';
-import { STREAM, createDraft, setStream } from './draft.js';
+import { STREAM, chooseFullMode, createDraft, listSinks, setKeylessModes, setStream } from './draft.js';
 import { escapePattern } from './task-parts.js';
 import { readExpressions, readRules, writeSteps } from './transforms.js';
 
@@ -9,8 +9,9 @@ const FULL_MODES = ['full', 'replace'];
 const PLACE_OPTIONS = ['table', 'collection', 'path'];
 
 const isPattern = (name) => /[*?[]/.test(name);
-const listSinks = (task) => [task.sink ?? []].flat();
 const getSettings = (task, name) => task.streams?.[escapePattern(name)];
+const hasPatternWith = (task, ...options) => Object.entries(task.streams ?? {})
+  .some(([pattern, settings]) => isPattern(pattern) && options.some((option) => settings[option]));
 
 /** Copy the tables and lists of a task. Exact numbers and typed credentials are shared. */
 function copyTask(value) {
@@ -60,6 +61,8 @@ export function applyChoices(base, choices, { tables, noun, isSingle, isMirror }
   if (isSingle) widenTask(task, noun, isMirror);
   for (const table of tables) writeSelection(task, table);
   writeCursors(task, picked);
+  const changed = picked.filter((table) => !table.selected || table.cursor !== table.task_cursor);
+  if (!isMirror && !hasPatternWith(task, 'key', 'mode')) setKeylessModes(task, changed);
   const isCopied = (name) => name && (tables.length === 0 || picked.some((table) => table.name === name));
   for (const stream of new Set([...choices.rules.keys(), ...choices.expressions.keys()].filter(isCopied))) {
     writeTransforms(task, choices, stream, false);
@@ -182,14 +185,13 @@ function writeCursors(task, picked) {
 }
 
 /** Without a mode that says so, a table that lacks the cursor of the task would be copied with a warning. */
-function writeCursor(task, { name, cursor }) {
-  const hasPatterns = Object.entries(task.streams ?? {})
-    .some(([pattern, other]) => isPattern(pattern) && (other.cursor || other.mode));
+function writeCursor(task, { name, key, cursor }) {
+  const hasPatterns = hasPatternWith(task, 'cursor', 'mode');
   setStream(task, name, {});
   const settings = getSettings(task, name);
   delete settings.cursor;
   if (!cursor) {
-    if (!FULL_MODES.includes(settings.mode)) settings.mode = settings.key ? 'full' : 'replace';
+    if (!FULL_MODES.includes(settings.mode)) settings.mode = settings.key ? 'full' : chooseFullMode(task, { key });
     return;
   }
   if (FULL_MODES.includes(settings.mode)) delete settings.mode;
