@@ -157,7 +157,7 @@ class ClusterOverview:
             slots=self.core.config.slots,
             tasks=dict(tasks),
             tasks_per_s=round(sum(node.load.get("tasks_per_s", 0.0) for node in nodes), 1),
-            records_per_s=round(sum(node.load.get("records_per_s", 0.0) for node in nodes), 1),
+            records_per_s=sum_record_rates([node.load for node in nodes if node.load]),
             backlog=tasks["pending"],
             as_of=format_timestamp(read_wall_ms()),
             warnings=list(map(format_concern, health.concerns)),
@@ -221,6 +221,12 @@ class ClusterOverview:
         if len(matches) > 1:
             raise build_refusal(409, "ambiguous", f"more than one node is called {ref!r}: {', '.join(sorted(matches))}")
         return matches[0]
+
+
+def sum_record_rates(loads: Collection[Mapping[str, float]]) -> float:
+    """Add up the rates that the nodes show. Version 3.0.0 knows only its rate as a steward, so then all use that."""
+    name = "written_per_s" if all("written_per_s" in load for load in loads) else "records_per_s"
+    return round(sum(load.get(name, 0.0) for load in loads), 1)
 
 
 def sum_histories(histories: Iterable[list[float]]) -> list[float]:
