@@ -52,7 +52,11 @@ async def _fetch_diagnoses(client: AsyncClient, _: str) -> list[str]:
 
 async def _fetch_alerts(client: AsyncClient, _: str) -> list[str]:
     alerts = await client.list_alerts()
-    return [f"{alert.id}  {'silenced' if alert.silenced else alert.state:<8}  {alert.summary}" for alert in alerts]
+    states = ("resolving" if alert.resolving else alert.state for alert in alerts)
+    return [
+        f"{alert.id}  {'silenced' if alert.silenced else state:<9} {alert.summary}"
+        for alert, state in zip(alerts, states, strict=True)
+    ]
 
 
 async def _fetch_tenants(client: AsyncClient, _: str) -> list[str]:

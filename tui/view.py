@@ -237,9 +237,10 @@ def _name_problem(cluster: Cluster) -> str:
         return ""
     if cluster.verdict is not None and cluster.verdict.tone == "failed":
         return cluster.verdict.label.lower()
-    if health.concerns and all(concern.id.startswith("alert ") for concern in health.concerns):
+    of_nodes = [concern for concern in health.concerns if not concern.id.startswith("alert ")]
+    if health.concerns and not of_nodes:
         return format_count(len(health.concerns), "alert")
-    return f"mesh {health.state}"
+    return "mesh failing" if any(concern.failing for concern in of_nodes) else "mesh impaired"
 
 
 def _format_states(cluster: Cluster) -> str:

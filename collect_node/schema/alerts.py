@@ -17,7 +17,7 @@ Lifetime = Annotated[float, Meta(ge=1, le=90 * 86_400, description='Seconds, or 
 class AlertExample(msgspec.Struct, frozen=True):
     """A task, node or site that an alert is about. For a task, `task` is its id. For a site, `site` is its name.
 
-    `fault`: the `text` as a value, if the task has failed or is blocked.
+    `fault`: the `text` as a value, if the task has failed or is blocked. `partial`: only a part of its run failed.
     """
 
     name: str
@@ -25,6 +25,7 @@ class AlertExample(msgspec.Struct, frozen=True):
     task: str | None = None
     site: str | None = None
     fault: Fault | None = None
+    partial: bool = False
 
 
 class AlertGroup(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,13 +50,15 @@ class AlertGroup(msgspec.Struct, frozen=True, kw_only=True):
 class Alert(AlertGroup, frozen=True, kw_only=True):
     """A group of problems over time. It is pending while it waits for more tasks with the same cause, then firing.
 
-    `ends_at` is when it was resolved, or when a manual alert will expire.
+    `ends_at` is when it was resolved, or when a manual alert will expire. `resolving`: it still fires, but its cause
+    is gone. It is resolved unless that returns within `alerts.resolve_after`.
     """
 
     state: Literal["pending", "firing", "resolved"]
     since: datetime
     updated_at: datetime
     ends_at: datetime | None = None
+    resolving: bool = False
 
 
 class AlertDelivery(msgspec.Struct, frozen=True, kw_only=True):

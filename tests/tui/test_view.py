@@ -2,7 +2,7 @@
 
 import pytest
 
-from collect_node.schema.cluster import DataVerdict, MeshHealth
+from collect_node.schema.cluster import Concern, DataVerdict, MeshHealth
 from tests.tui.shapes import make_cluster, make_node, make_shard, make_snapshot, make_task
 from tui import view
 from tui.view import Snapshot, UiState
@@ -41,6 +41,13 @@ def test_failing_tasks_show_although_all_nodes_are_alive() -> None:
     seen = make_snapshot(cluster=cluster, tasks=(make_task("fine"), feed))
     assert view.build_header(seen, now=100.0)[:2] == ("1/1 nodes, 1 task failing", True)
     assert [row.state for row in view.build_task_rows(seen, UiState(filter="failed"))] == ["failing"]
+
+
+@pytest.mark.parametrize(("failing", "state"), [("alert 1", "impaired"), ("stewards", "failing")])
+def test_an_alert_about_a_task_does_not_make_the_mesh_failing(failing: str, state: str) -> None:
+    concerns = [Concern(id=failing, what="", failing=True), Concern(id="dead n2", what="")]
+    cluster = make_cluster(health=MeshHealth(state="failing", summary="", concerns=concerns))
+    assert view.build_header(make_snapshot(cluster=cluster), now=100.0).health == f"1/2 nodes, mesh {state}"
 
 
 def test_members_are_sorted_by_name_and_show_their_problems() -> None:

@@ -202,7 +202,7 @@ def _build_alert_row(alert: AlertStatus) -> dict[str, Any]:
     )
     return {
         "id": alert.id,
-        "state": alert.state,
+        "state": "resolving" if alert.resolving else alert.state,
         "severity": alert.severity,
         "rule": alert.rule,
         "tenant": alert.tenant,

@@ -2,7 +2,8 @@
 
     pending -> firing -> resolved
 
-A pending alert whose cause goes away is dropped without a message.
+A pending alert whose cause goes away is dropped without a message. A firing one is marked as resolving first:
+receivers are told only when the cause stays away, but the health of the mesh recovers at once.
 """
 
 from collections import Counter
@@ -59,16 +60,21 @@ def _list_sites(group: AlertGroup) -> list[str]:
     return [example.site for example in group.examples if example.site]
 
 
-def update_absent_alert(alert: Alert, *, now: datetime, settled: bool) -> Alert | None:
-    """Return the next state of an alert whose cause no node sees. `settled`: it has been gone long enough."""
+def update_absent_alert(alert: Alert, *, now: datetime, settled: bool, complete: bool) -> Alert | None:
+    """Return the next state of an alert whose cause no node sees.
+
+    `settled`: it has been gone long enough. `complete`: the reports of the nodes cover all tasks.
+    """
     if alert.state == "pending":
         return None
     has_ended = settled if alert.ends_at is None else now >= alert.ends_at
-    return mark_alert_resolved(alert, now) if alert.state == "firing" and has_ended else alert
+    if alert.state == "firing" and has_ended:
+        return mark_alert_resolved(alert, now)
+    return replace(alert, resolving=True) if complete and alert.ends_at is None else alert
 
 
 def mark_alert_resolved(alert: Alert, now: datetime) -> Alert:
-    return replace(alert, state="resolved", updated_at=now, ends_at=now)
+    return replace(alert, state="resolved", updated_at=now, ends_at=now, resolving=False)
 
 
 def should_receive_alert(receiver_name: str, receiver: Receiver, alert: AlertStatus) -> bool:

@@ -29,7 +29,8 @@ def summarize_alert(alert: AlertGroup) -> str:
     alike = alert.cause != OTHER_CAUSES and len({example.text for example in alert.examples}) == 1
     quotable = alert.rule in ("failed", "blocked", "stalled", "dead_letters", "health", "plugin")
     what = split_remedy(first.text, first.fault)[0] if alike and quotable else alert.cause
-    return f"{who}{' failed' if alert.rule == 'failed' else ''}: {what}"
+    failed = " partly failed" if sum(example.partial for example in alert.examples) == count else " failed"
+    return f"{who}{failed if alert.rule == 'failed' else ''}: {what}"
 
 
 def to_concern(alert: Alert, *, name_tenant: bool) -> Concern:

@@ -49,7 +49,7 @@ class AlertService(Service):
         """List the open alerts about tasks and sites. A silence only holds back messages, so it does not count."""
         for alert in self._store.alerts.get_all_values().values():
             about_tasks = any(example.task or example.site for example in alert.examples)
-            if about_tasks and alert.state != "resolved" and tenant in (None, alert.tenant):
+            if about_tasks and alert.state != "resolved" and not alert.resolving and tenant in (None, alert.tenant):
                 yield to_concern(alert, name_tenant=tenant is None)
 
     async def collect_metrics(self) -> Iterable[Metric]:

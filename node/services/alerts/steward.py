@@ -122,7 +122,9 @@ class AlertSteward:
             if name not in lingering
         }
         for name in before.keys() - groups.keys():
-            after[name] = lifecycle.update_absent_alert(before[name], now=now, settled=name not in lingering)
+            after[name] = lifecycle.update_absent_alert(
+                before[name], now=now, settled=name not in lingering, complete=complete
+            )
         changes = {name: alert for name, alert in after.items() if alert != before.get(name)}
         for name, alert in changes.items():
             if alert and alert.state not in ("pending", before[name].state if name in before else ""):

@@ -103,7 +103,8 @@ def find_symptoms(
         if last and targets.failed and last.totals.targets is targets and not last.loaded:
             last = None  # its error changes with the targets that fail, and each change would be another alert
     if last and (has_failed or (last.error and last.state in ("failed", "partial"))) and not task.is_streaming:
-        yield build_symptom("failed", normalize_error(last.error), last.error, severity="critical", fault=last.fault)
+        failed = build_symptom("failed", normalize_error(last.error), last.error, severity="critical", fault=last.fault)
+        yield failed._replace(example=replace(failed.example, partial=last.state == "partial"))
     fresh = [run for run in runs if run is runs[-1] or now_ms - run.fact.finished_ms < linger * 1000]
     unusual = {
         anomaly.cause: anomaly.text

@@ -12,7 +12,7 @@ export const renderAlertHeadline = (alert) => {
   const word = alert.state === 'firing' ? alert.severity : alert.state;
   const tenant = alert.tenant && alert.tenant !== 'default' && `in ${alert.tenant} `;
   return h('p', null,
-    alert.silenced ? state('silenced') : state(alert.severity, word), ' ',
+    alert.silenced ? state('silenced') : state(alert.severity, alert.resolving ? 'resolving' : word), ' ',
     h('strong', null, prose(alert.summary)), ' ',
     h('span.quiet', null, tenant, 'for ', lasting(alert.since)));
 };

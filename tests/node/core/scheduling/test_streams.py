@@ -7,7 +7,8 @@ from node.core.history import TaskGroupHistory
 from node.core.protocol.jobs import Job
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.stream_view import describe_with_streams
-from node.services.alerts.symptoms import find_symptoms
+from node.services.alerts.messages import summarize_alert
+from node.services.alerts.symptoms import find_symptoms, group_symptoms
 from node.services.tasks.streams import describe_streams
 from plugins.registry import Registry
 from state.facts import SinkSettings, StreamPlan, make_publish_key, make_shard_key
@@ -75,7 +76,8 @@ def test_pruning_keeps_the_state_of_each_stream() -> None:
     assert collect_stream_states(restored) == collect_stream_states(whole.get_reader(task).facts)
     shown = describe_with_streams(pruned.get_reader(task))
     assert (shown.last_run, shown.last_error) == ("partial", "table b failed: no room")
-    symptoms = find_symptoms(pruned.get_reader(task).live_task, {}, now_ms=pruned.wall, linger=0)
+    symptoms = list(find_symptoms(pruned.get_reader(task).live_task, {}, now_ms=pruned.wall, linger=0))
+    assert any(" partly failed: table b" in summarize_alert(group) for group in group_symptoms(symptoms, ()))
     assert ("failed", "table b failed: no room") in [(symptom.rule, symptom.example.text) for symptom in symptoms]
     assert [(row.state, row.cursor) for row in shown.streams] == [("succeeded", 19), ("failed", 3)]
 

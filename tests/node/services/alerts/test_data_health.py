@@ -175,3 +175,29 @@ async def test_a_tenant_learns_only_of_its_own_tasks(nodes: tuple[RunningNode, .
     assert (own.health.state, own.health.concerns[0].what[:23]) == ("failing", "task secret-plan failed")
     assert (other.health, other.warnings) == (MeshHealth(state="good", summary="all nodes work"), [])
     await client.delete_task(task.id)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "repair"), [("one", "--target b"), ("every", "--full-refresh --yes")])
+async def test_a_repair_shows_before_its_alert_is_resolved(
+    nodes: tuple[RunningNode, ...], client: AsyncClient, capsys: pytest.CaptureFixture[str], name: str, repair: str
+) -> None:
+    root = nodes[0].root
+    (root / "list.csv").write_text("id\na\nb\n")
+    (root / f"{name}-a.jsonl").write_text('{"id": 1}\n')
+    source = {"plugin": "jsonl", "path": name + "-{target.id}.jsonl"}
+    targets = {"source": {"plugin": "csv", "path": "list.csv"}}
+    await configure_alerts(client, {"resolve_after": "1h"})
+    await client.submit_task(
+        make_copy_spec(name, schedule=YEARLY, source=source, targets=targets, retry={"attempts": 1})
+    )
+    await run_once(client, name)
+    assert await run_cli(f"run {name} --target a --wait") == 0
+    await wait_for_alert(client, f"{name}: some targets have failed")
+    await wait_for_health(nodes, "failing", "some targets have failed")
+
+    (root / f"{name}-b.jsonl").write_text('{"id": 2}\n')
+    assert await run_cli(f"run {name} {repair} --wait") == 0
+    await wait_for_health(nodes, "good")
+    assert await run_cli("alert list") == 0
+    assert "resolving" in capsys.readouterr().out

@@ -25,10 +25,14 @@ def make_time(seconds: float) -> datetime:
 def test_an_alert_waits_fires_resolves_and_begins_anew() -> None:
     pending = lifecycle.update_active_alert(None, GROUP, now=make_time(0), wait=30)
     assert lifecycle.update_active_alert(pending, GROUP, now=make_time(29), wait=30) is pending
-    assert lifecycle.update_absent_alert(pending, now=make_time(29), settled=False) is None
+    assert lifecycle.update_absent_alert(pending, now=make_time(29), settled=False, complete=True) is None
     firing = lifecycle.update_active_alert(pending, GROUP, now=make_time(30), wait=30)
-    assert lifecycle.update_absent_alert(firing, now=make_time(40), settled=False) is firing
-    over = lifecycle.update_absent_alert(firing, now=make_time(99), settled=True)
+    assert lifecycle.update_absent_alert(firing, now=make_time(40), settled=False, complete=False) is firing
+    resolving = lifecycle.update_absent_alert(firing, now=make_time(40), settled=False, complete=True)
+    assert resolving == replace(firing, resolving=True)
+    relapsed = lifecycle.update_active_alert(resolving, GROUP, now=make_time(50), wait=30)
+    assert relapsed == replace(firing, updated_at=make_time(50))
+    over = lifecycle.update_absent_alert(firing, now=make_time(99), settled=True, complete=True)
     again = lifecycle.update_active_alert(over, GROUP, now=make_time(100), wait=30)
     assert (firing.state, over and over.state, again.state, again.since) == (
         "firing",
