@@ -402,7 +402,7 @@ def format_task(task: Task, names: NodeNames) -> str:
         del head["run warnings"]  # they are among those of the task
         head["written in 24 h"] = None if run.sink_bytes_per_day is None else format_size(run.sink_bytes_per_day)
         head["waiting"] = run.sink_wait
-    if pruned := task.pruned:
+    if (pruned := task.pruned) and pruned.runs:
         states = ", ".join(f"{count:,} {state}" for state, count in pruned.runs.items())
         head["pruned runs"] = f"{states}; {format_count(pruned.records.written, 'row')} written"
     pairs = format_pairs(head | _describe_forecast(task) | _describe_changes(task.changes), colour=should_use_colour())

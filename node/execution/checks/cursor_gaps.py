@@ -29,9 +29,12 @@ MAX_NAMES_LENGTH = 80
 
 def check_planned_gaps(run: PlannedRun) -> None:
     source = run.source
-    if isinstance(source, ReadsOffsets | ListsColumns):
-        gaps = source.gaps if isinstance(source, ReadsOffsets) else _compare_columns(run, source.planned_columns)
-        run.state.update(check_gaps(run.plugins.facts, gaps, run.notices.warn))
+    facts = run.plugins.facts
+    if isinstance(source, ReadsOffsets):
+        run.state.update(check_gaps(facts, source.gaps, run.notices.warn))
+    elif isinstance(source, ListsColumns):
+        gaps = _compare_columns(run, source.planned_columns)
+        run.state.update(check_gaps(facts, gaps, run.notices.warn, _suggest_filling(facts)))
 
 
 def _compare_columns(run: PlannedRun, columns: Sequence[str]) -> list[str]:
@@ -48,7 +51,7 @@ def warn_of_added_columns(plugins: JobPlugins) -> None:
     """Warn of the columns that the sinks have added since the last commit. A run shows an equal warning only once."""
     added = [parse_notice("added-column", text).get("column") for text in plugins.notices.pending.schema_changes]
     for gap in _describe_new_columns(plugins, [name for name in added if name and name != DELETED_AT]):
-        _warn_of_gap(plugins.facts, plugins.notices, gap)
+        _warn_of_gap(plugins.facts, plugins.notices, gap, _suggest_filling(plugins.facts))
 
 
 def warn_of_shared_cursor(facts: JobFacts, notices: JobNotices) -> None:
@@ -61,7 +64,7 @@ def warn_of_shared_cursor(facts: JobFacts, notices: JobNotices) -> None:
         )
 
 
-def _warn_of_gap(facts: JobFacts, notices: JobNotices, gap: str, remedy: str = "") -> None:
+def _warn_of_gap(facts: JobFacts, notices: JobNotices, gap: str, remedy: str) -> None:
     if warning := format_gap(facts, gap, remedy):
         notices.warn(warning)
 
@@ -71,8 +74,11 @@ def _describe_new_columns(plugins: JobPlugins, names: Sequence[str]) -> list[str
         return []
     place = f" of {plugins.facts.stream_name}" if plugins.facts.stream_name else ""
     listed = textwrap.shorten(", ".join(sorted({*names})), MAX_NAMES_LENGTH, placeholder=" ...")
-    problem = f"new columns{place} are NULL in the earlier rows: {listed}"
-    return [f"{problem}; to fill them, {_suggest_reload(plugins.facts)}"]
+    return [f"new columns{place} are NULL in the earlier rows: {listed}"]
+
+
+def _suggest_filling(facts: JobFacts) -> str:
+    return f"; to fill them, {_suggest_reload(facts)}"
 
 
 def _copies_new_columns(plugins: JobPlugins) -> bool:

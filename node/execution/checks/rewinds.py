@@ -60,16 +60,21 @@ def check_rewind(facts: JobFacts, highest: Any, warn: Callable[[str], None]) -> 
     return {} if rewind == last else {STATE_KEY: msgspec.to_builtins(rewind)}
 
 
-def check_gaps(facts: JobFacts, new_gaps: Sequence[str], warn: Callable[[str], None]) -> dict[str, Any]:
-    """Warn of the gaps of this plan and of earlier ones, and return what to add to the source state."""
+def check_gaps(
+    facts: JobFacts, new_gaps: Sequence[str], warn: Callable[[str], None], remedy: str = ""
+) -> dict[str, Any]:
+    """Warn of the gaps of this plan and of earlier ones, and return what to add to the source state.
+
+    The `remedy` is not stored, because a task that takes over a copy words it differently.
+    """
     last = facts.job.notes.get(GAPS_KEY) or []
     gaps = []
     for gap in [*dict.fromkeys([*last, *new_gaps])][-MAX_GAPS:]:
-        if KIND not in _list_dismissed(facts) and (warning := format_gap(facts, gap)):
+        if KIND not in _list_dismissed(facts) and (warning := format_gap(facts, gap, remedy)):
             gaps.append(gap)
             warn(warning)
         elif gap not in last:  # nobody has seen it yet
-            warn(gap)
+            warn(gap + remedy)
     return {} if gaps == last else {GAPS_KEY: gaps}
 
 

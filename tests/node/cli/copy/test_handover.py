@@ -145,6 +145,20 @@ def test_a_task_takes_over_a_refreshed_copy_that_appends() -> None:
     assert "has taken over" in collect("copy", *copy, code=1)
 
 
+def test_a_task_shows_the_warning_of_its_copy_with_its_own_remedy() -> None:
+    change_shop("wide.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY, version); INSERT INTO orders VALUES (1, 1)")
+    copy = ("wide.db", "wide-copy.db", "--table", "orders", "--incremental", "id")
+    read_result(*copy)
+    change_shop("wide.db", "ALTER TABLE orders ADD note text DEFAULT 'x'; INSERT INTO orders VALUES (2, 2, 'y')")
+    assert "repeat the command with --reload" in collect("copy", *copy)
+    collect("copy", *copy, "--save", "wide.toml")
+    collect("submit", "wide.toml", "--wait")
+    shown = collect("show", "wide")
+    assert "to fill them, run `collect run wide --reload`" in shown
+    assert "repeat the command" not in shown
+    assert "pruned runs" not in shown
+
+
 def test_a_task_with_another_filter_does_not_take_the_cursor() -> None:
     change_shop("other.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY, version); INSERT INTO orders VALUES (1, 1)")
     copy = ("other.db", "other-copy.db", "--table", "orders", "--incremental", "id")
