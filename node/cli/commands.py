@@ -29,7 +29,7 @@ OVERVIEW = {
         "sites": "Add, list and revoke sites: nodes that only dial out.",
         "doctor": "Check the ports, clocks, disks and versions of all nodes.",
         "config": "Show and change the settings of the whole mesh.",
-        "resources": "Show the limits of nodes, tenants and targets, and their use.",
+        "resources": "Show the limits of nodes, tenants and external systems.",
         "backup": "Set up, test and restore backups.",
     },
     "Security and setup": {

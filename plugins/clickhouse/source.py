@@ -129,7 +129,7 @@ class ClickHouseSource(Source[ClickHouseSourceOptions]):
     async def _require_table(self, name: str) -> Table:
         if (table := await describe_rows(self._db, name)) is None:
             known = await self.list_streams()
-            hint = suggest_nearest_name(name, known, f"it has: {', '.join(known)}")
+            hint = suggest_nearest_name(name, known, f"check the name; it has: {', '.join(known)}")
             hint = hint if known else f"it is empty; check the database in {THE_URL}"
             raise Permanent(f"the database has no table {name!r}; {hint}", code="source-missing")
         return table

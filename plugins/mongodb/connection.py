@@ -144,7 +144,11 @@ class MongoConnection:
         wanted = name or self._options.collection
         known = [collection.name for collection in await self.list_collections()]
         if wanted not in known:
-            available = f"it has: {', '.join(known)}" if known else f"it is empty; check the database in {THE_URL}"
+            available = (
+                f"check the name; it has: {', '.join(known)}"
+                if known
+                else f"it is empty; check the database in {THE_URL}"
+            )
             hint = suggest_nearest_name(wanted, known, available)
             raise Permanent(f"the database has no collection {wanted!r}; {hint}", code="source-missing")
         return await self.get_collection(wanted)

@@ -121,6 +121,10 @@ class Route(NamedTuple):
 DIRECT = Route()
 
 
+def describe_refused_address(host: str, address: str) -> str:
+    return f"cannot use the address {address}" if host == address else f"host {host!r} has the address {address}"
+
+
 class NetworkRules:
     """The rules of `[network]`. Raises ValueError for an invalid network.
 
@@ -205,10 +209,11 @@ class NetworkRules:
             if reason == "denied"
             else f'to allow it, add "{address}" to [network] allow in node.toml'
         )
+        remedy += " on every node, and restart them"
         if self.is_command and NetworkRules().find_block_reason(address) == METADATA_ADDRESS:
             reason = METADATA_ADDRESS
             remedy = "a list of targets must not lead there"
-        raise Permanent(f"host {host!r} has the address {address}, which is {reason}; {remedy}", code="network")
+        raise Permanent(f"{describe_refused_address(host, address)}, which is {reason}; {remedy}", code="network")
 
     def check_tunnel_target(self, host: str, port: int) -> None:  # noqa: ARG002 -- for subclasses
         """Raise Permanent if a tunnel must not lead there. Only `deny` applies, and only to a literal address."""

@@ -92,7 +92,7 @@ class TableReader:
     def __init__(self, db: sa.Connection, context: PluginContext, name: str) -> None:
         if (table := reflect_table(db, context.options.schema, name)) is None:
             known = list_tables(db, context.options.schema)
-            hint = suggest_nearest_name(name, known, f"it has: {', '.join(known) or 'no tables'}")
+            hint = suggest_nearest_name(name, known, f"check the name; it has: {', '.join(known) or 'no tables'}")
             raise Permanent(f"the database has no table {name!r}; {hint}", code="source-missing")
         self._db = db
         self._context = context

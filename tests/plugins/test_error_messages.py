@@ -340,12 +340,12 @@ VALID_LOGINS: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize(
     ("system", "plugin", "more", "message"),
     [
-        ("mariadb", "source sql", {"password": None}, "{host}/mysql: has no table 'none'; it has: …"),
+        ("mariadb", "source sql", {"password": None}, "{host}/mysql: has no table 'none'; check the name; it has: …"),
         (
             "mariadb",
             "source mysql-changes",
             {"password": None},
-            "{host}/mysql: has no table 'none'; it has: …",
+            "{host}/mysql: has no table 'none'; check the name; it has: …",
         ),
         (
             "mariadb",
@@ -353,7 +353,12 @@ VALID_LOGINS: dict[str, dict[str, Any]] = {
             VALID_LOGINS["mariadb"],
             "{host}/none: Unknown database 'none'; check the database in the URL",
         ),
-        ("postgresql", "source sql", VALID_LOGINS["postgresql"], "{host}/postgres: has no table 'none'; it has: …"),
+        (
+            "postgresql",
+            "source sql",
+            VALID_LOGINS["postgresql"],
+            "{host}/postgres: has no table 'none'; check the name; it has: …",
+        ),
         (
             "postgresql",
             "sink sql",

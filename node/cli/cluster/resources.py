@@ -11,13 +11,13 @@ from node.cli.output import print_items
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, call_mesh, parse_duration_flag
 from node.spec.units import format_duration
 
-Key = Annotated[str, Parameter(name="key", help="The rate_key of the target.")]
+Key = Annotated[str, Parameter(name="key", help="The rate_key of the external system.")]
 Holder = Annotated[str, Parameter(name="holder", help="Your name for the permit.")]
 Tenant = Annotated[str | None, Parameter(help="The tenant of the key.")]
 
 
 def list_resources(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
-    """Show the limits of nodes, tenants, tasks and targets, and their use. `collect config set` changes a limit.
+    """Show the limits of nodes, tenants, tasks and external systems, and their use. `collect config set` sets them.
 
     For example:
 
@@ -36,7 +36,7 @@ def allocate_permit(
     tenant: Tenant = None,
     endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
-    """Take a permit of a target for a program of your own, or renew it. Tasks then have one permit fewer.
+    """Take a permit of an external system for your own program, or renew it. Tasks then have one permit fewer.
 
     For example:
 

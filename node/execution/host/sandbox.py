@@ -14,7 +14,14 @@ from node.spec.connections import Connection, list_endpoints, list_servers, list
 from node.spec.tenant_grants import UPSTREAM, explain_grant, list_tenant_folders
 from plugins.http.fetch import is_same_origin
 from plugins.http.session import SessionPool
-from plugins.network.net import METADATA_ADDRESS, NetworkRules, Route, is_metadata_address, require_valid_host
+from plugins.network.net import (
+    METADATA_ADDRESS,
+    NetworkRules,
+    Route,
+    describe_refused_address,
+    is_metadata_address,
+    require_valid_host,
+)
 
 
 class TenantRules(NetworkRules):
@@ -40,14 +47,14 @@ class TenantRules(NetworkRules):
     def check_address(self, host: str, address: str) -> None:
         if is_metadata_address(address):
             raise Permanent(
-                f"host {host!r} has the address {address}, which is {METADATA_ADDRESS}; "
+                f"{describe_refused_address(host, address)}, which is {METADATA_ADDRESS}; "
                 "no task of a tenant may reach it",
                 code="network",
             )
         self._node.check_address(host, address)
         if (reason := self.find_block_reason(address)) is not None:
             remedy = explain_grant(self._tenant, "networks", address)
-            raise Permanent(f"host {host!r} has the address {address}, which is {reason}; {remedy}", code="network")
+            raise Permanent(f"{describe_refused_address(host, address)}, which is {reason}; {remedy}", code="network")
 
 
 class AssignmentRules(TenantRules):

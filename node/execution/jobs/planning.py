@@ -505,7 +505,7 @@ def find_unmatched_patterns(facts: JobFacts, names: Sequence[str]) -> list[str]:
         is_needed = not streams.is_stream_pattern(pattern) or facts.spec.streams[pattern].skip is False
         known = [name for name in facts.job.stream_states if name != pattern or not streams.is_stream_pattern(name)]
         if is_needed and not any(matches_name(pattern, name) for name in known):
-            hint = suggest_nearest_name(pattern, names, f"it has: {', '.join(names[:50])}")
+            hint = suggest_nearest_name(pattern, names, f"check the name; it has: {', '.join(names[:50])}")
             problem = Phrase("no-stream", f"has no table {pattern!r}, which [streams] names", {"name": pattern})
             raise Permanent(f"{problem}; {hint}", code="options")
     return unmatched

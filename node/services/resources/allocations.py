@@ -49,7 +49,7 @@ def _identify_permit(key: NameParam, holder: NameParam, tenant: OwningTenant) ->
     """Identify the permit that the path names. Each tenant has its own keys.
 
     Args:
-        key: The `rate_key` of the target.
+        key: The `rate_key` of the external system.
         holder: Your name for the permit.
 
     """
@@ -71,7 +71,7 @@ class Allocations:
 
     @put(_PATH, role="operator", scope="tenant", problems=(404, 409, 503), destroys=False)
     async def allocate_permit(self, permit: NamedPermit, body: AllocationBody) -> Allocation:
-        """Take a permit of a target, or renew it.
+        """Take a permit of an external system, or renew it.
 
         Waits up to three seconds for a permit of `concurrency.KEY` and a turn of `rates.KEY`, then answers 409. If you
         ask again within three seconds, you keep your place in the queue. If you hold the permit already, it is renewed.

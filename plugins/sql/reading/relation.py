@@ -204,7 +204,7 @@ async def describe_query(db: Database, text: str, key: Sequence[str]) -> Relatio
 
 
 def _suggest_name(name: str, known: Collection[str]) -> str:
-    return suggest_nearest_name(name, known, f"it has: {', '.join(known) or 'none'}")
+    return suggest_nearest_name(name, known, f"check the name; it has: {', '.join(known) or 'none'}")
 
 
 def _with_key_columns(db: Database, relation: Relation, key: Sequence[Column]) -> Relation:

@@ -87,6 +87,11 @@ def test_what_is_not_public_is_refused(address: str) -> None:
     assert "[network] allow" in str(caught.value)
 
 
+def test_a_refused_literal_address_has_the_whole_remedy() -> None:
+    with pytest.raises(Permanent, match=r"^cannot use the address 10\.0\.0\.5, .* on every node, and restart them$"):
+        NetworkRules().check_address("10.0.0.5", "10.0.0.5")
+
+
 @pytest.mark.parametrize("address", PUBLIC)
 def test_what_is_public_is_allowed(address: str) -> None:
     assert NetworkRules().find_block_reason(address) is None

@@ -109,7 +109,7 @@ async def test_errors_that_name_the_remedy(mongodb: str) -> None:
     wrong = context(url=url, filter={"$and": "x"})
     assert (await run_until_error(wrong, make_request())).startswith("refused: orders: ")
     private = msgspec.structs.replace(context(url=url), network=NetworkRules())
-    assert (await run_until_error(private)).startswith("network: host '127.0.0.1' has the address 127.0.0.1")
+    assert (await run_until_error(private)).startswith("network: cannot use the address 127.0.0.1")
     invalid = context(url=f"{url}?tls=maybe")
     assert (await run_until_error(invalid)).startswith("options: url: ")
 

@@ -36,7 +36,7 @@ def list_wrong_options(base: ScratchDatabase) -> dict[str, dict[str, Any]]:
     return {
         "source-missing: .*check the database": {"url": other, "table": "t"},
         "source-missing: .*has no table 'town'; did you mean towns?": {"table": "town"},
-        "source-missing: .*has no table 'x'; it has: Mixed, towns": {"table": "x"},
+        "source-missing: .*has no table 'x'; check the name; it has: Mixed, towns": {"table": "x"},
         "unreachable: .*it does not encrypt connections": {"table": "towns", "tls": "on"},
         "field: towns: has no field 'nam'; did you mean name?": {"table": "towns", "key": "nam"},
         "query: .*syntax error|error in your SQL syntax": {"query": "SELEC 1", "key": "id"},
