@@ -212,7 +212,7 @@ def choose_stream_settings(
         appends = field and not required and (is_selected or compares or rule.cursor or rule.mode == "incremental")
         field = field if appends else ""
         modes = ["" if index in lacking else mode for index, mode in enumerate(modes)]
-        warnings.append(f"{'changed rows are appended' if appends else 'copied in full'}, because {keyless}")
+        warnings.append(_describe_appended_changes(name, keyless) if appends else f"copied in full, because {keyless}")
     if name and spec.mode == "incremental" and not field:  # otherwise each run would add all rows again
         modes = ["" if mode == "append" != rule.mode else mode for mode in modes]
         modes = [
@@ -232,6 +232,12 @@ def choose_stream_settings(
     ]
     mode = "full" if name and not field else spec.mode
     return StreamPlan(name, mode=mode, cursor_field=field.strip(_POSITION), sinks=sinks, warnings=warnings)
+
+
+def _describe_appended_changes(name: str, keyless: str) -> str:
+    """The key of a sink would apply to the other streams too, so one of several gets its own."""
+    remedy = suggest_stream_option(name, "key", ["COLUMN"]) if name else f"{SET_KEY} to the fields that identify a row"
+    return f"changed rows are appended, because {keyless}; to update them instead, {remedy}, and do a full refresh"
 
 
 def _promises_to_keep_rows(table: PluginTable) -> bool:

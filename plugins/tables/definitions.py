@@ -73,12 +73,16 @@ class CopiedPlace(NamedTuple):
 
 
 class Differences(msgspec.Struct):
-    """See the fields of the same names in `CopyResult`."""
+    """See the fields of the same names in `CopyResult`.
+
+    `other_tables`: a pattern -> the tables that it would match in the schemas that the source does not read.
+    """
 
     left_out: dict[str, list[str]] = {}
     replaced_types: dict[str, list[str]] = {}
     unlisted: dict[str, str] = {}
     stale_tables: list[str] = []
+    other_tables: dict[str, list[str]] = {}
 
 
 def compare_definitions(source: Definitions, sink: Definitions, copied: Mapping[str, CopiedPlace]) -> Differences:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from collect_node import AsyncClient, ProblemError
 from collect_node.platform.loops import run_standard_loop
 from collect_node.plugin import Permanent
+from collect_node.plurals import abbreviate_names
 from collect_node.schema.connections import (
     ConnectionChange,
     ConnectionInfo,
@@ -287,6 +288,10 @@ def list_streams(
     )
     if result.note:
         print_warning(result.note)
+    if not schema and len(result.schemas) > bool(result.streams):  # they include the default schema if it has tables
+        print_warning(
+            f"only the default schema is listed; choose one with --schema: {abbreviate_names(result.schemas)}"
+        )
 
 
 def _probe_connection(

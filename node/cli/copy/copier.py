@@ -42,7 +42,7 @@ from node.cli.copy.job import (
     remove_state,
 )
 from node.cli.copy.messages import CopyFailed
-from node.cli.copy.notes import select_new_notes
+from node.cli.copy.notes import select_new_notes, suggest_remedies
 from node.cli.copy.private_node import ATTEMPTS, PrivateNode
 from node.cli.copy.report import ProgressBars, add_run, describe_sink
 from node.cli.copy.steps import STEP_FAILED
@@ -837,7 +837,7 @@ class Copier:
             for stream in self._streams
             if stream.name not in failed
         }
-        report = await self._node.inspect_task(OmissionsJob(copied))
+        report = await self._node.inspect_task(OmissionsJob(copied, self._options.bare_patterns))
         if report.state != "done":
             self.result.warnings.append(f"the views, indexes and types that the copy lacks are unknown: {report.error}")
             return
@@ -848,7 +848,11 @@ class Copier:
         self.result.unlisted = {} if is_export else differences.unlisted
         self.result.stale_tables = differences.stale_tables
         self.result.replaced_types = differences.replaced_types
-        self.result.notes += select_new_notes(self._job, self.result, has_new_columns=self._has_new_columns(task))
+        follows_log = self._registry.get_source(spec.source["plugin"]).captures_changes
+        remedies = suggest_remedies(self._job, self.result, differences.other_tables, follows_log=follows_log)
+        self.result.notes += select_new_notes(
+            self._job, self.result, remedies, has_new_columns=self._has_new_columns(task)
+        )
 
     def _has_new_columns(self, task: Task) -> bool:
         """Check whether this call has written a destination for the first time, or has changed its columns."""

@@ -70,6 +70,7 @@ class CopyOptions:
 
     Its second argument says that only a write mode is missing.
     `streams`: the only tables of a change stream to which `full_refresh` applies.
+    `bare_patterns`: the patterns of `--table`, if the user has named no schema.
     `on_progress` gets the numbers of finished tables and of rows as a text, several times a second.
     """
 
@@ -80,6 +81,7 @@ class CopyOptions:
     is_quiet: bool = False
     accept_new: bool = False
     streams: Sequence[str] = ()
+    bare_patterns: tuple[str, ...] = ()
     on_progress: Callable[[str], None] | None = None
 
 

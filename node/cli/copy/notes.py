@@ -7,8 +7,12 @@ named in every call there.
 """
 
 import contextlib
+import json
+import shlex
+from collections.abc import Iterable, Iterator, Mapping
 from typing import get_args
 
+from collect_node.plugin.remedies import Rerun, SetOption
 from collect_node.schema.copy import CopyResult
 from node.cli.copy.files import hash_value, locate_state_folder
 from node.cli.copy.job import CopyJob
@@ -18,10 +22,10 @@ MAX_TYPES = 8
 """Replaced types that the summary names."""
 
 
-def select_new_notes(job: CopyJob, result: CopyResult, *, has_new_columns: bool) -> list[str]:
+def select_new_notes(job: CopyJob, result: CopyResult, remedies: Iterable[str], *, has_new_columns: bool) -> list[str]:
     """Return the lines that the last call of the job did not have, and remember all of them for the next call."""
     file = locate_state_folder() / "notes" / job.folder.name
-    lines = _describe_definitions(result)
+    lines = [*_describe_definitions(result), *remedies]
     known = [*map(hash_value, lines)]
     if result.stale_tables:
         lines.append(f"Gone from the source, but still in the copy: {abbreviate_names(result.stale_tables)}")
@@ -31,6 +35,24 @@ def select_new_notes(job: CopyJob, result: CopyResult, *, has_new_columns: bool)
         file.parent.mkdir(exist_ok=True)
         file.write_text(" ".join(map(hash_value, lines)))
     return [line for line in lines if has_new_columns or hash_value(line) not in known]
+
+
+def suggest_remedies(
+    job: CopyJob, result: CopyResult, other_tables: Mapping[str, list[str]], *, follows_log: bool
+) -> Iterator[str]:
+    """Say how to get what the user has probably expected. `other_tables`: see `Differences`."""
+    if numbers := result.replaced_types.get("numeric as VARCHAR"):
+        column = numbers[0].rpartition(".")[2]
+        quoted = column if column.isidentifier() else json.dumps(column, ensure_ascii=False)
+        option = SetOption(f"sink.types.{quoted}", "decimal(18,2)")
+        yield f"To store {column} as a number, choose its digits: {option}, and {Rerun()}"
+    for pattern, names in other_tables.items():
+        wider = shlex.quote(f"*.{pattern}")
+        yield f"Left out in other schemas: {abbreviate_names(names)}; to include them, add --table {wider}"
+    named = {*job.task.spec.streams, *job.task.spec.source.get("tables", ())}
+    views = [name for name in result.left_out.get("view", ()) if name in named]
+    if views and follows_log:
+        yield f"A view has no log to follow; copy {abbreviate_names(views)} separately, without --follow"
 
 
 def _describe_definitions(result: CopyResult) -> list[str]:

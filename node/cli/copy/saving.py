@@ -104,7 +104,9 @@ def list_takeover_steps(job: CopyJob, registry: Registry, name: str, tenant: str
         return [
             (
                 "Another task file here has the name by which the sink knows this copy. So load the sink again under "
-                f"the new name: repeat the command with --set name={name}, and without --save"
+                f"the new name: repeat the command with `--set name={name} --full-refresh --yes` and without --save. "
+                "That replaces all rows of its tables, including those that the source no longer has. "
+                f"Then save it again with `--set name={name}`"
             )
         ]
     if tenant not in (None, job.task.tenant):

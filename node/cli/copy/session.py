@@ -58,6 +58,7 @@ from node.files import CannotStart, OutdatedDirectory
 from node.logs import keep_only_critical_logs, report_loop_error
 from node.problems import Refused
 from node.spec.addresses import STANDARD_STREAM, get_scheme, split_suffix
+from node.spec.streams import is_stream_pattern
 from node.spec.toml import format_task_file
 from node.tuning import freeze_loaded_objects, tune_arrow
 from plugins.caller import CALLER
@@ -113,6 +114,7 @@ def run_copies(
 ) -> int:
     """Copy, fill in the result, and return the exit code. Raises BrokenPipeError if standard output is closed."""
     tune_arrow()  # a plugin may import pyarrow before the workers are forked
+    names_schema = arguments.schema or any("." in name for name in arguments.tables)
     options = CopyOptions(
         confirm=None if yes else _confirm_losses,
         full_refresh=full_refresh,
@@ -121,6 +123,7 @@ def run_copies(
         reload=reload,
         shows_progress=sys.stderr.isatty() and not quiet,
         is_quiet=quiet,
+        bare_patterns=() if names_schema else tuple(filter(is_stream_pattern, arguments.tables)),
     )
     code = OK
     try:

@@ -6,15 +6,19 @@ that the user has prepared in the destination. Each end is asked once, however m
 
 import contextlib
 import functools
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from collect_node.plugin import Source
+from msgspec.structs import replace
+
+from collect_node.grouping import group_pairs
+from collect_node.plugin import CollectError, Source
 from node.execution.host.facts import JobFacts
 from node.execution.host.job_calls import JobCall
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.stale_copies import find_stale_copies
+from node.spec.addresses import has_schemas
 from node.spec.streams import merge_stream_rules
 from node.systems import find_table_option
 from plugins.capabilities import OmitsTables, ReadsDefinitions, require_capability
@@ -27,12 +31,17 @@ from plugins.tables.definitions import (
     compare_definitions,
     describe_omitted_tables,
 )
+from plugins.tables.names import ALL_SCHEMAS, DEFAULT_SCHEMAS, matches_name, split_name
 
 
 class OmissionsJob(JobCall[Differences]):
-    """The kind "omissions". `copied`: each stream that has arrived -> its table in each sink; "" if that has none."""
+    """The kind "omissions". `copied`: each stream that has arrived -> its table in each sink; "" if that has none.
+
+    `patterns`: those to look for in the other schemas.
+    """
 
     copied: dict[str, list[str]]
+    patterns: tuple[str, ...] = ()
 
 
 async def list_omission_warnings(facts: JobFacts, source: Source) -> list[str]:
@@ -82,7 +91,22 @@ async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differenc
             tables = stored.columns if ends[index + 1] else None
             stale = await find_stale_copies(plugins, index, present=names, stored=tables)
             total.stale_tables = sorted({*total.stale_tables, *stale})
+    with contextlib.suppress(CollectError):  # a server that only resembles PostgreSQL
+        total.other_tables = await _match_other_schemas(plugins, call.patterns)
     return total
+
+
+async def _match_other_schemas(plugins: JobPlugins, patterns: Sequence[str]) -> dict[str, list[str]]:
+    """Return `Differences.other_tables` for a source that reads only the default schema."""
+    spec = plugins.facts.spec
+    own = spec.source.get("schema", "")
+    if not (patterns and own in DEFAULT_SCHEMAS and has_schemas(spec.source)):
+        return {}
+    everywhere = replace(spec, source={**spec.source, "schema": ALL_SCHEMAS}, streams={})
+    async with plugins.derive_for_spec(everywhere).open_source() as source:
+        names = await source.list_all_streams() or []
+    others = [name for name in names if split_name(name, own)[0] != own]
+    return group_pairs((pattern, name) for pattern in patterns for name in others if matches_name(f"*.{pattern}", name))
 
 
 async def _read_definitions(plugin: ReadsDefinitions | None) -> Definitions:

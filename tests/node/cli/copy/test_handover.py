@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import duckdb
 import openpyxl
 import pyarrow.csv
 import pyarrow.parquet as pq
@@ -61,6 +62,9 @@ def change_shop(file: str, script: str) -> None:
 
 def read_rows(sink: str, table: str) -> list[tuple[Any, ...]]:
     kind, _, folder = sink.rpartition(":")
+    if sink.endswith(".duckdb"):
+        with duckdb.connect(sink) as file:
+            return sorted(file.sql(f"SELECT id, version FROM {table}").fetchall())
     if sink.endswith(".db"):
         with contextlib.closing(sqlite3.connect(sink)) as db:
             return sorted(db.execute(f"SELECT id, version FROM {table}"))
@@ -179,6 +183,24 @@ def test_a_task_gets_the_name_that_its_command_has_taken() -> None:
     assert "continues where" in collect("copy", *copy, "id > 1", "--save", "pair.toml")
     collect("submit", "pair.toml", "--wait")
     assert read_rows("pair-copy.db", "t") == [(1, 1), (2, 2), (3, 3)]
+
+
+@pytest.mark.parametrize(("name", "sink"), [("e", "e-copy.duckdb"), ("f", "f/")])
+def test_the_second_copy_of_a_source_becomes_a_task_under_a_new_name(name: str, sink: str) -> None:
+    shop = f"{name}.db"
+    change_shop(shop, "CREATE TABLE orders (id INTEGER PRIMARY KEY, version); INSERT INTO orders VALUES (1, 1)")
+    change_shop(shop, "CREATE TABLE log AS SELECT * FROM orders")
+    copy = ("copy", shop, sink, "--incremental", "version")
+    collect(*copy)
+    Path(f"{name}1.toml").write_text(f'name = "{name}"')
+    save = ("--save", f"{name}2.toml")
+    reload, rename = map(shlex.split, re.findall(r"`(--set .*?)`", collect(*copy, *save)))
+    collect(*copy, *reload)
+    assert "continues where" in collect(*copy, *rename, *save)
+    change_shop(shop, "UPDATE orders SET id = 2, version = 2; UPDATE log SET id = 3, version = 3")
+    collect("submit", save[1], "--wait")
+    assert read_rows(sink, "orders") == [(1, 1), (2, 2)]
+    assert read_rows(sink, "log") == ([(3, 3)] if sink.endswith(".duckdb") else [(1, 1), (3, 3)])
 
 
 def test_a_task_waits_for_workbooks_in_an_empty_inbox() -> None:
