@@ -10,10 +10,12 @@ import pytest
 
 from collect_node import AsyncClient
 from node.cli.failures import FAILED, OK, PARTLY, USAGE
+from node.services.tasks.targets import TIMEOUTS
 from tests.node.cli.tasks.test_streams import INCREMENTAL, SHOP, TO_FOLDER, TO_TABLES, Shop
 from tests.node.running import RunningNode, module_node
 from tests.node.services.alerts.inbox import configure_alerts
 from tests.scenarios.mesh import wait_until
+from tests.waiting import HANG_TIMEOUT
 from tui.keys import handle_key
 from tui.view import UiState, build_task_row
 from tui.watcher import MeshWatcher
@@ -131,6 +133,7 @@ def test_an_unusable_list_raises_an_alert(chain: Chain, mesh: RunningNode) -> No
 @pytest.mark.core
 def test_a_refresh_asks_and_replaces_one_target(chain: Chain, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.services.tasks.targets.CHECK_TIMEOUT", None)
+    monkeypatch.setitem(TIMEOUTS, "list-targets", HANG_TIMEOUT)
     chain.start(INCREMENTAL + TO_TABLES)
     for name in ("acme", "birch"):
         chain.execute("DELETE FROM orders WHERE id = 1; INSERT INTO orders VALUES (3, 1, 300)", f"{name}.db")
