@@ -432,7 +432,7 @@ class UpstreamAgent:
         task = self._tasks.tasks.get(local.id)
         records = self.forwarder.count_undelivered(assignment.task)
         if records or (task and task.dead_letters):
-            counts = {"undelivered record": records, "dead letter": task and task.dead_letters}
+            counts = {"undelivered row": records, "dead letter": task and task.dead_letters}
             kept = " and ".join(format_count(count, noun) for noun, count in counts.items() if count)
             has_slot = task and task.changes and task.changes.slot
             risk = ". Until then, its replication slot makes the log of the source grow" if has_slot else ""
