@@ -89,7 +89,7 @@ demo-sites: $(VENV)/ready
 PYTEST := SSL_CERT_FILE="$(CURDIR)/tests/plugins/expired.pem" $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -q
 # A test that hangs fails after twenty minutes, with the stacks of its threads. The longest take ten on a slow host.
 WATCHDOG := -o faulthandler_timeout=1200 -o faulthandler_exit_on_timeout=true
-SUITE := $(PYTEST) $(WATCHDOG) $(if $(FORK),--fork)
+SUITE := $(PYTEST) -rfEs $(WATCHDOG) $(if $(FORK),--fork)
 # A part is a folder of tests/. The part `rest` has all that is in none of PARTS.
 PART_PATHS := $(if $(filter rest,$(PART)),$(addprefix --ignore=tests/,$(filter-out $(PART),$(PARTS))),$(addprefix tests/,$(PART)))
 
@@ -103,10 +103,10 @@ test: $(VENV)/compiled
 	@echo "Tests that need a server or root, and the long ones, were left out. To run them too: make test-all"
 
 test-core: $(VENV)/compiled
-	$(SUITE) -rfEs -m 'slow and core' $(PART_PATHS) $(PYTEST_ARGS)
+	$(SUITE) -m 'slow and core' $(PART_PATHS) $(PYTEST_ARGS)
 
 test-all: $(VENV)/compiled
-	$(SUITE) -rfEs $(PART_PATHS) $(PYTEST_ARGS)
+	$(SUITE) $(PART_PATHS) $(PYTEST_ARGS)
 
 check: $(VENV)/ready
 	$(BIN)/ruff check .
