@@ -91,7 +91,9 @@ def test_an_incremental_copy_has_no_gaps_and_no_duplicates(postgresql: str, monk
     assert check_copy() == 3001
     shutil.rmtree(locate_state())
     run_psql(shop, "DELETE FROM orders WHERE id = 1")
-    assert "has no cursor" in read_result(*arguments).warnings[0]
+    continued = read_result(*arguments)  # the sink has the cursor
+    assert continued.rows <= 1
+    assert continued.warnings == []
     assert run_psql(reports, "SELECT count(*) FROM orders") == ["3001"]
 
 
