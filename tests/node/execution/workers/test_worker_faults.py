@@ -33,12 +33,16 @@ class OneWorkerHarness(Desk):
         self.jobs: dict[str, Job] = {}
         self.max_processes = 0
         self.max_busy = 0
+        self.last_pids: list[int] = []
 
     def on_report(self, report: JobReport | BundleReport) -> None:
         super().on_report(report)
         assert isinstance(report, JobReport)
-        workers = [child for child in psutil.Process().children() if child.pid not in self.other_pids]
-        self.max_processes = max(self.max_processes, len(workers))
+        pids = self.runner.list_worker_pids()
+        if report.state != "progress" or pids != self.last_pids:  # on a busy host, reports come faster than scans
+            self.last_pids = pids
+            workers = [child for child in psutil.Process().children() if child.pid not in self.other_pids]
+            self.max_processes = max(self.max_processes, len(workers))
         self.max_busy = max(self.max_busy, sum(bool(worker.load) for worker in self.runner._pool._workers))
         if report.state == "stopped" and (again := self.jobs.get(report.key.task)):
             asyncio.get_running_loop().call_soon(self.runner.submit_job, replace(again, resume=report.position))
