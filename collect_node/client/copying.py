@@ -132,7 +132,7 @@ def copy(
     if isinstance(targets, str | os.PathLike):
         options["targets"] = _format_address(targets)
     elif targets is not None:
-        options["set"] = _format_settings({"targets.values": [*map(dict, targets)], **(set or {})})
+        options["set"] = _format_settings({"targets.values": list(map(dict, targets)), **(set or {})})
     sinks = [] if sink is None else [_format_address(sink)]
     with contextlib.ExitStack() as stack:
         options |= _build_row_options(stack, where=where, compute=compute, transform=transform, limit=limit)

@@ -45,7 +45,7 @@ def build_child_options(
     if sys.platform == "win32":
         import subprocess
 
-        handles = [*map(msvcrt.get_osfhandle, files)]
+        handles = list(map(msvcrt.get_osfhandle, files))
         for handle in handles:
             os.set_handle_inheritable(handle, True)
         startup = subprocess.STARTUPINFO(lpAttributeList={"handle_list": handles})

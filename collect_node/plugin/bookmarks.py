@@ -41,7 +41,7 @@ def advance_bookmarks(text: str, run: RunSummary) -> str:
             raise Permanent("another call of this job has moved the cursor; run it again", code=CURSOR_MOVED)
         kept = {source: old for source, old in kept.items() if not _is_overwritten(old, new)}
         kept[new.source] = new
-    return msgspec.json.encode([*kept.values()]).decode() if kept else ""
+    return msgspec.json.encode(list(kept.values())).decode() if kept else ""
 
 
 def _is_overwritten(old: Bookmark, new: Bookmark) -> bool:

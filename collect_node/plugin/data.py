@@ -206,7 +206,7 @@ def list_batch_fields(batch: Batch) -> list[str]:
     """List the fields that the schema or any record of a batch has."""
     records = () if isinstance(batch.records, EncodedRows) else batch.records
     shapes = [records.table.column_names] if isinstance(records, Columns) else dict.fromkeys(map(tuple, records))
-    return [*dict.fromkeys([*batch.schema.index_fields(), *(name for shape in shapes for name in shape)])]
+    return list(dict.fromkeys([*batch.schema.index_fields(), *(name for shape in shapes for name in shape)]))
 
 
 class TransformNames(msgspec.Struct, frozen=True, kw_only=True):

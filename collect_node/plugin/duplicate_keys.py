@@ -155,7 +155,7 @@ def count_arrow_duplicate_keys(column: "pa.Array | pa.ChunkedArray") -> int:
 
 def count_duplicate_keys(values: Iterable[object]) -> int:
     """Count the JSON texts that repeat a key, among the values of a column and the items of its arrays."""
-    texts = [*_iter_texts(values)]
+    texts = list(_iter_texts(values))
     with contextlib.suppress(ValueError, RecursionError):
         joined = f"[{','.join(texts)}]".encode()
         if has_all_members(msgspec.json.decode(joined), joined):

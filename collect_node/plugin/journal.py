@@ -227,7 +227,7 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
 
     def discard_unpublished(self) -> None:
         """Forget the runs that have hidden rows."""
-        for name, run in [*self.runs.items()]:
+        for name, run in list(self.runs.items()):
             if any(rows for shard in run.shards.values() for rows in shard.staged.values()):
                 del self.runs[name]
 

@@ -23,7 +23,7 @@ async def may_have_removed_rows(
     keys = [[record.get(name) for name in names] for record in batch.records]
     if not batch.is_only_version or any(type(value) not in (int, str) for key in keys for value in key):
         return True
-    wanted = {*map(tuple, keys)}
+    wanted = set(map(tuple, keys))
     classes = {tuple(map(type, key)) for key in keys}
     copy = CopyContext(task=task, stream=batch.stream, key=names, mode="upsert")
     searched = 0
@@ -58,7 +58,7 @@ async def refuse_outdated_records(
     fields = [field for name in names if (field := known.get(name) or known.get(name.lower()))]
     if len(fields) < len(names) or not batch.records:
         return
-    records = [*batch.records]
+    records = list(batch.records)
     given = [_list_values(record, names, fields) for record in records]
     stored: dict[bytes, Any] = dict.fromkeys(to_json(values[:-1]) for values in given)
     async for rows in read_rows(RowSelection(keys=[values[:-1] for values in given])):

@@ -133,7 +133,7 @@ class SinkDriver:
         """Store batches in one commit, without the records that the sink refuses. Returns the new position."""
         end = (position or 0) + 1
         for batch in batches:
-            records = [*map(dict, batch.records)]
+            records = list(map(dict, batch.records))
             while errors := await _collect_refusals(
                 sink.write(replace(batch, records=records, start=position, end=end))
             ):
@@ -240,7 +240,7 @@ async def _check_bookmarks(driver: SinkDriver) -> None:
     async def expect_bookmarks(expected: set[Bookmark], rule: str) -> None:
         async with driver.connect() as sink:
             for history in ((await sink.read_content(TASK_ID)).history, await sink.read_history(TASK_ID)):
-                assert {*decode_bookmarks(history.bookmarks).values()} == expected, f"{rule}: it has {history}"
+                assert set(decode_bookmarks(history.bookmarks).values()) == expected, f"{rule}: it has {history}"
 
     first = await publish_rows(1, "east", "")
     other = await publish_rows(2, "west", "")
@@ -289,7 +289,7 @@ async def _check_generated_history(driver: SinkDriver) -> None:
             model.clear()
         for _ in range(3):
             batches = [[{"id": chance.randrange(20), "v": chance.randrange(1000)} for _ in range(5)] for _ in range(2)]
-            await driver.write_shard(run, [*map(_build_batch, batches)])
+            await driver.write_shard(run, list(map(_build_batch, batches)))
             model |= {row["id"]: row["v"] for rows in batches for row in rows}
         await driver.publish_run(run)
         await driver.publish_run(run)
@@ -572,7 +572,7 @@ async def _check_joined_column(driver: SinkDriver, mode: str) -> None:
         assert not driver.warnings, f"a first run overwrites without a warning, not with {driver.warnings}"
         await driver.load(_NOTED_ROWS, mode, _NOTED_SCHEMA)
         driver.expect_rows({1: "theirs", 2: None, 9: "mine"}, "rows from elsewhere do not stop a new field", "note")
-        named = ["note" in text for text in {*driver.warnings}]
+        named = ["note" in text for text in set(driver.warnings)]
         assert named == [True] * (mode == "upsert"), f"only an upsert warns of a filled column: {driver.warnings}"
         driver.warnings.clear()
         await driver.load([{"id": 3, "v": 3, "note": "theirs"}], mode, _NOTED_SCHEMA)

@@ -326,7 +326,7 @@ def _build_array_converter(target: Type, convert_list: Converter, on_special: Sp
     convert_item = build_converter(item, on_special)
 
     def convert_items(value: Any) -> Any:
-        return [*map(convert_items, value)] if type(value) is list else _apply_unless_null(convert_item, value)
+        return list(map(convert_items, value)) if type(value) is list else _apply_unless_null(convert_item, value)
 
     def convert_array(value: Any) -> Any:
         first = value

@@ -169,7 +169,7 @@ def export_connections(task: dict[str, Any], tenant: str = "") -> dict[str, str]
     names = {name for table in tables if isinstance(table, dict) and isinstance(name := table.get("connection"), str)}
     owner = str(task.get("tenant", "default"))
     for template in [name for name in names if MARK in name]:
-        names = names - {template} | {*match_names(template, _list_local_names(owner))}
+        names = names - {template} | set(match_names(template, _list_local_names(owner)))
     variables = dict[str, str]()
     for name in sorted(names):
         if (connection := find_connection(name, owner)) is not None:

@@ -249,7 +249,7 @@ def _list_postgresql_servers(hosts: str, ports: str) -> list[tuple[str, str]]:
     """Pair libpq's list of hosts with their ports. `ports`: one for each host, or one for those that name none."""
     names = hosts.split(",")
     numbers = ports.split(",") if "," in ports else [ports] * len(names)
-    servers = [*filter(None, map(_SERVER.fullmatch, names))]
+    servers = list(filter(None, map(_SERVER.fullmatch, names)))
     if not len(names) == len(numbers) == len(servers):
         raise UsageError("list several servers as in postgresql://user@first:5432,second:5432/database")
     return [(server["host"], server["port"] or port or "5432") for server, port in zip(servers, numbers, strict=True)]
@@ -290,7 +290,7 @@ def _complete_mysql(url: _Url, *, is_tunneled: bool) -> None:
         _use_socket(url, [path])
     elif not (url.host or is_tunneled):
         path = saved.get("socket") or get("MYSQL_UNIX_PORT", "")
-        _use_socket(url, [path] if path else [*MYSQL_SOCKETS])
+        _use_socket(url, [path] if path else list(MYSQL_SOCKETS))
     url.host = url.host or "localhost"
     is_same_user = saved.get("user", url.user) == url.user
     url.password = url.password or get("MYSQL_PWD") or (saved.get("password") if is_same_user else None)

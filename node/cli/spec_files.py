@@ -67,7 +67,7 @@ def _sort_by_dependencies(specs: Specs) -> Specs:
     ranks: dict[tuple[str, str], int] = {}
     for tenant in {str(spec.get("tenant", "default")) for _, spec in specs if spec.get("after")}:
         edges = {
-            name: [*map(str, after)] if isinstance(after := spec.get("after"), list) else []
+            name: list(map(str, after)) if isinstance(after := spec.get("after"), list) else []
             for _, spec in specs
             if str(spec.get("tenant", "default")) == tenant
             for name in list_names(spec)

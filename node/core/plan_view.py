@@ -18,6 +18,6 @@ def describe_stream_plan(stream: StreamPlan) -> StreamStatus:
         cursor=ordering.unwrap_cursor(stream.cursor),
         error=stream.error or None,
         fault=stream.fault,
-        warnings=[*stream.warnings],
+        warnings=list(stream.warnings),
         label=stream.label or None,
     )

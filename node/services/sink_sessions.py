@@ -109,7 +109,7 @@ class SessionService(Service):
         objections = core.steward.leasing.explain_node_eligibility(needs)
         if not (eligible := [node for node, reasons in objections.items() if not reasons]):
             members = core.ownership.members
-            reasons = "; ".join(f"{members[node].meta.name} {why[0]}" for node, why in [*objections.items()][:3])
+            reasons = "; ".join(f"{members[node].meta.name} {why[0]}" for node, why in list(objections.items())[:3])
             raise build_refusal(503, "no-node", f"no node can write to the sink now: {reasons}")
         node = core.me if core.me in eligible else secrets.choice(eligible)
         return await self._call_node(node, StartSession(call.job, call.owner))

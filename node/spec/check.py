@@ -307,7 +307,7 @@ class SpecChecker:
         """Check as `check_file` does, on the event loop of a node. Each sink repeats the whole check, in a new turn."""
         specs: list[CheckedSpec] = []
         results = self._check_each_sink(value)
-        while step := await queue.run_check(lambda: [*itertools.islice(results, 1)]):
+        while step := await queue.run_check(lambda: list(itertools.islice(results, 1))):
             specs += [checked for checked in step if checked is not None]
             if isinstance(value, dict) and "sinks" in value:
                 await asyncio.sleep(0)

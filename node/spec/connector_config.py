@@ -126,7 +126,7 @@ class _ConfigChecker:
             yield ProblemItem(
                 pointer=pointer,
                 message=f"expected {expected}, got {describe_type(value)}",
-                code="structure" if {"array", "object"} & {*types} else "",
+                code="structure" if {"array", "object"} & set(types) else "",
             )
         elif choices and value not in choices:
             yield ProblemItem(pointer=pointer, message="is not one of the choices", allowed=list(map(str, choices)))

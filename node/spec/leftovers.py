@@ -51,4 +51,4 @@ def _may_remove_tables(before: TaskSpec, after: TaskSpec, registry: Registry) ->
     skipped = [name for name, rule in after.streams.items() if rule.skip]
     if any(not streams.merge_stream_rules(before, name).skip for name in skipped):
         return True
-    return bool({*excluded} - {*was_excluded} or (wanted and {*(was_wanted or ["*"])} - {*wanted}))
+    return bool(set(excluded) - set(was_excluded) or (wanted and set(was_wanted or ["*"]) - set(wanted)))

@@ -152,7 +152,7 @@ def get_mask_secret(step: PluginTable) -> str:
 
 
 def list_mask_secrets(steps: Iterable[PluginTable]) -> list[str]:
-    return sorted({*map(get_mask_secret, steps)} - {""})
+    return sorted(set(map(get_mask_secret, steps)) - {""})
 
 
 def has_unknown_masks(transforms: list[PluginTable]) -> bool:
@@ -177,7 +177,7 @@ def keep_exclusions(part: tuple[str, ...], winner: Any, loser: Any) -> Any:
     if not isinstance(loser, list) or not isinstance(winner, list | None):
         return winner
     if part == ("source", "exclude"):
-        return [*dict.fromkeys([*(winner or ()), *loser])]
+        return list(dict.fromkeys([*(winner or ()), *loser]))
     if part == ("sink", "columns") and loser:
         return [name for name in winner or loser if name in loser] or winner
     return winner

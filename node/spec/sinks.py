@@ -38,7 +38,7 @@ def split_sinks(table: Any) -> dict[str, Any]:
     problems.raise_if_invalid()
     steps = table["steps"] if isinstance(table.get("steps"), list) else []
     for index, step in enumerate(steps):
-        if isinstance(step, dict) and "sink" in step and step["sink"] not in [*sinks]:
+        if isinstance(step, dict) and "sink" in step and step["sink"] not in list(sinks):
             problems.add_unknown_word(f"/steps/{index}/sink", "sink", str(step["sink"]), sinks)
     problems.raise_if_invalid()
     return {f"/sinks/{escape_pointer(sink)}": task for sink, task in zip(sinks, list_sink_tasks(table), strict=True)}

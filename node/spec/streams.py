@@ -69,7 +69,7 @@ def merge_stream_rules(spec: TaskSpec, name: str) -> StreamSpec:
 def list_all_transforms(spec: TaskSpec) -> list[PluginTable]:
     """Return the transforms of the task and of all its streams."""
     if not spec.streams:
-        return [*spec.transform]
+        return list(spec.transform)
     return [*spec.transform, *(table for rule in spec.streams.values() for table in rule.transform)]
 
 
@@ -333,7 +333,7 @@ def list_run_fields(stream: str, steps: Sequence[_Step], *, knows_start: bool = 
         own = [name for name in names.run_fields if not (knows_start and name in names.computed)]
         fields = [plugin.trace_key(options, stream, field, types.NULL) or field for field in fields]
         if names.stream in ("", stream):
-            fields = [*dict.fromkeys([*fields, *derived, *own])]
+            fields = list(dict.fromkeys([*fields, *derived, *own]))
     return fields
 
 
@@ -364,7 +364,7 @@ def choose_sink_key(
     added = set[str]()
     if table["plugin"] == BUFFER_SINK and (own == [SITE] or not _has_site_column(columns, steps)):
         added = {SITE}
-    lacks_fields = several and columns and not all(may_have_field(field, columns, steps) for field in {*own} - added)
+    lacks_fields = several and columns and not all(may_have_field(field, columns, steps) for field in set(own) - added)
     if lacks_fields and not rule.key:
         return key
     return [field for field in own if field not in added] or own
@@ -454,7 +454,7 @@ def list_stream_filters(source: PluginTable, plugin: type[Source]) -> tuple[list
 
     def list_patterns(option: str) -> list[str]:
         given = source.get(option) if option in plugin.stream_filters else None
-        return [given] if isinstance(given, str) else [*(given or ())]
+        return [given] if isinstance(given, str) else list(given or ())
 
     return list_patterns("tables") + list_patterns("streams"), list_patterns("exclude")
 

@@ -35,7 +35,7 @@ def refuse_stray_placeholders(spec: TaskSpec, problems: SpecProblems) -> None:
         parts["sink"] = spec.sink[0] if len(spec.sink) == 1 else parts["sink"]
         message = "has {target.FIELD}, which is filled in only in [source]"
         remedy = "remove it; the column _target tells the rows of the targets apart"
-    if pointers := [*_find_placeholders(parts, "")]:
+    if pointers := list(_find_placeholders(parts, "")):
         for pointer in pointers:
             problems.add(pointer, message, remedy=remedy)
         problems.raise_if_invalid()

@@ -205,7 +205,7 @@ def list_login_secrets(source: PluginTable) -> list[str]:
     if not url.scheme.startswith("postgres") or "," in url.netloc or source.keys() & {"password", "connection"}:
         return []
     parts = str(url.port or 5432), unquote(url.path[1:]), unquote(url.username or "")
-    return [*map(name_login_secret, itertools.product([url.hostname or ""], *((part, None) for part in parts)))]
+    return list(map(name_login_secret, itertools.product([url.hostname or ""], *((part, None) for part in parts))))
 
 
 def explain_loose_secret(name: str, hosts: Sequence[str] | None, *, is_variable: bool) -> str:

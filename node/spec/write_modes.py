@@ -109,5 +109,5 @@ def find_stated_mode(spec: TaskSpec, stream: str, index: int) -> str:
 def hash_filter(spec: TaskSpec) -> str:
     """Return a digest of the conditions that choose the rows of a task; "" if it has none."""
     conditions = [spec.source.get("filter"), *(table.get("where") for table in spec.transform)]
-    encoded = msgspec.json.encode([*filter(None, conditions)], order="deterministic")
+    encoded = msgspec.json.encode(list(filter(None, conditions)), order="deterministic")
     return hashlib.blake2b(encoded, digest_size=8).hexdigest() if any(conditions) else ""

@@ -45,7 +45,7 @@ async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str]:
         if not (previous := [listed.target for listed in stored.values() if not listed.is_missing]):
             raise
         return previous, build_failure_fields(error, "", plugins)["error"]
-    targets = [*_separate_digests(targets, stored)]
+    targets = list(_separate_digests(targets, stored))
     entries = {name: replace(listed, is_missing=True) for name, listed in stored.items()}
     now_ms = int(plugins.process_host.clock() * 1000)
     for target in targets:
@@ -75,7 +75,7 @@ async def plan_targets(plugins: JobPlugins) -> dict[str, Any]:
     targets, list_error = await refresh_list(plugins)
     if plugins.facts.spec.source.get("idle_timeout") == "never":  # no other run would follow the other targets
         chosen = targets
-        for name in sorted({*job.targets} - {target.id for target in targets}):
+        for name in sorted(set(job.targets) - {target.id for target in targets}):
             plugins.notices.warn(f"the list has no target {name!r}")
     else:
         chosen = [find_target(targets, name) for name in job.targets] or targets

@@ -32,7 +32,7 @@ async def list_targets(plugins: JobPlugins) -> TargetPage:
         for listed, status in await TargetStore(plugins).read_targets()
         if call.search.lower() in listed.target.id.lower()
     ]
-    if unknown := {*call.required} - {target.id for target in targets if target.state != "missing"}:
+    if unknown := set(call.required) - {target.id for target in targets if target.state != "missing"}:
         current = await read_targets(plugins)  # they may be new
         for name in sorted(unknown):
             find_target(current, name)

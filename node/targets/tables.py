@@ -189,7 +189,7 @@ class TablePlanner(planning.RunPlanner):
         plan = await self._ask_source(source, plugins) if source.sharded else None
         if plan and not source.declares_fields:
             await bind_sampled_names(plugins, plan.shards, source.schema)
-        shown = {*state.stream.plan.warnings} - {REPEATED_ROWS} if state and job.fingerprints else ()  # as from cron
+        shown = set(state.stream.plan.warnings) - {REPEATED_ROWS} if state and job.fingerprints else ()  # as from cron
         for warning in (text for text in stream.warnings if text not in shown):
             plugins.notices.warn(f"{stream.name}: {warning}" if stream.name else warning)
         assert job.past is not None

@@ -89,7 +89,7 @@ class TapSource(CatalogSource[TapOptions]):
         self._got_message = self._got_stream = False
         self._is_wanted: dict[str, bool] = {}
         """By the names that the tap may use for its streams. Empty if all are wanted."""
-        arguments = [*_CONFIG]
+        arguments = list(_CONFIG)
         files = {"config.json": self.options.config}
         if self.options.catalog != "none":
             arguments += [self.options.catalog, "catalog.json"]

@@ -218,7 +218,7 @@ class LogFollower:
         if self._is_first and (earlier := self._task.earlier_tables):
             await self._stop_unmasked_before_reload(earlier)
         await self._poll_catalog()
-        self._source.snapshot_tables &= {*self._loads.by_table}
+        self._source.snapshot_tables &= set(self._loads.by_table)
         self._is_first = False
         self._has_copy = False
 
@@ -486,7 +486,7 @@ class LogFollower:
 
     async def _stop_dropped_tables(self) -> None:
         """Stop the dropped tables whose last changes have been read."""
-        for name, end in [*self._dropped.items()]:
+        for name, end in list(self._dropped.items()):
             if self._source.has_reached(self._position.log, end):
                 await self._stop_table(name, "dropped", _DROPPED)
                 self._poll_at = 0
@@ -666,7 +666,7 @@ class LogFollower:
 
     async def _check_all_copies(self) -> None:
         began = time.monotonic()
-        await self._reload_emptied_copies([*self._position.tables])
+        await self._reload_emptied_copies(list(self._position.tables))
         self._check_copies_at = time.monotonic() + max(COPY_CHECK_SECONDS, (time.monotonic() - began) / POLL_SHARE)
 
     async def _check_written_copies(self) -> None:
@@ -726,7 +726,7 @@ class LogFollower:
             return
         if state.phase not in ("loading", "live") or (state.live and self._stops.get_fault(name)):
             return
-        if {*CHANGE_FIELDS}.intersection(alteration.schema.index_fields()):  # the load stops the table, and says why
+        if set(CHANGE_FIELDS).intersection(alteration.schema.index_fields()):  # the load stops the table, and says why
             await self._handle_event(Reload(name, "a column has the name of a field that describes a change"))
         elif alteration.new_name:
             self._note_new_name(alter)
@@ -894,7 +894,7 @@ def _is_plain_widening(alteration: Alteration) -> bool:
     """Check whether an alteration only widens columns, and in a way that any sink follows with its next batch."""
     types = [field.type for field in alteration.schema.fields if field.name in alteration.widened]
     are_common = all(0 < (own.precision or 0) <= MAX_COMMON_PRECISION for own in types if own.kind == "decimal")
-    return are_common and not alteration.changes_rows and {*alteration.widened}.isdisjoint(alteration.schema.key)
+    return are_common and not alteration.changes_rows and set(alteration.widened).isdisjoint(alteration.schema.key)
 
 
 def _create_load_id() -> str:

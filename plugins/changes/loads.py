@@ -90,7 +90,7 @@ class TableLoads:
             read.exception()
 
     async def close(self) -> None:
-        for table in [*self.by_table]:
+        for table in list(self.by_table):
             self.cancel_load(table)
         await asyncio.gather(*self._cancelled, return_exceptions=True)
 

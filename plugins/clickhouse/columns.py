@@ -177,4 +177,4 @@ def format_column(field: Field) -> str:
 
 def merge_columns(first: Iterable[Field], second: Iterable[Field]) -> list[Field]:
     """Apply `merge_fields`, and choose types that ClickHouse has."""
-    return [*map(choose_field, merge_fields(first, second))]
+    return list(map(choose_field, merge_fields(first, second)))

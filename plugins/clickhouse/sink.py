@@ -281,7 +281,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
             return writes
 
         await self._commit_writes(self._preparer, advance)
-        for name, stager in [*self._stagers.items()]:
+        for name, stager in list(self._stagers.items()):
             write = stager.write
             write.staged = {}
             if not self._run.is_staged:
@@ -301,7 +301,9 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
             write = stager.write
             staged[name] = [rows for rows in staged.get(name, []) if rows[0] not in write.staged]  # these have grown
             rows: list[StagedRows] = [(table, *counts) for table, counts in write.staged.items()]
-            state.stage_rows(self._shard, TableChange(table=name, rows=rows, columns=stager.columns, key=[*write.key]))
+            state.stage_rows(
+                self._shard, TableChange(table=name, rows=rows, columns=stager.columns, key=list(write.key))
+            )
 
     async def _record_loads(self, state: State) -> None:
         for name, load in self._loads.items():
@@ -545,7 +547,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
             stored = [batch async for batch in self.read_copy(copy, repair.selection)]
             is_current = next(attempts, None) is not None and state.sweeps == sweeps
             is_repaired = is_current and digest_rows(stored) == repair.digest
-            state.garbage = [*stager.write.staged]
+            state.garbage = list(stager.write.staged)
             state.alterations = state.alterations + 1
             return [stager.write] if is_repaired else None
 

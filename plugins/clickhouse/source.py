@@ -89,13 +89,13 @@ class ClickHouseSource(Source[ClickHouseSourceOptions]):
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         table = await self._require_table(request.stream or self.options.table)
-        return [ShardPlan(key="0", restarts=True, columns=hash_columns([*table.schema.index_fields()]))]
+        return [ShardPlan(key="0", restarts=True, columns=hash_columns(list(table.schema.index_fields())))]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         import pyarrow.compute as pc
 
         table = await self._require_table(context.request.stream or self.options.table)
-        require_planned_columns(context.shard, table.name, [*table.schema.index_fields()])
+        require_planned_columns(context.shard, table.name, list(table.schema.index_fields()))
         position = context.resume
         count = 0
         checksum = 0

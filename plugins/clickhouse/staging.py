@@ -171,7 +171,7 @@ class TableStager:
 
         misfits: dict[int, str] = {}
         key = self.write.key if self.write.layout == VERSIONS else ()
-        for name in {*key} - {*table.column_names}:
+        for name in set(key) - set(table.column_names):
             misfits |= dict.fromkeys(range(count), f"the key field {name!r} is missing")
         for name, values in zip(table.column_names, table.columns, strict=True):
             column = self._evolution.get_column(name)

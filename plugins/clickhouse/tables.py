@@ -246,7 +246,7 @@ class TablePreparer:
             reason = f"has the engine {stored.engine}, but the sink needs one of the MergeTree family"
         elif stored.name != write.layout + write.name:
             reason = "was not created by an upsert, which needs a view" if write.layout else "is the view of an upsert"
-        elif write.layout == VERSIONS and {*stored.schema.key} != {*write.key}:
+        elif write.layout == VERSIONS and set(stored.schema.key) != set(write.key):
             reason = f"has the key {', '.join(stored.schema.key)}, not {', '.join(write.key)}"
         else:
             return
@@ -265,9 +265,9 @@ class TablePreparer:
             state = replace(state, number=max(state.number, int(newest)))  # see `_rank_rows`
         write.columns = sorted({name for table in staged.values() for name in table.native})
         await self._protect_added_values(write.visible or write.name, write.columns, state)
-        write.kept = await self.choose_kept_columns(write, stored, [*staged.values()], state)
+        write.kept = await self.choose_kept_columns(write, stored, list(staged.values()), state)
         if self.context.scope and not write.is_load:
-            return await self.prepare_partition(write, [*staged.values()], state)
+            return await self.prepare_partition(write, list(staged.values()), state)
         if stored is not None and write.starts_over and staged and (stored.is_made or write.layout):
             stored = None
         old = stored.schema.index_fields() if stored else {}
@@ -296,7 +296,7 @@ class TablePreparer:
 
     async def _protect_added_values(self, name: str, columns: Sequence[str], state: State) -> None:
         """Apply `check_added_values` to the new columns. Into a table with rows from elsewhere, it only appends."""
-        new = {*columns} - {*state.written.get(name, columns)}
+        new = set(columns) - set(state.written.get(name, columns))
         if not new or (stored := await find_storage(self.db, name)) is None:
             return
         filled = await self._list_filled_columns(stored, [field for field in stored.schema.fields if field.name in new])
@@ -339,7 +339,7 @@ class TablePreparer:
         """Like `prepare_transfer`, for a shared table. `sources`: the tables of `write.staged`, or a finished load."""
         if (stored := await self._extend_shared_table(write, sources)) is None:
             return None
-        fields = [*stored.schema.fields]
+        fields = list(stored.schema.fields)
         partition = self.context.scope.value
         transfer = Transfer(self.store.name_table(), write.name, write.layout, write.replaces, partition=partition)
         await self._copy_structure(transfer.prepared, stored, [], [])
@@ -367,7 +367,7 @@ class TablePreparer:
             if stored is None:
                 await self._create_table(
                     Transfer(quote_name(name), "", write.layout, partition=self.context.scope.value),
-                    [*columns.values()],
+                    list(columns.values()),
                     write.key,
                 )
             elif added := [
@@ -388,7 +388,7 @@ class TablePreparer:
         return view is not None and view.native.keys() >= stored.native.keys() - stored.computed
 
     def _choose_columns(self, write: StagedWrite, stored: Table | None, staged: list[Table]) -> list[Field]:
-        fields = [*stored.schema.fields] if stored else []
+        fields = list(stored.schema.fields) if stored else []
         for table in staged:
             if stored is None or stored.is_made:
                 fields = merge_columns(fields, table.schema.fields)

@@ -42,7 +42,7 @@ def rename_parts(values: pa.Array, wanted: Any, mode: str) -> pa.Array:
     """Give the fields of the structs in a column their names in the table. `wanted`: its type, as the log has it."""
     match wanted:
         case {"fields": fields}:
-            stored_names = {name: stored for stored, name in match_fields([*values.type], fields, mode).items()}
+            stored_names = {name: stored for stored, name in match_fields(list(values.type), fields, mode).items()}
             children = [
                 rename_parts(values.field(stored_names[field["name"]]), field["type"], mode)
                 if field["name"] in stored_names

@@ -72,7 +72,7 @@ def _format_type(source: Type) -> Any:
     parts = [_format_type(child.type) for child in source.children]
     match source.kind:
         case "struct":
-            return {"type": "struct", "fields": [*map(_format_field, source.children)]}
+            return {"type": "struct", "fields": list(map(_format_field, source.children))}
         case "list":
             return {"type": "array", "elementType": parts[0], "containsNull": True}
         case "map":
@@ -198,18 +198,18 @@ class DeltaLakeTable(LakeTable[Any]):
             version=table.version(),
             schema=schema,
             partition=partition,
-            files=[*self._list_files(log, actions, dict(zip(partition, columns, strict=True)))],
+            files=list(self._list_files(log, actions, dict(zip(partition, columns, strict=True)))),
             marker=marker or 0,
             own_columns=_get_settings(log).get(COLUMNS_PROPERTY, ""),
             obstacle=_find_obstacle(log),
-            required_parts=[*list_required_parts({"fields": fields.values()})],
+            required_parts=list(list_required_parts({"fields": fields.values()})),
             max_lengths={name: length for name, field in fields.items() if (length := _read_max_length(field))},
             handle=log,
         )
 
     def _require_readable(self, table: "DeltaTable", fields: dict[str, dict[str, Any]]) -> None:
         """Raise Permanent for a feature or a type that is unknown here, even if the package knows it."""
-        features = sorted({*(table.protocol().reader_features or ())} - _READABLE_FEATURES)
+        features = sorted(set(table.protocol().reader_features or ()) - _READABLE_FEATURES)
         unknown = [f"the feature {feature}" for feature in features]
         for name, field in fields.items():
             try:
@@ -227,7 +227,7 @@ class DeltaLakeTable(LakeTable[Any]):
         from collect_node.plugin.arrow import list_json_values
 
         flat = actions.flatten()
-        names = {*flat.column_names}
+        names = set(flat.column_names)
         self.guard.check_deletion_vectors(flat)
 
         def list_values(name: str) -> list[Any]:
@@ -270,7 +270,7 @@ class DeltaLakeTable(LakeTable[Any]):
         constants = {
             _name_partition_column(name) if name not in log.fields else name: v for name, v in file.partition.items()
         }
-        wanted = {*(log.fields if columns is None else columns)} - {*constants}
+        wanted = set(log.fields if columns is None else columns) - set(constants)
         mask = self._read_mask(log, file.name) if file.name in log.masked else None
         start = 0
         for stored in self._read_mapped_columns(log, file.name, wanted):
@@ -291,9 +291,9 @@ class DeltaLakeTable(LakeTable[Any]):
 
         mode = _get_settings(log).get(_MAPPING_MODE, "none")
         try:
-            names = match_fields([*read_parquet_schema(self.store, name)], log.fields.values(), mode)
+            names = match_fields(list(read_parquet_schema(self.store, name)), log.fields.values(), mode)
             names = {stored: column for stored, column in names.items() if column in columns}
-            for stored_rows in read_parquet(self.store, name, [*names]):
+            for stored_rows in read_parquet(self.store, name, list(names)):
                 rows = stored_rows.select([])
                 for stored, column in names.items():
                     values = stored_rows[stored].chunk(0)
@@ -330,8 +330,8 @@ class DeltaLakeTable(LakeTable[Any]):
         operation = "OPTIMIZE" if change.is_compaction else "WRITE"
         info = {"timestamp": now, "operation": operation, "operationParameters": {}, "engineInfo": "collect-node"}
         actions: list[dict[str, Any]] = [{"commitInfo": {**info, "txnId": str(uuid.uuid4())}}]
-        layout = base and (base.schema.fields, [*base.partition], _get_settings(base.handle))
-        if layout != (change.schema.fields, [*change.partition], self._choose_settings(log, change)):
+        layout = base and (base.schema.fields, list(base.partition), _get_settings(base.handle))
+        if layout != (change.schema.fields, list(change.partition), self._choose_settings(log, change)):
             actions += self._describe_table(log, change, now)
         if change.marker is not None:  # without a time, it never expires
             actions.append({"txn": {"appId": self.writer, "version": change.marker}})
@@ -384,7 +384,7 @@ class DeltaLakeTable(LakeTable[Any]):
             "description": known and known.description,
             "format": {"provider": "parquet", "options": {}},
             "schemaString": (text := to_text({"type": "struct", "fields": fields})),
-            "partitionColumns": [*map(_name_partition_column, change.partition)],
+            "partitionColumns": list(map(_name_partition_column, change.partition)),
             "configuration": self._choose_settings(log, change),
             "createdTime": known.created_time if known else now,
         }
@@ -409,7 +409,7 @@ class DeltaLakeTable(LakeTable[Any]):
             self._check_log(self.store.list_files(LOG_FOLDER))
             table = DeltaTable(self.uri, storage_options=self.storage)
             hours = math.ceil(seconds / 3600)
-            is_set = {REMOVAL_RETENTION, RETENTION} & {*table.metadata().configuration} == {REMOVAL_RETENTION}
+            is_set = {REMOVAL_RETENTION, RETENTION} & set(table.metadata().configuration) == {REMOVAL_RETENTION}
             expired = table.vacuum(None if is_set else hours, dry_run=True, enforce_retention_duration=False)
             table.cleanup_metadata()
         self.store.remove_files(map(self._locate_file, expired))
@@ -427,7 +427,7 @@ def _read_max_length(field: dict[str, Any]) -> int | None:
 def _find_obstacle(log: _Log) -> str:
     protocol = log.table.protocol()
     settings = _get_settings(log)
-    if unknown := sorted({*(protocol.writer_features or ())} - _KNOWN_FEATURES):
+    if unknown := sorted(set(protocol.writer_features or ()) - _KNOWN_FEATURES):
         return f"it has the feature {unknown[0]}"
     if settings.get(_MAPPING_MODE, "none") != "none":
         return "it uses column mapping"

@@ -89,7 +89,7 @@ class FieldComparer:
         typed = None
         if self.is_parsed if is_source else self.holds_json_text:
             values = _mark_json_texts(values)
-        classes = {*map(type, values)} - {type(None)} if isinstance(values, list) and not self._is_text else {object}
+        classes = set(map(type, values)) - {type(None)} if isinstance(values, list) and not self._is_text else {object}
         with contextlib.suppress(UnicodeError, OverflowError, pa.ArrowException):
             if classes <= {str}:
                 values = pa.chunked_array([pa.array(values, pa.string())])
@@ -145,7 +145,7 @@ class FieldComparer:
             texts = [None if value is None else self._spell_value(value, is_source=is_source) for value in values]
             return pa.array(texts, pa.string()), pa.array(others, pa.string())
         if not has_python_form(values, self.type):
-            values = [*values]
+            values = list(values)
             for index, value in enumerate(values):
                 if value is not None:
                     values[index], others[index] = self._convert_value(value, is_source=is_source)
@@ -280,7 +280,7 @@ def _rename_json_keys(value: Any) -> Any:
     if isinstance(value, dict):
         return {name: _rename_json_keys(item) for name, item in value.items()}
     if isinstance(value, list):
-        return [*map(_rename_json_keys, value)]
+        return list(map(_rename_json_keys, value))
     return JsonText(rename_duplicate_keys(value)) if isinstance(value, JsonText) else value
 
 

@@ -248,7 +248,7 @@ class _Comparison:
         )
         named = {layout.comparers[name].name: layout.comparers[name].list_json_values(pairs[name]) for name in key}
         keys = (dict(zip(named, row, strict=True)) for row in zip(*named.values(), strict=True))
-        return [*map(_Row, keys, values)]
+        return list(map(_Row, keys, values))
 
     def _compare_group(
         self, source: list["_Row"], stored: list["_Row"], compared: Sequence[int], seen: set[_Values]

@@ -39,10 +39,10 @@ class RowLayout:
         self.substitutes = Counter[Substitute]()
         given = self._index_fields([*(Field(name, types.NULL) for name in _list_names(first)), *first.schema.fields])
         stored = self._index_fields(copy.schema.fields)
-        self._ignored = {*map(self._fold, ignored)} | (
-            {*map(self._fold, (*copy.added_fields, *CHANGE_FIELDS))} - given.keys()
+        self._ignored = set(map(self._fold, ignored)) | (
+            set(map(self._fold, (*copy.added_fields, *CHANGE_FIELDS))) - given.keys()
         )
-        self._ignored -= {*map(self._fold, key)}
+        self._ignored -= set(map(self._fold, key))
         self._stored = stored
         names = {self._fold(name): name for name in key}
         for folded, field in (*given.items(), *stored.items()):
@@ -100,7 +100,7 @@ class RowLayout:
 
     def list_foreign_columns(self) -> list[str]:
         """List the columns of the copy that were not compared because the source lacks them, after it has ended."""
-        own = {*map(self._fold, (*CHANGE_FIELDS, DELETED_AT, SITE))} | self._given
+        own = set(map(self._fold, (*CHANGE_FIELDS, DELETED_AT, SITE))) | self._given
         return [
             field.name
             for name, field in self._stored.items()
@@ -126,7 +126,7 @@ class RowLayout:
             rest = [{name: row[name] for name in others if row.get(name) is not None} or None for row in records]
             rest = self._adapt_bson(rest, is_source=is_source, is_key=False)
         columns += self.comparers[-1].convert_column(rest, is_source=is_source)
-        return pa.table(columns, names=[*map(str, range(len(columns)))])
+        return pa.table(columns, names=list(map(str, range(len(columns)))))
 
     def _adapt_bson(self, values: Any, *, is_source: bool, is_key: bool) -> Any:
         if self._keeps_classes and not is_key and isinstance(values, list):
@@ -228,7 +228,7 @@ def _list_names(batch: Batch) -> list[str]:
     records = batch.records
     if isinstance(records, Columns):
         return list(records.table.column_names)
-    return [*dict.fromkeys(name for shape in dict.fromkeys(map(tuple, records)) for name in shape)]
+    return list(dict.fromkeys(name for shape in dict.fromkeys(map(tuple, records)) for name in shape))
 
 
 def _get_values(records: Sequence[dict[str, Any]], spellings: Sequence[str]) -> "pa.ChunkedArray | list[Any]":

@@ -52,7 +52,7 @@ async def repair_rows(
     if not differences:
         return []
     written, deleted = (
-        [[*difference.key.values()] for difference in differences if (difference.kind == "extra") == is_extra]
+        [list(difference.key.values()) for difference in differences if (difference.kind == "extra") == is_extra]
         for is_extra in (False, True)
     )
     records = await _select_records(_yield_batches([rows]), copy, context.key, written)
@@ -70,9 +70,9 @@ def _drop_keys(
     rows: Sequence[RowDifference], dropped: Sequence[RowDifference], first: Batch, copy: StoredCopy, key: Sequence[str]
 ) -> list[list[Any]]:
     layout = RowLayout(first, copy, key, ())
-    keys, others = ([[*row.key.values()] for row in side] for side in (rows, dropped))
+    keys, others = ([list(row.key.values()) for row in side] for side in (rows, dropped))
     is_dropped = pc.is_in(layout.spell_selected_keys(keys), layout.spell_selected_keys(others))
-    return [*itertools.compress(keys, pc.invert(is_dropped).to_pylist())]
+    return list(itertools.compress(keys, pc.invert(is_dropped).to_pylist()))
 
 
 async def _yield_batches(batches: Iterable[Batch]) -> AsyncIterator[Batch]:

@@ -46,7 +46,7 @@ class Spill:
         if self._spell_keys is None:
             self._write_block(0, rows)
             return
-        hashes = pa.array([*map(hash, self._spell_keys(rows).to_pylist())], pa.int64())
+        hashes = pa.array(list(map(hash, self._spell_keys(rows).to_pylist())), pa.int64())
         numbers = pc.bit_wise_and(pc.shift_right(hashes, self._level * PARTITION_BITS), PARTITIONS - 1)
         order = pc.sort_indices(numbers)
         start = 0

@@ -261,9 +261,9 @@ class DuckdbCatalog(DatabaseCatalog[Duckdb]):
         spellings = {spelling: column.name for column in described for spelling in (column.name, column.quoted)}
         for sql, unique in index_rows:
             if match := _INDEX_COLUMNS.search(sql):
-                indexed.append(([*map(spellings.get, re.findall(rf"\w+|{_NAME}", match[1]))], unique))
+                indexed.append((list(map(spellings.get, re.findall(rf"\w+|{_NAME}", match[1]))), unique))
         indexes = [
-            TableIndex(tuple(indexed_names), unique, {*indexed_names} <= required)
+            TableIndex(tuple(indexed_names), unique, set(indexed_names) <= required)
             for indexed_names, unique in indexed
             if None not in indexed_names
         ]
@@ -546,7 +546,9 @@ def _build_table(values: Mapping[str, Sequence[Any]], columns: Sequence[Column])
     from plugins.duckdb.values import build_column
 
     try:
-        return pa.table([*map(build_column, values.values(), (column.value_type for column in columns))], [*values])
+        return pa.table(
+            list(map(build_column, values.values(), (column.value_type for column in columns))), list(values)
+        )
     except (pa.ArrowException, ValueError, OverflowError) as error:
         raise Permanent(f"DuckDB cannot store a value: {error}", code="value") from None
 

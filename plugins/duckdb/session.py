@@ -102,7 +102,7 @@ class Session:
         def apply_change(db: "DuckDBPyConnection") -> Sequence[Row]:
             rows = fetch_result(db, statement, values)
             if self._journal is not None:
-                self._journal.append(_Change(statement, [*map(self._keep_parameter, values)]))
+                self._journal.append(_Change(statement, list(map(self._keep_parameter, values))))
             return rows
 
         return await self.run(apply_change)
@@ -303,7 +303,7 @@ def _merge_inserts(journal: Sequence[_Change]) -> Iterator[_Change]:
     import pyarrow as pa
 
     for (statement, kinds), group in itertools.groupby(
-        journal, lambda queued: (queued.statement, [*map(type, queued.values)])
+        journal, lambda queued: (queued.statement, list(map(type, queued.values)))
     ):
         if kinds == [ArrowParameter] and statement.startswith("INSERT"):
             tables = [change.values[0].table for change in group]

@@ -108,7 +108,7 @@ def _choose_type(source: Type, *, nested: bool = False) -> tuple[Type, str]:
 
 
 def _are_member_names(names: list[str]) -> bool:
-    return len({*map(str.lower, names)}) == len(names) and all(name and name.isprintable() for name in names)
+    return len(set(map(str.lower, names))) == len(names) and all(name and name.isprintable() for name in names)
 
 
 def choose_column(field: Field) -> Field:

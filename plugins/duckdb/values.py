@@ -40,7 +40,7 @@ class ResultRows(TableRows):
 
 def build_page(table: pa.Table, *, truncated: bool = False) -> RowPage:
     """Return a part of a result, in the Arrow types of `collect_node.plugin.arrow`."""
-    return RowPage(ResultRows(pa.table([*map(_normalize_column, table.columns)], table.column_names)), truncated)
+    return RowPage(ResultRows(pa.table(list(map(_normalize_column, table.columns)), table.column_names)), truncated)
 
 
 def _normalize_column(column: pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:

@@ -68,7 +68,7 @@ def decode_site_batch(encoded: EncodedBatch, number: int) -> tuple[Batch, int]:
 def _weigh_cells(batch: Batch) -> int:
     """A sink fills in each field that a record lacks. Raises ValueError if that gives too many values."""
     records = batch.records
-    names = {*records.table.column_names} if isinstance(records, Columns) else set[str]().union(*records)
+    names = set(records.table.column_names) if isinstance(records, Columns) else set[str]().union(*records)
     return 4 * check_value_count(len(records) * len(names.union(batch.schema.index_fields())))
 
 
@@ -156,7 +156,7 @@ def _read_table(raw: pa.Buffer) -> pa.Table:
         if message.type != "schema" and (message.type != "record batch" or _is_compressed(message.metadata)):
             raise ValueError("it must consist of uncompressed record batches")
     table = pa.ipc.open_stream(raw).read_all()
-    if _has_expanding_type(table.schema) or len({*table.column_names}) < max(table.num_columns, 1):
+    if _has_expanding_type(table.schema) or len(set(table.column_names)) < max(table.num_columns, 1):
         raise ValueError("it has a column of a type that is not allowed, two of the same name, or none")
     if table.num_rows * max(table.num_columns, 10) > MAX_CELLS:
         raise ValueError(f"it has more than {MAX_CELLS:,} values")

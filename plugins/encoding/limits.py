@@ -13,7 +13,7 @@ MAX_BATCH_BYTES = 64 << 20
 MAX_VALUES = 2_000_000
 """The most values in one batch or message of a site. Decoding them takes a second and 150 MB at most."""
 _OBJECT_BYTES = 64
-_NOT_CONTAINERS = bytes({*range(256)} - {*range(0x80, 0xA0), *range(0xDC, 0xE0)})
+_NOT_CONTAINERS = bytes(set(range(256)) - {*range(0x80, 0xA0), *range(0xDC, 0xE0)})
 _STEPS = {
     **{first: 1 + first - 0xA0 for first in range(0xA0, 0xC0)},
     **dict(zip(range(0xCA, 0xD9), (5, 9, 2, 3, 5, 9, 2, 3, 5, 9, 3, 4, 6, 10, 18), strict=True)),

@@ -63,7 +63,7 @@ class FolderReader(FolderCatalog):
         highest = max(numbers.values())
         ends = [name for name, number in numbers.items() if number in (lowest, highest)]
         tables = {self._read_file(name).metadata.table_uuid for name in ends}
-        return [*numbers.values()].count(highest) == 1 and len(tables) == 1
+        return list(numbers.values()).count(highest) == 1 and len(tables) == 1
 
     def _warn_of_guess(self, name: str) -> None:
         self._warn(

@@ -56,7 +56,7 @@ class RowReader:
             matched = _match_fields(file.schema_arrow, fields, mapping)
             missing = [field for field in fields if field not in matched.values()]
             constants = _list_constants(self._metadata, data, missing)
-            for batch in read_batches(file, [*matched] or file.schema_arrow.names[:1]):
+            for batch in read_batches(file, list(matched) or file.schema_arrow.names[:1]):
                 rows = batch.select([])
                 for name, field in matched.items():
                     rows = rows.append_column(field.name, _rename_parts(batch[name], field.field_type, mapping, name))
@@ -90,7 +90,7 @@ class RowReader:
             parts = (conform_table(rows, schema) for rows in self._read_fields(file, [column]))
             values = pa.concat_tables([pa.Table.from_batches([], schema), *parts])[0]
             columns[str(field_id)] = pc.struct_field(values, path) if path else values
-        return encode_keys(pa.table(columns), [*columns])
+        return encode_keys(pa.table(columns), list(columns))
 
     def _locate_field(self, field_id: int) -> tuple[iceberg.NestedField, list[str]]:
         """Return a column that has only this field, in its latest type, and the path to the field within it."""

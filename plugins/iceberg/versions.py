@@ -84,7 +84,7 @@ class TableVersions:
             marker=int(metadata.properties.get(self._marker, 0)),
             own_columns=metadata.properties.get(COLUMNS_PROPERTY, ""),
             obstacle=self._find_obstacle(metadata, tasks),
-            required_parts=[*list_required_parts(metadata.schema().model_dump(mode="json"))],
+            required_parts=list(list_required_parts(metadata.schema().model_dump(mode="json"))),
             handle=_Handle(version._replace(metadata=metadata), tasks, rows.RowReader(self._files, metadata)),
         )
 

@@ -140,7 +140,7 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
 
     async def preview_changes(self, changes: ChangeContext) -> ChangePreview:
         del changes
-        return ChangePreview(keys={self._topic: [*(await self.read_schema(self._topic)).key]})
+        return ChangePreview(keys={self._topic: list((await self.read_schema(self._topic)).key)})
 
     async def discover(self) -> list[Stream]:
         return [Stream(name=self._topic, schema=await self.read_schema(self._topic))]
@@ -350,7 +350,7 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
     async def _truncate_table(self, item: TopicItem, events: list[Event]) -> bool:
         """If later events of other partitions have overtaken the truncation, they are read again."""
         log = self._log
-        partitions = [*range(len(log.offsets))]
+        partitions = list(range(len(log.offsets)))
         events.append(Truncate(self._topic))
         log.truncated = item.order
         if log.newest > item.order and len(partitions) > 1:
@@ -407,7 +407,7 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
             return True
         if self._known is None:
             self._known = KnownValues()
-            async with contextlib.aclosing(self._scan_topic([*self._log.offsets])) as items:
+            async with contextlib.aclosing(self._scan_topic(list(self._log.offsets))) as items:
                 async for item in items:
                     if isinstance(item.content, ChangeEvent):
                         self._known.complete_row(item.content)
@@ -432,8 +432,8 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         origin = self._position.origin
         if layout is self._noted and origin.get("columns"):
             return
-        key = [*layout.schema.key]
-        if origin.get("key") is not None and {*origin["key"]} != {*key}:
+        key = list(layout.schema.key)
+        if origin.get("key") is not None and set(origin["key"]) != set(key):
             keys = f"from ({', '.join(origin['key'])}) to ({', '.join(key)})"
             raise Permanent(
                 f"the key of the topic {self._topic} changes {keys}",
@@ -441,7 +441,7 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
                 remedy="let the connector write a new snapshot to a new topic, and copy that",
             )
         before = origin.get("columns")
-        columns = [*layout.schema.index_fields()]
+        columns = list(layout.schema.index_fields())
         self._layout = layout
         self._noted = layout
         origin |= {"columns": columns, "key": key}

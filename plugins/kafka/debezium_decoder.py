@@ -201,7 +201,7 @@ class DebeziumDecoder:
             if (layout := own.layouts.get((key_fields, source.connector))) is None:
                 layout = EventLayout(own.row, key_fields, source.connector, self._placeholder)
                 if source.version == names.OWN_VERSION:  # our schemas do not tell which columns have defaults
-                    layout.filled = {*layout.schema.index_fields()}
+                    layout.filled = set(layout.schema.index_fields())
                 own.layouts[key_fields, source.connector] = layout
             if payload.op == "d" and key is not None and payload.before is None:
                 payload.before = self._read_key(key_format, key_body)
@@ -247,7 +247,9 @@ class DebeziumDecoder:
         old_key = None
         if UNCHANGED in row and names.OLD_KEY_HEADER in headers:
             stored = from_json(headers[names.OLD_KEY_HEADER])
-            old_key = parse_row(layout.key_columns, stored["payload"] if {*stored} == {"schema", "payload"} else stored)
+            old_key = parse_row(
+                layout.key_columns, stored["payload"] if set(stored) == {"schema", "payload"} else stored
+            )
         suspects = []
         if (layout.defaults or layout.unmarked) and payload.source.version != names.OWN_VERSION:
             after = payload.after

@@ -112,7 +112,7 @@ class _Layout:
             for name, spelling in self.spellings.items()
             if (marks := names.list_placeholders(spelling.schema, names.UNAVAILABLE))
         }
-        self.row_class = _define_row([*self.spellings])
+        self.row_class = _define_row(list(self.spellings))
         self.key_class = _define_row(table.key)
         key = self._describe_struct(table.key, "Key", optional=False)
         self.key_head, self.key_end = _frame_payload(key, has_schema=table.format.key_schema)
@@ -136,7 +136,7 @@ class _Layout:
         return {"type": "struct", "fields": fields, "optional": optional, "name": f"{self.table.label}.{suffix}"}
 
     def _describe_envelope(self) -> dict[str, Any]:
-        row = self._describe_struct([*self.spellings], "Value", optional=True)
+        row = self._describe_struct(list(self.spellings), "Value", optional=True)
         name = f"io.debezium.connector.{self.table.origin.system}.Source"
         source = {"type": "struct", "fields": _SOURCE_FIELDS, "optional": False, "name": name, "version": 1}
         fields = [row | {"field": "before"}, row | {"field": "after"}, source | {"field": "source"}, *_LAST_FIELDS]
@@ -166,13 +166,13 @@ def _define_row(columns: Sequence[str]) -> Any:
     if any(not name.isprintable() or '"' in name or "\\" in name for name in columns):  # a Struct cannot have these
         return lambda *values: dict(zip(columns, values, strict=True))
     attributes = {f"field{index}": name for index, name in enumerate(columns)}
-    return msgspec.defstruct("Row", [*attributes], rename=attributes, gc=False)
+    return msgspec.defstruct("Row", list(attributes), rename=attributes, gc=False)
 
 
 def _encode_rows(row_class: Any, columns: list[list[Any]], count: int) -> list[bytes]:
     if not columns:
         return [b"{}"] * count
-    return _ENCODER.encode_lines([*map(row_class, *columns)]).split(b"\n")[:-1]
+    return _ENCODER.encode_lines(list(map(row_class, *columns))).split(b"\n")[:-1]
 
 
 @functools.lru_cache(maxsize=16)
@@ -341,7 +341,7 @@ class DebeziumEncoder:
                     else:
                         exact.setdefault(index, {}).setdefault(UNCHANGED, []).append(name)
         key = [spelled[name] for name in layout.table.key]
-        rows = _encode_rows(layout.row_class, [*spelled.values()], len(records))
+        rows = _encode_rows(layout.row_class, list(spelled.values()), len(records))
         return _Images(rows, _encode_rows(layout.key_class, key, 0), exact)
 
 

@@ -121,7 +121,7 @@ class MergedReader:
 
     async def _fetch_messages(self, timeout: float) -> bool:
         share = BUFFER_BYTES / len(self._partitions)
-        partitions = [*enumerate(self._partitions)]
+        partitions = list(enumerate(self._partitions))
         await self._set_paused(
             [index for index, own in partitions if own.size > share and not own.is_paused], paused=True
         )

@@ -43,7 +43,7 @@ def list_placeholders(schema: dict[str, Any], text: str) -> list[Any]:
         case "map":
             return [{text: text}]
         case "array" if schema["items"]["type"] in ("int32", "int64") and "name" not in schema["items"]:
-            return [[*raw]]
+            return [list(raw)]
         case "array" if schema["items"].get("name") == "io.debezium.data.Uuid":
             return [[str(uuid.UUID(bytes=hashlib.md5(raw, usedforsecurity=False).digest(), version=3))]]
         case "array" if schema["items"]["type"] in ("string", "bytes"):

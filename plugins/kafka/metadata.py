@@ -71,7 +71,7 @@ class MetadataFields:
                 for name, values in columns.items():
                     table = table.append_column(name, pa.array(values, to_arrow_type(_TYPES[self.fields[name]])))
                 return Columns(table)
-        records = [*records]
+        records = list(records)
         for name, values in columns.items():
             if replaced := sum(name in record for record in records):
                 self.context.count_changed_values(name, "metadata has replaced a field of that name", replaced)
@@ -88,7 +88,7 @@ class MetadataFields:
             "timestamp": lambda message: self._decode_time(name, message.timestamp()[1]),
             "topic": lambda message: message.topic(),
         }
-        return [*map(getters[self.fields[name]], messages)]
+        return list(map(getters[self.fields[name]], messages))
 
     def _decode_headers(self, name: str, message: "Message") -> list[dict[str, str | None]]:
         """Kafka allows several headers with one key, so they are a list."""

@@ -117,7 +117,7 @@ class SchemaRegistry:
     async def _fetch_references(self, document: dict[str, Any]) -> dict[str, Any]:
         """Map the name of each type that a schema refers to, directly or not, to its definition."""
         definitions: dict[str, Any] = {}
-        references = [*document.get("references", ())]
+        references = list(document.get("references", ()))
         for reference in references:
             if reference["name"] in definitions:
                 continue

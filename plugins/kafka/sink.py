@@ -293,7 +293,7 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         """Raise an error unless the task accepts flat objects. They must not get among change events."""
         if self.options.format == "json":
             return
-        if not self._shard.changes and {CHANGE, TABLE, SEQUENCE} <= {*list_batch_fields(batch)}:
+        if not self._shard.changes and {CHANGE, TABLE, SEQUENCE} <= set(list_batch_fields(batch)):
             remedy = (
                 "to load its table again, ",
                 self.context.refresh.narrow("TABLE"),

@@ -249,7 +249,7 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
     async def _build_batch(self, messages: "list[Message]", decoder: MessageDecoder, batch: Batch) -> Batch:
         from confluent_kafka import Message
 
-        values: list[Any] = [*map(Message.value, messages)]
+        values: list[Any] = list(map(Message.value, messages))
         if tombstones := values.count(None):
             messages = [message for message, value in zip(messages, values, strict=True) if value is not None]
             values = [value for value in values if value is not None]

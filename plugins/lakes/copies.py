@@ -29,7 +29,7 @@ def read_live_rows(
     if snapshot is None:
         return
     schema = arrow.to_arrow_schema(snapshot.schema)
-    added = {DELETED_AT, *((CHANGE, CHANGED_AT) if copy.changes else ())} & {*schema.names}
+    added = {DELETED_AT, *((CHANGE, CHANGED_AT) if copy.changes else ())} & set(schema.names)
     firsts = [first for first, *_ in selection.keys or ()]
     is_integer = bool(firsts) and all(type(first) is int for first in firsts)
     for file in sorted(snapshot.files, key=lambda file: file.name):
@@ -39,7 +39,7 @@ def read_live_rows(
         for rows in read_rows(table, snapshot, file, schema):
             live = rows.filter(rows[DELETED_AT].is_null()) if DELETED_AT in added else rows
             live = live.filter(pc.not_equal(live[CHANGE], "delete").fill_null(True)) if CHANGE in added else live
-            yield live.drop_columns([*added])
+            yield live.drop_columns(list(added))
 
 
 def count_live_rows(table: LakeTable[Any], copy: CopyContext) -> int:
@@ -117,8 +117,8 @@ def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair, record
 def refuse_outdated_rows(table: LakeTable[Any], batch: Batch, rows: pa.Table, key: Sequence[str], field: str) -> None:
     """Raise RecordsRefused for replayed records whose stored row has a higher value in the cursor `field`."""
     snapshot = table.load()
-    names = [*dict.fromkeys([*key, field])]
-    if snapshot is None or not {*names} <= {*rows.column_names} & {*snapshot.schema.index_fields()}:
+    names = list(dict.fromkeys([*key, field]))
+    if snapshot is None or not set(names) <= set(rows.column_names) & set(snapshot.schema.index_fields()):
         return
     schema = rows.select(names).schema
     outdated = set[int]()

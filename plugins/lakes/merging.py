@@ -44,7 +44,7 @@ def choose_schema(table: LakeTable[Any], snapshot: Snapshot | None, pending: Pen
     stored = Schema(tuple(fixed)) if snapshot is None or starts_afresh else snapshot.schema
     if snapshot and staged.columns and (snapshot.is_user_table() or not starts_afresh):
         _require_partition(table, snapshot, staged.partition)
-    wanted = [*parse_columns(staged.columns).schema.fields]
+    wanted = list(parse_columns(staged.columns).schema.fields)
     if pending.on_delete == "soft_delete" and (staged.columns or stored.fields):
         wanted.append(Field(DELETED_AT, Type("timestamp")))
     fixed_names = {field.name for field in fixed}
@@ -65,12 +65,12 @@ def choose_schema(table: LakeTable[Any], snapshot: Snapshot | None, pending: Pen
 
 
 def _require_partition(table: LakeTable[Any], snapshot: Snapshot, partition: Sequence[str]) -> None:
-    if [*snapshot.partition] != [*partition]:
+    if list(snapshot.partition) != list(partition):
         remedy = (
             ("choose a new table",) if snapshot.is_user_table() else (table.context.refresh, " to replace the table")
         )
         raise Permanent(
-            f"the table is partitioned by {[*snapshot.partition]}, not by {[*partition]}",
+            f"the table is partitioned by {list(snapshot.partition)}, not by {list(partition)}",
             code="partition",
             remedy=("remove `partition`, or ", *remedy),
         )
@@ -109,7 +109,7 @@ def read_rows(table: LakeTable[Any], snapshot: Snapshot, file: DataFile, schema:
 
 def protect_added_values(table: LakeTable[Any], record: TableRecord, staged: StagedRows, *, is_own: bool) -> None:
     """Apply `check_added_values` to the columns that the task has not written before. `is_own`: as there."""
-    new = {*staged.written} - {*record.written, DELETED_AT, CHANGE, CHANGED_AT}
+    new = set(staged.written) - {*record.written, DELETED_AT, CHANGE, CHANGED_AT}
     if not (new and record.written and (is_own or staged.key) and (snapshot := table.load_own())):
         return
     columns = snapshot.list_fixed_columns() if is_own and not table.context.scope else snapshot.schema.fields
@@ -223,7 +223,7 @@ class TableEdit:
             end = next((index for index, file in enumerate(files) if file.kind == "truncation"), len(files))
             described = ((file.kind, self._describe_staged(file)) for file in files[:end])
             for group in _group_items(described, lambda item: item[1].rows, MAX_KEYS):
-                earlier = [*(self._stored if pending.replaces else self._files).values()]
+                earlier = list((self._stored if pending.replaces else self._files).values())
                 self._apply_files(self._copy_kept_values(group, match_key, kept, earlier), staged.key)
             if end < len(files):
                 self._truncate_table()
@@ -236,7 +236,7 @@ class TableEdit:
             for rows in self._read_rows(file, kept):
                 filled.update(name for name in kept if rows[name].null_count < len(rows))
         key = staged.source_key
-        if filled and key and {*key} <= {*self._arrow.names} - {*kept}:
+        if filled and key and set(key) <= set(self._arrow.names) - set(kept):
             keys = encode_keys(pa.concat_tables([self._read_columns(file, key) for file in self._stored.values()]), key)
             if pc.count_distinct(keys).as_py() == len(keys):
                 return key
@@ -259,7 +259,7 @@ class TableEdit:
                     "convert the field with the transform `fields`",
                     code=error.code,
                 ) from None
-        self._widened = [*self._files.values()]
+        self._widened = list(self._files.values())
         self._files = own
 
     def _describe_staged(self, staged: StagedFile) -> DataFile:
@@ -323,7 +323,7 @@ class TableEdit:
         if not key:
             self._remove_equal_rows([file for kind, file in group if kind == "deletes"])
             return
-        columns = list(dict.fromkeys([*key, *({CHANGED_AT} & {*self._arrow.names})]))
+        columns = list(dict.fromkeys([*key, *({CHANGED_AT} & set(self._arrow.names))]))
         tables = {file.name: self._read_columns(file, columns) for _, file in group}
         changes = {
             kind: _LastChanges([(n, tables[file.name]) for n, (own, file) in enumerate(group) if own == kind], key)
@@ -430,7 +430,7 @@ def _require_unique_keys(table: LakeTable[Any], keys: pa.Table) -> None:
 
 
 def _is_same_field(stored: pa.Field, wanted: pa.Field) -> bool:
-    return stored.type == wanted.type and [*_list_field_ids(stored)] == [*_list_field_ids(wanted)]
+    return stored.type == wanted.type and list(_list_field_ids(stored)) == list(_list_field_ids(wanted))
 
 
 def _list_field_ids(field: pa.Field) -> Iterator[bytes | None]:

@@ -108,13 +108,13 @@ def _commit_for_scope(table: LakeTable[Any], snapshot: Snapshot | None, change: 
 
 def _describe_own(snapshot: Snapshot) -> object:
     names = {file.name for file in snapshot.files}
-    return snapshot.marker, snapshot.schema, snapshot.own_columns, [*snapshot.partition], names
+    return snapshot.marker, snapshot.schema, snapshot.own_columns, list(snapshot.partition), names
 
 
 def commit_edit(table: LakeTable[Any], snapshot: Snapshot | None, edit: TableEdit, change: TableCommit) -> bool:
     """Commit, and remove the files of the edit that the table does not get. After an error, it may have got them."""
     is_done = _commit_for_scope(table, snapshot, change) if table.context.scope else table.commit(snapshot, change)
-    table.store.remove_files({*edit.written} - {file.name for file in change.added if is_done})
+    table.store.remove_files(set(edit.written) - {file.name for file in change.added if is_done})
     return is_done
 
 
@@ -216,7 +216,7 @@ class TablePublisher:
             if deletes and not is_empty and not (record.is_owned and not self.folder.list_other_writers()):
                 commit = _spare_foreign_rows(table, commit)
             choose_schema(table, snapshot, commit)
-        if record.written and {*commit.staged.written} - {*record.written}:
+        if record.written and set(commit.staged.written) - set(record.written):
             protect_added_values(
                 table,
                 record,
@@ -364,7 +364,7 @@ class TablePublisher:
             )
         commits = {}
         for name in {name for shard_state in states for name in shard_state.tables} | (
-            {""} & {*state.tables} if replaces else set()
+            {""} & set(state.tables) if replaces else set()
         ):
             staged = join_staged(shard_state.tables[name] for shard_state in states if name in shard_state.tables)
             on_delete: OnDelete = (

@@ -244,7 +244,9 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
                 snapshot,
                 is_new=snapshot is None or not (keeps_columns or snapshot.is_user_table()),
             )
-            partition = [*dict.fromkeys([self.context.scope.column, *partition])] if self.context.scope else partition
+            partition = (
+                list(dict.fromkeys([self.context.scope.column, *partition])) if self.context.scope else partition
+            )
             if (staged := self._stored.tables.get(name)) and staged.columns and self._state.loads.get(name, "") == load:
                 known = stored.index_fields()
                 partition = staged.partition
@@ -405,7 +407,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         self._state = self._publisher.finish_commits()
         if due := [name for name in self._state.waiting if self._publisher.is_due(self._state, name)]:
             self._state = self._publisher.release_changes(due)
-        for name in {name for name, step in actions if step.action == "begin"} & {*self._stored.tables}:
+        for name in {name for name, step in actions if step.action == "begin"} & set(self._stored.tables):
             self._tables[name].store.remove_files(file.name for file in self._stored.tables[name].files)
         self._stored = self._state.log
         swapped = {name for name, step in actions if step.action == "swap"}
@@ -450,7 +452,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
 
     async def shutdown(self) -> None:
         """A cancelled commit goes on in its thread, and must find all its files."""
-        for buffer in () if self._is_committing else [*self._buffers.values()]:
+        for buffer in () if self._is_committing else list(self._buffers.values()):
             with contextlib.suppress(CollectError):  # no commit names these files
                 await self._run(buffer.discard_files)
         if self._state.waiting and not self._is_committing:

@@ -218,7 +218,7 @@ class RowBuffer:
 
     def _check_lengths(self, batch: Batch, table: pa.Table, deletes: pa.Array) -> None:
         limits = self._snapshot.max_lengths if self._snapshot else {}
-        for name in limits.keys() & {*table.column_names}:
+        for name in limits.keys() & set(table.column_names):
             is_long = pc.greater(pc.utf8_length(table[name].cast(pa.large_string())), limits[name]).fill_null(False)
             _refuse_rows(
                 batch,
@@ -291,7 +291,7 @@ class RowBuffer:
             flagged = _keep_last_rows(flagged, key) if key else flagged
             deleted = flagged.filter(flagged[""]).drop_columns("")
             rows = rows.filter(pc.invert(deletes))
-        parts = [*split_partitions(_keep_last_rows(rows, key) if key else rows, self._partition)]
+        parts = list(split_partitions(_keep_last_rows(rows, key) if key else rows, self._partition))
         for partition, _ in parts:
             self._count_partition(partition)
         for partition, table in parts:

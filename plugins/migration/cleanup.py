@@ -52,8 +52,8 @@ async def list_drop_statements(db: Database) -> list[str]:
 async def list_created_objects(db: Database, record: MigrationRecord) -> list[str]:
     """Return the statements that drop what the migration has created. Others may have added objects too."""
     present = await list_drop_statements(db)
-    existing = {*record.existing}
-    created = {*record.created}
+    existing = set(record.existing)
+    created = set(record.created)
     script = record.plan.format_script()
 
     def is_planned(statement: str) -> bool:

@@ -221,6 +221,6 @@ class ChecksumWatch:
             self.checksums[label] = ""
             if described := known.get(place) or await db.catalog.describe_table(*place):
                 self.checksums[label] = await db.reader.digest_table(
-                    db.quote_table(*place), [*described.columns.values()]
+                    db.quote_table(*place), list(described.columns.values())
                 )
         return {label for label, checksum in self.checksums.items() if before.get(label) != checksum}

@@ -159,7 +159,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
                     f"no collection is selected; check the database in {THE_URL}, and tables", code="source-missing"
                 )
             warnings = await server.list_warnings(database, followed, changes)
-        return ChangePreview(keys={name: [*KEY] for name in entries}, warnings=warnings)
+        return ChangePreview(keys={name: list(KEY) for name in entries}, warnings=warnings)
 
     async def discover(self) -> list[Stream]:
         with translate_mongo_errors(self.options):
@@ -337,7 +337,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
             raw = collection.with_options(RAW_OPTIONS)  # the index sorts by type first, so its ends show a mixture
             ends = [await raw.find_one({}, {"_id": 1}, sort=[("_id", order)]) for order in (1, -1)]
         known = self._id_types.setdefault(table, [])
-        known[:] = [*dict.fromkeys([*known, *(_name_id_type(end) for end in ends if end)])][:2]
+        known[:] = list(dict.fromkeys([*known, *(_name_id_type(end) for end in ends if end)]))[:2]
         if len(known) > 1 and self._changes.whole_transactions:
             await self.context.alert(
                 f"collection {table} has _id values of several types, so its key is stored as text. Two documents "

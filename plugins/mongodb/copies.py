@@ -60,7 +60,7 @@ class CollectionCopy:
 
     async def has_key_index(self) -> bool:
         indexes = (await self.target.index_information()).values()
-        return bool(self.key) and any([field for field, _ in index["key"]] == [*self.key] for index in indexes)
+        return bool(self.key) and any([field for field, _ in index["key"]] == list(self.key) for index in indexes)
 
     async def read_documents(
         self, selection: RowSelection, session: "AsyncClientSession | None" = None
@@ -79,11 +79,11 @@ class CollectionCopy:
                         records = [record for record, name in zip(records, names, strict=True) if name not in seen]
                         seen.update(names)
                     if self.scope:
-                        records = [*map(restore_id, records)]
+                        records = list(map(restore_id, records))
                     elif self.has_own_ids:
                         for record in records:
                             record["_id"] = record.get(SOURCE_ID, record["_id"])
-                    yield Batch("", [*map(self._drop_other_fields, records)], None, None, rejected=rejected)
+                    yield Batch("", list(map(self._drop_other_fields, records)), None, None, rejected=rejected)
 
     def _drop_other_fields(self, record: Record) -> Record:
         if self.written is None or record.keys() <= self.written:
@@ -146,7 +146,7 @@ class CollectionCopy:
         self, key: Sequence[Any], session: "AsyncClientSession | None", *, numbers: bool = False
     ) -> list[RawBSONDocument]:
         raw: Any = self.target.with_options(_RAW)
-        return [*await raw.find(self._match_key(key, numbers=numbers), session=session).to_list()]
+        return list(await raw.find(self._match_key(key, numbers=numbers), session=session).to_list())
 
 
 def _add_other_fields(new: RawBSONDocument, stored: Sequence[RawBSONDocument], replaced: set[str]) -> RawBSONDocument:

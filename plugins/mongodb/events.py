@@ -207,7 +207,7 @@ class EventDecoder:
         return versions
 
     async def _find_documents(self, last: LogEvent, ids: dict[int, Any], concern: dict[str, Any]) -> dict[int, Any]:
-        query = {"find": last.collection, "filter": {"_id": {"$in": [*ids.values()]}}, "batchSize": len(ids) + 1}
+        query = {"find": last.collection, "filter": {"_id": {"$in": list(ids.values())}}, "batchSize": len(ids) + 1}
         versions = {}
         size = 0
         async with await self._database.cursor_command(

@@ -257,7 +257,7 @@ class ChangeCollections:
         by_collection = group_pairs((write.collection, write.operation) for write in writes)
 
         async def store(session: Any) -> None:
-            change = {"$inc": {"transactions": 1}, "$set": {"swaps": [*swaps]}}
+            change = {"$inc": {"transactions": 1}, "$set": {"swaps": list(swaps)}}
             if not (await self._tasks.update_one(self._fence, change, session=session)).matched_count:
                 raise PositionMoved(None)
             for name, operations in by_collection.items():
@@ -285,7 +285,7 @@ class ChangeCollections:
         """Give the documents of a load the values of the fields that the task has never written."""
         keyed = match_scope(self._scope) | {field: {"$ne": None} for field in key}
         if kept := await self._visible[name].find_other_fields(keyed):
-            merge = {"into": hidden, "on": [*key], "whenMatched": "merge", "whenNotMatched": "discard"}
+            merge = {"into": hidden, "on": list(key), "whenMatched": "merge", "whenNotMatched": "discard"}
             steps: list[dict[str, Any]] = [{"$match": keyed}, {"$replaceWith": select_fields([*key, *kept])}]
             await self._database[name].aggregate([*steps, {"$merge": merge}])
 
@@ -305,11 +305,13 @@ class ChangeCollections:
         """Raise Permanent if a collection is gone. The changes alone would make an incomplete one."""
         expected = self._expected
         self._expected = {}
-        existing = await self._database.list_collection_names(filter={"name": {"$in": [*expected]}}) if expected else []
+        existing = (
+            await self._database.list_collection_names(filter={"name": {"$in": list(expected)}}) if expected else []
+        )
         for name in (name for target, name in expected.items() if self._scope and target == name and name in existing):
             if (await self._get_state(name)).get("uuid") != await read_collection_id(self._database[name]):
                 existing.remove(name)  # another scope has created it again
-        for target in expected.keys() - {*existing}:
+        for target in expected.keys() - set(existing):
             with self._names.blame(target):
                 raise Permanent(
                     f"the collection {target!r} has been dropped, so the copy in {expected[target]!r} is incomplete",
@@ -345,7 +347,7 @@ class ChangeCollections:
         visible = self._database[name]
         hidden = self._database[self._name_hidden(name, step.load)]
         indexes = {index["name"]: index async for index in await hidden.list_indexes()}
-        key = [*indexes[KEY_INDEX]["key"]] if KEY_INDEX in indexes else ["_id"]
+        key = list(indexes[KEY_INDEX]["key"]) if KEY_INDEX in indexes else ["_id"]
         own_id = [] if key == ["_id"] else [{"$unset": "_id"}]
         await self._copy_other_fields(name, hidden.name, key)
         if is_shared := await self._is_shared(name):

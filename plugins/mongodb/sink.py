@@ -345,7 +345,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         records = [{name: value for name, value in row.items() if name not in dropped} for row in repair.rows.records]
         try:
             if copy.changes and has_own_ids(copy.key):
-                records = [*map(move_source_id, records)]
+                records = list(map(move_source_id, records))
             encoded = self._encode_batch(msgspec.structs.replace(repair.rows, records=records))
         except (RecordError, ValueError) as error:
             reason = error.reason if isinstance(error, RecordError) else error

@@ -85,7 +85,7 @@ class StagingCollection:
             fields = empty[4:-6]
             size = len(empty) - 5
             staged = [b"%b%b%b\0" % ((size + len(data)).to_bytes(4, "little"), fields, data) for data in documents]
-            await self._staged.insert_many([*map(RawBSONDocument, staged)], ordered=False)
+            await self._staged.insert_many(list(map(RawBSONDocument, staged)), ordered=False)
             self._count += len(documents)
 
     def seal_commit(self) -> tuple[int, ObjectId | None]:

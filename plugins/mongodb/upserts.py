@@ -59,7 +59,7 @@ def _match_upserts(upserts: Sequence[Upsert]) -> Iterator[dict[str, Any]]:
     for start in range(0, len(upserts), KEYS_PER_QUERY):
         keys = [upsert.key for upsert in upserts[start : start + KEYS_PER_QUERY]]
         if any(isinstance(value, RawBSONDocument | bson.Regex) for key in keys for value in key.values()):
-            yield {"$or": [*map(match_key, keys)]}  # `$in` could take them for operators
+            yield {"$or": list(map(match_key, keys))}  # `$in` could take them for operators
         else:
             yield {field: {"$in": [key[field] for key in keys]} for field in keys[0]}
 
@@ -74,7 +74,7 @@ def _match_filled(name: str) -> dict[str, Any]:
 
 def select_fields(names: Sequence[str], document: Any = "$$ROOT") -> dict[str, Any]:
     """Build the expression for a document with only these fields. Their names may have dots."""
-    is_listed = {"$in": ["$$this.k", {"$literal": [*names]}]}
+    is_listed = {"$in": ["$$this.k", {"$literal": list(names)}]}
     return {"$arrayToObject": {"$filter": {"input": {"$objectToArray": document}, "cond": is_listed}}}
 
 
@@ -87,7 +87,7 @@ class UpsertTarget:
     context: PluginContext
 
     def __post_init__(self) -> None:
-        self._written = {*_ADDED_FIELDS}
+        self._written = set(_ADDED_FIELDS)
         self._is_collated: bool | None = None
 
     def _identify_field(self, name: str) -> dict[str, str]:
@@ -120,10 +120,12 @@ class UpsertTarget:
         written = await self.read_written_fields()
         if written is None and (self.context.scope or not is_own):
             return
-        new = {*names} - (written or set())
+        new = set(names) - (written or set())
         documents = self.collection.with_options(codec_options=RAW_OPTIONS)
         scope = match_scope(self.context.scope)
-        while new and (document := await documents.find_one({**scope, "$or": [*map(_match_filled, new)]})) is not None:
+        while (
+            new and (document := await documents.find_one({**scope, "$or": list(map(_match_filled, new))})) is not None
+        ):
             written = await self.read_written_fields() or set()  # another shard may have begun to write them
             filled = {name for name in new - written if name in document and document[name] is not None}
             check_added_values(f"the collection {self.collection.name!r}", filled, self.context.warn, is_own=is_own)
@@ -159,7 +161,7 @@ class UpsertTarget:
         shapes = await self.collection.aggregate(steps, session=session, allowDiskUse=True)
         names = {name async for shape in shapes for name in shape["_id"]} - self._written
         if names:
-            stored = self.collection.database[FIELDS].find({"_id": {"$in": [*map(self._identify_field, names)]}})
+            stored = self.collection.database[FIELDS].find({"_id": {"$in": list(map(self._identify_field, names))}})
             self._written |= {claim["_id"]["field"] async for claim in stored}
         return sorted(names - self._written)
 
@@ -207,7 +209,7 @@ async def find_existing(collection: Collection, upserts: Mapping[int, Upsert]) -
     """Return the numbers of the documents whose `_id`, which is their key, the collection has."""
     documents: Any = collection.with_options(codec_options=JSON_OPTIONS)
     stored = set()
-    for query in _match_upserts([*upserts.values()]):
+    for query in _match_upserts(list(upserts.values())):
         stored |= {_freeze_key(document, ["_id"]) async for document in documents.find(query, {"_id": 1})}
     keys = {number: bson.decode(bson.encode(upsert.key), JSON_OPTIONS) for number, upsert in upserts.items()}
     return [number for number, key in keys.items() if _freeze_key(key, ["_id"]) in stored]
@@ -220,7 +222,7 @@ def build_operation(upsert: Upsert, kept: Names[str] = (), *, is_collated: bool 
     query = match_key(upsert.key, is_collated=is_collated)
     if not kept:
         return ReplaceOne(query, upsert.document, upsert=True)
-    parts = [{"_id": "$_id"}, {"$literal": upsert.document}, select_fields([*kept])]
+    parts = [{"_id": "$_id"}, {"$literal": upsert.document}, select_fields(list(kept))]
     return UpdateOne(query, [{"$replaceWith": {"$mergeObjects": parts}}], upsert=True)
 
 

@@ -30,7 +30,7 @@ _decoders: dict[tuple[str, str], TextDecoder] = {}
 
 async def read_collations(db: Mysql) -> dict[int, str]:
     """Return the character set for the id of each collation."""
-    rows = [*await db.fetch_rows("SELECT id, character_set_name FROM information_schema.collations")]
+    rows = list(await db.fetch_rows("SELECT id, character_set_name FROM information_schema.collations"))
     if any(number is None for number, _ in rows):  # since MariaDB 10.10, some collations serve several character sets
         table = "information_schema.collation_character_set_applicability"
         rows += await db.fetch_rows(f"SELECT id, character_set_name FROM {table}")

@@ -157,11 +157,11 @@ class ImageDecoder:
         wanted = {column.name: column for column in columns}
         declared = {column.name: column for column in layout.columns}
         names = table.names
-        own = [*declared][: len(declared) - layout.hidden]
+        own = list(declared)[: len(declared) - layout.hidden]
         if not names:
             if not layout.hidden < len(table.types) <= len(declared):
                 raise TableMismatch(f"the log has {len(table.types)} columns for it, but it has {len(declared)}")
-            names = own[: len(table.types) - layout.hidden] + [*declared][len(own) :]
+            names = own[: len(table.types) - layout.hidden] + list(declared)[len(own) :]
         earlier = own[: max((index + 1 for index, name in enumerate(own) if name in names), default=len(own))]
         if missing := (wanted.keys() - declared.keys()) | (wanted.keys() & earlier).difference(names):
             raise TableMismatch(f"the log lacks its column {min(missing)}")
@@ -265,7 +265,7 @@ class ImageDecoder:
         has_differences, offset = read_packed(data, offset)
         size = (len(self._documents) + 7) // 8 if has_differences else 0
         bits = int.from_bytes(data[offset : offset + size], "little")
-        readers = [*self._readers]
+        readers = list(self._readers)
         for bit, (index, (read, to_json)) in enumerate(self._documents.items()):
             if bits >> bit & 1 and (name := readers[index][0]):
                 if stored.get(name) is None:
@@ -307,7 +307,7 @@ def _read_metadata(table: TableMap, layout: TableLayout) -> Iterator[_Metadata]:
     strings = _STRINGS | {TypeCode.GEOMETRY} if layout.is_mariadb else _STRINGS
     signs = (bool(byte << bit & 0x80) for byte in table.optional.get(_SIGNEDNESS, b"") for bit in range(8))
     collations = _split_numbers(table.optional.get(_COLUMN_CHARSET, b""))
-    if default := [*_split_numbers(table.optional.get(_DEFAULT_CHARSET, b""))]:
+    if default := list(_split_numbers(table.optional.get(_DEFAULT_CHARSET, b""))):
         exceptions = dict(zip(default[1::2], default[2::2], strict=True))
         collations = (exceptions.get(index, default[0]) for index in range(len(table.types)))
     members = {code: _split_members(table.optional.get(field, b"")) for code, field in _MEMBER_FIELDS.items()}
@@ -340,7 +340,7 @@ def _split_members(data: bytes) -> Iterator[list[bytes]]:
 def _parse_declaration(declaration: str) -> tuple[str, list[int]]:
     """Return the name of a type, and the numbers after it."""
     arguments = re.match(r"\w+\(([\d,]+)\)", declaration)
-    return re.split(r"\W", declaration, maxsplit=1)[0], [*map(int, arguments[1].split(","))] if arguments else []
+    return re.split(r"\W", declaration, maxsplit=1)[0], list(map(int, arguments[1].split(","))) if arguments else []
 
 
 def _check_column(column: DeclaredColumn, logged: LogType, metadata: _Metadata, layout: TableLayout) -> None:

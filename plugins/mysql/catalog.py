@@ -121,7 +121,7 @@ async def _describe_table(db: Mysql, name: TableName, text: str) -> TableDefinit
     if described.keyless and engine != "InnoDB":
         return TableDefinition(text, problem=f"it has no key; run `ALTER TABLE {quoted} ADD PRIMARY KEY (...)`")
     layout = await read_layout(db, *name)
-    cascades = [*parse_cascades(text, name[0])]
+    cascades = list(parse_cascades(text, name[0]))
     columns = _list_form_columns(shown, described, layout)
     options = re.search(r"^\).* DEFAULT CHARSET=(\w+)(?: COLLATE=(\w+))?", text, re.MULTILINE)
     collation = (options[2] or options[1]) if options else ""
@@ -273,7 +273,7 @@ class LogCatalog:
         if is_first and not known:
             self.notes.first_look = await self._server.find_log_end(db)
         self._new_names = set()
-        kept = {*self.followed.values()}
+        kept = set(self.followed.values())
         self.notes.forms = {name: form for name, form in self.notes.forms.items() if name in kept}
         self._logged = {name: logged for name, logged in self._logged.items() if name in kept}
         await self._find_parents(db, refresh=is_due)
@@ -342,7 +342,7 @@ class LogCatalog:
     async def apply_ddl(self, db: Mysql, step: Executed, offset: LogOffset) -> Sequence[Reload | Redefinition]:
         """Take note of DDL at this place of the log, and return what it means for the followed tables."""
         statement = step.statement
-        keys = [*map(self.fold_name, statement.tables)]
+        keys = list(map(self.fold_name, statement.tables))
         if statement.kind == "drops database":
             keys = [
                 key for key in {*self.definitions, *self.followed} if key[0] == self._server.fold_name(statement.name)
@@ -480,7 +480,7 @@ class LogCatalog:
 
     async def _find_parents(self, db: Mysql, *, refresh: bool) -> None:
         self.children = {}
-        keys = [*self.followed]
+        keys = list(self.followed)
         for key in keys:
             if key not in self.followed and (refresh or key not in self.definitions):
                 await self.refresh_table(db, key)
@@ -507,10 +507,10 @@ class LogCatalog:
         """A load that has begun goes on first. It would otherwise never end on a table that is in use."""
         now = time.monotonic()
         due = {}
-        for name, (began, seen) in [*self._loads.items()]:
+        for name, (began, seen) in list(self._loads.items()):
             is_loading = name in self._states and self._states[name].load
             self._loads[name] = began, now if is_loading else seen
-        for name, parent in [*self.notes.cascaded.items()]:
+        for name, parent in list(self.notes.cascaded.items()):
             began, seen = self._loads.get(name, (0, 0))
             is_paused = self._pauses and now < seen + CASCADE_PAUSE * (seen - began)
             if name not in self._states or not (self._states[name].load or is_paused):

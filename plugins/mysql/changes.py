@@ -134,7 +134,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
                 problems["privileges"] = await mysql_server.explain_grant(db, "REPLICATION SLAVE", "*.*")
             finally:
                 await stream.close()
-        return [*problems.values()]
+        return list(problems.values())
 
     async def preview_changes(self, changes: ChangeContext) -> ChangePreview:
         """Raise Permanent with each setting and privilege that is missing."""
@@ -146,7 +146,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             problems = await self._list_problems(db, server)
             for name in await self.list_table_names(db):
                 if (table := await read_definition(db, (self._database, name))) is not None:
-                    keys[name] = [*table.described.primary_key] if table.described else []
+                    keys[name] = list(table.described.primary_key) if table.described else []
                     if not changes.get_rules(name).skip:
                         if table.problem and changes.refuses_tables:
                             refused[name] = table.problem
@@ -176,7 +176,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             self._server = server
             self._label = db.label
             self._mirrors = context.changes.mirrors
-            self._require_nothing(db, [*(await server.find_missing_settings(db, self._database)).values()])
+            self._require_nothing(db, list((await server.find_missing_settings(db, self._database)).values()))
             if position is None:
                 await self.require_named_tables(db)
                 position = ChangePosition(log=await server.find_start(db), warnings=await server.list_risks(db))
@@ -430,7 +430,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
     def _request_loads(self, tables: set[TableName] | None, reason: str) -> Sequence[Event]:
         catalog = self._catalog
         events = list[Event]()
-        for key in catalog.followed if tables is None else {*map(catalog.fold_name, tables)}:
+        for key in catalog.followed if tables is None else set(map(catalog.fold_name, tables)):
             name = catalog.followed.get(key)
             if name is not None and key not in catalog.definitions:
                 events.append(Reload(name, reason))
@@ -465,7 +465,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
 
     async def list_tables(self, selects: Callable[[str], bool], known: Mapping[str, Any]) -> dict[str, TableInfo]:
         async with self.borrow_connection() as db:
-            names = [*filter(selects, await self.list_table_names(db))]
+            names = list(filter(selects, await self.list_table_names(db)))
             tables = await self._catalog.list_tables(db, names, known, self._position.log.offset)
         others = [text for text in self._position.warnings if not parse_notice("table-warning", text)]
         self._position.warnings = others + [

@@ -149,7 +149,7 @@ def _take_type(tokens: deque[str]) -> str:
     name = tokens.popleft().lower()
     name = _SYNONYMS.get(name, name)
     _take_word(tokens, "PRECISION")
-    arguments = [*split_lists(_take_group(tokens)[1:-1])] if tokens and tokens[0] == "(" else []
+    arguments = list(split_lists(_take_group(tokens)[1:-1])) if tokens and tokens[0] == "(" else []
     sign = " unsigned" * (_take_word(tokens, "UNSIGNED", "SIGNED") == "UNSIGNED")
     listed = ",".join("".join(argument) for argument in arguments) or _DEFAULT_ARGUMENTS.get(name, "")
     if name in ("enum", "set"):
@@ -212,11 +212,11 @@ def find_fill_value(parsed: ParsedColumn) -> Any:
     Raises ValueError unless it is certain. It is not for an expression, or for a literal that the server may convert.
     """
     column = parsed.column
-    tokens = [*(parsed.default or ())]
+    tokens = list(parsed.default or ())
     tokens = tokens[1:-1] if tokens[:1] == ["("] else tokens
     if column.is_generated or column.is_counter or (column.is_json and tokens and tokens[0].upper() != "NULL"):
         raise ValueError
-    if [*map(str.upper, tokens)] == ["NULL"] or (not tokens and column.is_nullable):
+    if list(map(str.upper, tokens)) == ["NULL"] or (not tokens and column.is_nullable):
         if column.type_name == "timestamp" and not (parsed.says_null or tokens):  # explicit_defaults_for_timestamp
             raise ValueError
         return None
@@ -261,7 +261,7 @@ def _list_members(column: FormColumn) -> list[str]:
 
 
 def _list_numbers(column: FormColumn) -> list[int]:
-    return [*map(int, re.findall(r"\d+", column.declaration))]
+    return list(map(int, re.findall(r"\d+", column.declaration)))
 
 
 def is_widening(old: FormColumn, new: FormColumn) -> bool:
@@ -272,7 +272,7 @@ def is_widening(old: FormColumn, new: FormColumn) -> bool:
         return False
     if old.declaration == new.declaration:
         return True
-    if {*names} <= {*_INTEGERS}:
+    if set(names) <= set(_INTEGERS):
         steps = _INTEGERS.index(names[1]) - _INTEGERS.index(names[0])
         is_plain = not re.search(r"tinyint\(1\)|zerofill", old.declaration + new.declaration)
         return is_plain and steps > 0 and is_unsigned[0] >= is_unsigned[1]
@@ -282,7 +282,7 @@ def is_widening(old: FormColumn, new: FormColumn) -> bool:
         return is_plain and scale == old_scale and digits >= old_digits
     if names in (("enum", "enum"), ("set", "set")):
         return "?" not in old.declaration and new.declaration.startswith(old.declaration[:-1] + ",")
-    return any({*names} <= {*family} and _is_longer(old, new, family) for family in (_TEXTS, _BLOBS))
+    return any(set(names) <= set(family) and _is_longer(old, new, family) for family in (_TEXTS, _BLOBS))
 
 
 def _is_longer(old: FormColumn, new: FormColumn, family: Sequence[str]) -> bool:

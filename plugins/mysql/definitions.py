@@ -19,7 +19,7 @@ async def read_definitions(db: Database, schema: str | None, table: str | None, 
         where += f" AND {table_column} = {PLACEHOLDER}" if table else ""
         statement = f"SELECT {columns} FROM information_schema.{view} WHERE {where} {rest}"  # noqa: S608 -- constants
         rows = await db.fetch_rows(statement, schema, *filter(None, [table]))
-        return [[*map(_decode_text, row)] for row in rows]
+        return [list(map(_decode_text, row)) for row in rows]
 
     documents = {tuple(row) for row in await select_rows(*_JSON_COLUMNS)} if is_mariadb else set()
     rows = list[Row]()
@@ -31,7 +31,7 @@ async def read_definitions(db: Database, schema: str | None, table: str | None, 
     for query in _OTHER_OBJECTS:
         rows += await select_rows(*query)
     definitions = build_definitions(rows, types.SYSTEM, types.from_native_type)
-    definitions.unlisted = await _find_hidden_kinds(db, schema, [*definitions.columns], is_mariadb=is_mariadb)
+    definitions.unlisted = await _find_hidden_kinds(db, schema, list(definitions.columns), is_mariadb=is_mariadb)
     return definitions
 
 

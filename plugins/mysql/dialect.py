@@ -652,7 +652,7 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
     async def find_plain_tables(self, schema: str | None, names: Sequence[str], *, incoming: bool) -> set[str]:
         if len(names) <= 1:  # it would spare no statement
             return set()
-        rows = [*await self._db.fetch_rows(_TABLES_WITH_TRIGGERS, schema)]
+        rows = list(await self._db.fetch_rows(_TABLES_WITH_TRIGGERS, schema))
         for statement in _TABLES_WITH_RULES:
             rows += await self._select_for_tables(statement, schema, names)
         if incoming:
@@ -691,7 +691,7 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
             columns=columns,
             key=primary.columns if primary else (),
             indexes=[*filter(None, [primary]), *indexes.values()],
-            prefix_indexes=[*prefix_indexes.values()],
+            prefix_indexes=list(prefix_indexes.values()),
             has_hidden_columns=len(shown) > len(columns),
         )
 
@@ -1045,7 +1045,7 @@ class MysqlWriter(DatabaseWriter[Mysql]):
 
         MySQL updates the row that has the same value in any unique index, and compares text by its collation.
         """
-        keys = [*map(self._db.quote_name, key)]
+        keys = list(map(self._db.quote_name, key))
         same = " AND ".join(f"CAST({name} AS BINARY) <=> CAST(VALUES({name}) AS BINARY)" for name in keys)
         guard = f"{keys[0]} = IF(~{OVERFLOW_MARKER} + IF({same}, 0, {OVERFLOW_MARKER} + 1), {keys[0]}, NULL)"
         names = [self._db.quote_name(name) for name in columns if name not in key]
@@ -1115,7 +1115,7 @@ class MysqlWriter(DatabaseWriter[Mysql]):
         async with self._db.guard_call():
             statement = await self._db.connection.prepare(f"{prefix} ({placeholders}) {suffix}")
             try:
-                await statement.execute_bulk([*zip(*filled, strict=True)])
+                await statement.execute_bulk(list(zip(*filled, strict=True)))
             except ValueError:  # values of different types in one column
                 return False
             finally:

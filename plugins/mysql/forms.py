@@ -81,8 +81,8 @@ def is_column_clause(tokens: Sequence[str]) -> bool:
 def apply_clauses(form: TableForm, clauses: Sequence[Sequence[str]], server: ServerRules, sql_mode: int) -> FormChange:
     """Apply the clauses of an ALTER TABLE, each given as its tokens. Raises UnknownSyntax."""
     editor = _FormEditor(form, server, sql_mode)
-    texts = [*map(join_words, clauses)]
-    matches = [*map(_COLUMN_CLAUSE.match, texts)]
+    texts = list(map(join_words, clauses))
+    matches = list(map(_COLUMN_CLAUSE.match, texts))
     for tokens, words, match in zip(clauses, texts, matches, strict=True):
         if not match:
             editor.apply_table_clause(tokens, words)
@@ -222,7 +222,7 @@ class _FormEditor:
 
     def finish(self, *, may_cascade: bool) -> FormChange:
         form = self._form
-        columns = [*self._kept.values()]
+        columns = list(self._kept.values())
         for parsed in self._placed:
             places = ["", *(column.name.lower() for column in columns)]
             if parsed.after is not None and parsed.after.lower() not in places:

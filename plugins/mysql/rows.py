@@ -27,7 +27,7 @@ class ChangeDecoder:
         layout = definition.layout
         names = [column.name for column in definition.columns]
         assert layout is not None
-        added = {*names[len(names) - max(0, len(layout.columns) - len(logged.types)) :]}
+        added = set(names[len(names) - max(0, len(layout.columns) - len(logged.types)) :])
         layout = layout._replace(columns=[column for column in layout.columns if column.name not in added])
         columns = [column for column in described.columns.values() if column.name not in added]
         self.rows = ImageDecoder(logged, layout, columns)

@@ -139,11 +139,11 @@ class MysqlServer(NamedTuple):
             end = await self.find_log_end(db)
             while await read_snapshot_offset(db) < end:
                 await asyncio.sleep(WAIT_SECONDS)
-            prepared = {*await db.fetch_rows("XA RECOVER FORMAT = 'SQL'")}
+            prepared = set(await db.fetch_rows("XA RECOVER FORMAT = 'SQL'"))
             deadline = time.monotonic() + XA_WAIT_SECONDS
             while prepared and time.monotonic() < deadline:
                 await asyncio.sleep(WAIT_SECONDS)
-                prepared &= {*await db.fetch_rows("XA RECOVER FORMAT = 'SQL'")}
+                prepared &= set(await db.fetch_rows("XA RECOVER FORMAT = 'SQL'"))
             return
         owners = await _read_gtid_owners(db)
         count = await _count_anonymous_commits(db)

@@ -74,7 +74,7 @@ def parse_statement(text: str, database: str) -> Statement:
     """Classify a statement. `database`: the default database of its session."""
     tokens = list_mysql_lexemes(text)
     if join_words(tokens[:2]) == "SET STATEMENT":
-        tokens = [*itertools.dropwhile(lambda token: token.upper() != "FOR", tokens)][1:] or tokens
+        tokens = list(itertools.dropwhile(lambda token: token.upper() != "FOR", tokens))[1:] or tokens
     words = join_words(tokens)
     for start, kind in _CONTROL.items():
         if f"{words} ".startswith(f"{start} "):
@@ -90,7 +90,7 @@ def parse_statement(text: str, database: str) -> Statement:
 
 def _parse_ddl(tokens: Sequence[str], words: str, database: str) -> Statement:
     def read_table(name_index: int) -> list[TableName]:
-        return [*itertools.islice(_read_tables(tokens[name_index : name_index + 3], database), 1)]
+        return list(itertools.islice(_read_tables(tokens[name_index : name_index + 3], database), 1))
 
     if name_index := _count_words(r"TRUNCATE( TABLE)?", words):
         return Statement("truncate", read_table(name_index))
@@ -98,7 +98,7 @@ def _parse_ddl(tokens: Sequence[str], words: str, database: str) -> Statement:
         new_index = words.count(" ", 0, match.start("new"))
         return Statement("changes table", read_table(2) + read_table(new_index), only_renames=True)
     if name_index := _count_words(r"(DROP|RENAME|REPAIR( LOCAL| NO_WRITE_TO_BINLOG)?) TABLES?( IF EXISTS)?", words):
-        return Statement("changes table", [*_read_tables(tokens[name_index:], database)])
+        return Statement("changes table", list(_read_tables(tokens[name_index:], database)))
     if name_index := _count_words(
         r"(CREATE|DROP)( OR REPLACE| UNIQUE| FULLTEXT| SPATIAL| VECTOR)* INDEX .*? ON", words
     ):
@@ -111,7 +111,7 @@ def _parse_ddl(tokens: Sequence[str], words: str, database: str) -> Statement:
         tables = read_table(name_index)
         for other in re.finditer(r" (RENAME( TO| AS)?(?! (COLUMN|INDEX|KEY)\b)|(WITH|TO|CONVERT) TABLE) ", words):
             tables += read_table(words.count(" ", 0, other.end()))
-        clauses = [*split_lists(rest)]
+        clauses = list(split_lists(rest))
         kinds = {classify_alteration(join_words(clause)) for clause in clauses}
         if any(token.upper() == "IGNORE" for token in tokens[:name_index]):  # it deletes duplicates
             kinds.add("changes rows")
@@ -195,4 +195,4 @@ def parse_cascades(definition: str, database: str) -> Iterator[Cascade]:
         )
         delete, update = (bool(re.search(rf"ON {on} (CASCADE|SET)", match[3])) for on in ("DELETE", "UPDATE"))
         if delete or update:
-            yield Cascade(next(_read_tables(table, database)), [*map(unquote_name, columns[::2])], delete, update)
+            yield Cascade(next(_read_tables(table, database)), list(map(unquote_name, columns[::2])), delete, update)

@@ -171,7 +171,7 @@ class TransactionReader:
             case "rollback to" | "rollback":
                 count = 0 if statement.kind == "rollback" else transaction.savepoints.get(statement.name)
                 if count is None or transaction.is_passed or transaction.size >= MAX_HELD_BYTES:
-                    transaction.held.append(Gap({*transaction.tables}, "a large transaction was rolled back"))
+                    transaction.held.append(Gap(set(transaction.tables), "a large transaction was rolled back"))
                 else:
                     transaction.held[count:] = [step for step in transaction.held[count:] if type(step) is not Rows]
             case "xa rollback":

@@ -157,10 +157,10 @@ class NetworkRules:
         self.ca_file = None if ca_file is None else str(ca_file)
         self.max_download = max_download
         self.arguments: dict[str, Any] = {
-            "allow": [*map(str, self.allow)],
-            "deny": [*map(str, self.deny)],
+            "allow": list(map(str, self.allow)),
+            "deny": list(map(str, self.deny)),
             "proxy": proxy,
-            "no_proxy": [*self.no_proxy],
+            "no_proxy": list(self.no_proxy),
             "ca_file": self.ca_file,
             "max_download": max_download,
             "connection_grants": connection_grants,

@@ -227,11 +227,11 @@ class CatalogTable(msgspec.Struct, frozen=True):
         if relation.identity == "full":
             has_generated = not self._allows_full_identity
             return "REPLICA IDENTITY FULL includes its generated columns, which are not in the log" * has_generated
-        differs = self.identity == "full" or {*relation.key} != {*self.key}
+        differs = self.identity == "full" or set(relation.key) != set(self.key)
         return "a partition has another replica identity than the table" * differs
 
     def _find_identity_problem(self) -> tuple[str, str] | None:
-        faults = [*filter(None, map(self._find_identity_fault, self._list_relations()))]
+        faults = list(filter(None, map(self._find_identity_fault, self._list_relations())))
         if self.kind == "p" and not self._default_identity:
             faults.insert(0, "it has no usable primary key, so a new partition would have no replica identity")
         if not faults:

@@ -650,8 +650,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
                 return None
         names = {column.name for column in columns}
         has_old_rows = len(logged.identity) == len(columns)
-        key = key if has_old_rows or {*key} == {*logged.identity} else [*logged.identity]
-        schema = Schema(tuple(column.field for column in columns), tuple(key) if {*key} <= names else ())
+        key = key if has_old_rows or set(key) == set(logged.identity) else list(logged.identity)
+        schema = Schema(tuple(column.field for column in columns), tuple(key) if set(key) <= names else ())
         decoders = self._choose_decoders(oid, columns)
         self._decoders[oid] = RowDecoder(name, schema, decoders, has_old_rows=has_old_rows)
         return self._decoders[oid]
@@ -702,11 +702,11 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
             return None
         identity = {name for name, column in zip(names, logged.columns, strict=True) if column.name in logged.identity}
         has_old_rows = len(logged.identity) == len(names)
-        if not (identity >= {*table.key} if has_old_rows else identity == {*table.key}):
+        if not (identity >= set(table.key) if has_old_rows else identity == set(table.key)):
             return None
         decoders = self._choose_decoders(oid, columns)
         decoder = RowDecoder(table.name, _build_schema(table, columns), decoders, has_old_rows=has_old_rows)
-        if [*names] == [column.name for column in columns]:
+        if list(names) == [column.name for column in columns]:
             return decoder
         lacking = [column for column in columns if column.name not in names]
         return EarlierRowDecoder(
@@ -740,7 +740,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         """
         table = self._tables[oid]
         known, logged = ([own.name for own in part] for part in (table.log_columns, self._log_relations[oid].columns))
-        renamed = [*zip(known, logged, strict=True)] if {*known} == {*logged} else []
+        renamed = list(zip(known, logged, strict=True)) if set(known) == set(logged) else []
         for current in await self._read_tables(db, [table.name]):
             if current.oid == oid:
                 renamed += compare_forms(table.form, current.form).renamed.items()
@@ -785,7 +785,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
 
     async def list_tables(self, selects: Callable[[str], bool], known: Mapping[str, Any]) -> dict[str, TableInfo]:
         async with self.borrow_connection() as db:
-            names = [*filter(selects, await self.list_table_names(db))]
+            names = list(filter(selects, await self.list_table_names(db)))
             tables = await self._read_tables(db, names)
             await self._slot.require_settings(db, tables)
             problems = await self._slot.update_publication(db, tables)
@@ -975,7 +975,7 @@ def _find_open_transaction(events: Sequence[Event]) -> int:
 def _is_earlier_form(logged: LogRelation, table: CatalogTable) -> bool:
     """Check whether the table is as the log describes it, apart from columns that were added or widened since."""
     is_same = logged.name == table.name and _has_key(logged, table.key)
-    pairs = [*zip(logged.columns, table.log_columns, strict=False)]
+    pairs = list(zip(logged.columns, table.log_columns, strict=False))
     are_kept = all(then.name == now.name and holds_values(then, now) for then, now in pairs)
     return is_same and are_kept and len(pairs) == len(logged.columns)
 
@@ -1005,7 +1005,7 @@ def _build_schema(table: CatalogTable, columns: Sequence[Column]) -> Schema:
 
 def _has_key(logged: LogRelation, key: Sequence[str]) -> bool:
     has_old_rows = len(logged.identity) == len(logged.columns)
-    return {*key} <= {*logged.identity} if has_old_rows else {*key} == {*logged.identity}
+    return set(key) <= set(logged.identity) if has_old_rows else set(key) == set(logged.identity)
 
 
 _FREE_SENDERS = "SELECT current_setting('max_wal_senders')::int - count(*) FROM pg_stat_replication"

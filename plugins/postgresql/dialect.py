@@ -923,7 +923,7 @@ class PostgresqlWriter(DatabaseWriter[Postgresql]):
             into = self.build_insert_prefix(self._db.quote_table(schema, table), self._db.quote_columns(columns))
             await self._db.execute(f"{into} VALUES {rows} {on_conflict}")
         else:
-            await self._copy_rows(schema, table, [*columns], postgresql_copy.encode_rows(columns), on_conflict)
+            await self._copy_rows(schema, table, list(columns), postgresql_copy.encode_rows(columns), on_conflict)
 
     def can_insert_table(self, columns: Sequence[Column], rows: "pa.Table") -> bool:
         return postgresql_copy.choose_format(columns, rows) is not None
@@ -972,7 +972,7 @@ class PostgresqlWriter(DatabaseWriter[Postgresql]):
 
     def match_encoded_keys(self, columns: Sequence[Column], keys: Sequence[Sequence[Any]]) -> SqlCondition:
         """Join a list of values. Planning a chain of ORs takes far longer than deleting its rows."""
-        bound = [[*map(self.bind_encoded, columns, key)] for key in keys]
+        bound = [list(map(self.bind_encoded, columns, key)) for key in keys]
         rows = ", ".join(f"({', '.join(placeholder for placeholder, _ in key)})" for key in bound)
         return SqlCondition(
             f"({', '.join(column.quoted for column in columns)}) IN (VALUES {rows})",

@@ -122,12 +122,12 @@ def _match_columns(
     for number in (*before, *(number for number in later if number in after or number not in existing)):
         if number in later:  # it may not have been added yet
             complete.update(partial.get(len(logged), ()))
-        following = {} if number in after else {count: [*ways] for count, ways in partial.items()}
+        following = {} if number in after else {count: list(ways) for count, ways in partial.items()}
         for count, ways in partial.items():
             if count < len(logged) and may_be(logged[count], before.get(number), after.get(number)):
                 name = after[number].name if number in after else ""
                 longer = [*following.get(count + 1, ()), *((*way, name) for way in ways)]
-                following[count + 1] = [*dict.fromkeys(longer)][:2]
+                following[count + 1] = list(dict.fromkeys(longer))[:2]
         partial = following
     complete.update(partial.get(len(logged), ()))
     return complete

@@ -157,6 +157,6 @@ class EarlierRowDecoder(RowDecoder):
     def _decode_row(self, data: bytes, offset: int) -> tuple[Record, int]:
         record, offset = super()._decode_row(data, offset)
         record.pop("", None)
-        if omitted := [*filter(None, record.pop(UNCHANGED, ()))]:
+        if omitted := list(filter(None, record.pop(UNCHANGED, ()))):
             record[UNCHANGED] = omitted
         return record | self._filled, offset

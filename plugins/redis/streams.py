@@ -49,7 +49,7 @@ class _StreamPosition(NamedTuple):
 
 
 def _parse_id(entry_id: str) -> list[int]:
-    return [*map(int, entry_id.split("-"))]
+    return list(map(int, entry_id.split("-")))
 
 
 class RedisStream(RedisBaseSource[RedisStreamOptions]):

@@ -20,7 +20,7 @@ def split_columns(columns: Iterable[Column]) -> list[Sequence[Column]]:
             tables.append([])
         else:
             tables[-1].append(column)
-    return [*tables[:-1]]
+    return list(tables[:-1])
 
 
 def build_definitions(rows: Iterable[Row], system: str, parse_type: Callable[[str], Type]) -> Definitions:

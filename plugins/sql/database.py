@@ -184,7 +184,7 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def primary_key(self) -> tuple[str, ...]:
-        return self.declared_key or (self.key if {*self.key} <= {*self.columns} else ())
+        return self.declared_key or (self.key if set(self.key) <= set(self.columns) else ())
 
     @property
     def has_rowid_key(self) -> bool:
@@ -260,7 +260,7 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
 
 def find_assigned_columns(code: str) -> set[str]:
     """Find the columns of the new row that the code of a trigger appears to set. The names are in lower case."""
-    return {*_ASSIGNMENT.findall(code.lower())}
+    return set(_ASSIGNMENT.findall(code.lower()))
 
 
 class TableSequence(NamedTuple):
@@ -778,7 +778,7 @@ class DigestingReader(DatabaseReader[D_co]):
         return f"{count} {total}"
 
     async def digest_tables(self, schema: str | None, columns: Mapping[str, Sequence[Column]]) -> Mapping[str, str]:
-        names = [*columns]
+        names = list(columns)
         parts = (
             f"SELECT {index}, {self._select_digest(columns[name])} FROM {self._db.quote_table(schema, name)}"  # noqa: S608 -- quoted
             for index, name in enumerate(names)
@@ -980,7 +980,7 @@ class DatabaseWriter(DatabaseRole[D_co]):
     async def upsert_row(self, table: str, row: Mapping[str, Any], key: Sequence[str]) -> None:
         """Insert or update one row of a table of the sink's own, whose column names need no quotes."""
         insert = f"INSERT INTO {table} ({', '.join(row)}) VALUES ({', '.join(PLACEHOLDER * len(row))})"  # noqa: S608
-        await self._db.execute(f"{insert} {self.build_upsert_clause([*row], key)}", *row.values())
+        await self._db.execute(f"{insert} {self.build_upsert_clause(list(row), key)}", *row.values())
 
     @abc.abstractmethod
     async def insert_rows(
@@ -1088,12 +1088,12 @@ def digest_file_versions(database: Path, log_suffix: str) -> str:
 
 
 def join_or(conditions: Iterable[SqlCondition]) -> SqlCondition:
-    return _join_conditions(" OR ", [*conditions])
+    return _join_conditions(" OR ", list(conditions))
 
 
 def join_and(conditions: Iterable[SqlCondition]) -> SqlCondition:
     """Combine conditions with AND. Without any, select all rows."""
-    return _join_conditions(" AND ", [*conditions] or [EVERY_ROW])
+    return _join_conditions(" AND ", list(conditions) or [EVERY_ROW])
 
 
 def _join_conditions(operator: str, conditions: Sequence[SqlCondition]) -> SqlCondition:

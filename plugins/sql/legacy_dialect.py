@@ -24,7 +24,7 @@ def supply_roles(db: Database) -> Database:
 
 
 def _list_members(role: type) -> set[str]:
-    return {*dir(role)} - {*dir(DatabaseRole)}
+    return set(dir(role)) - set(dir(DatabaseRole))
 
 
 @functools.cache

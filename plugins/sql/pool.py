@@ -106,7 +106,7 @@ class ConnectionPool:
         await asyncio.gather(*self._closing)
 
     def _discard_idle_connections(self) -> None:
-        for connection in [*self._idle]:
+        for connection in list(self._idle):
             self._discard_connection(connection)
 
     async def _wait_for_place(self) -> None:

@@ -58,7 +58,7 @@ def split_lines(
 
     Returns these full parts, and the remaining lines.
     """
-    offsets = [*itertools.accumulate(map(len, lines), initial=0)]
+    offsets = list(itertools.accumulate(map(len, lines), initial=0))
     parts = []
     start = 0
     while (

@@ -119,13 +119,13 @@ class TableReader:
         return bool(self.schema.key) and all(self._fields[name].type.kind in kinds for name in self.schema.key)
 
     def _select_shard(self, context: CollectContext) -> sa.Select[Any]:
-        key = [*self._table.primary_key]
+        key = list(self._table.primary_key)
         since = context.request.since
         query = sa.select(self._table).order_by(*key)
         if since is not None:
             query = query.where(self.open_cursor(since).select_candidates(context.shard.end))
         if context.resume is not None and "after" in context.resume:
-            if [*context.resume["after"]] != sorted(self.schema.key):
+            if list(context.resume["after"]) != sorted(self.schema.key):
                 raise self._build_change_error()
             last = [build_loader(self._fields[name].type)(context.resume["after"][name]) for name in self.schema.key]
             query = query.where(select_after(key, last))
@@ -158,7 +158,7 @@ class TableReader:
                     position = {"rows": count, "checksum": checksum.hexdigest()}
                 if not context.accepts_columns:
                     report_duplicate_keys(rows, self.schema.fields, self._context.count_changed_values)
-                values = rows if context.accepts_columns else [*map(to_json_value, rows)]
+                values = rows if context.accepts_columns else list(map(to_json_value, rows))
                 batch = Batch(self._name, values, start, position, size, schema=self.schema)
                 yield cursor.complete_batch(batch, context.shard.end) if cursor else batch
         if position is None:

@@ -81,7 +81,7 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns):
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         table = await self._db.run(lambda db: self._open_table(db, request.stream))
-        self.planned_columns = [*table.schema.index_fields()]
+        self.planned_columns = list(table.schema.index_fields())
         columns = hash_columns(self.planned_columns)
         if (since := request.since) is None:
             return [ShardPlan(key="0", restarts=True, columns=columns)]
@@ -104,7 +104,7 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns):
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         table = await self._db.run(lambda db: self._open_table(db, context.request.stream))
         name = self.options.table or context.request.stream
-        require_planned_columns(context.shard, name, [*table.schema.index_fields()])
+        require_planned_columns(context.shard, name, list(table.schema.index_fields()))
         async with contextlib.aclosing(self._db.iterate(lambda _: table.read_batches(context))) as batches:
             async for batch in batches:
                 yield batch

@@ -62,7 +62,7 @@ def merge_columns(stored: Sequence[Field], new: Sequence[Field]) -> list[Field]:
 
 def build_chunk(fields: Sequence[Field], columns: Iterable[Iterable[Any]]) -> Chunk:
     texts = [[dump_value(value, field.type) for value in values] for field, values in zip(fields, columns, strict=True)]
-    return Chunk([*fields], [*zip(*texts, strict=True)])
+    return Chunk(list(fields), list(zip(*texts, strict=True)))
 
 
 class DestinationTable:
@@ -139,7 +139,7 @@ class DestinationTable:
         if (table := self.table) is None:
             return False
         indexes = [index for index in table.indexes if str(index.name).lower() != _name_scope_index(self.name)]
-        has_index = any(not index.unique or [*index.columns] != [*table.primary_key] for index in indexes)
+        has_index = any(not index.unique or list(index.columns) != list(table.primary_key) for index in indexes)
         return bool(self.foreign or has_index or len(table.constraints) > 1 or not self.own.is_made)
 
     # ---- the definition
@@ -162,7 +162,7 @@ class DestinationTable:
             foreign = {name.lower() for name in self.foreign if not starts_over}
             added = [field for field in fields if field.name.lower() not in foreign]
             wanted = replace(own, columns=merge_columns(() if starts_over else own.columns, added))
-            wanted.key = [*key] if starts_over else own.key
+            wanted.key = list(key) if starts_over else own.key
             if self._needs_new_table(wanted):
                 self._save_rows(wanted, starts_over=starts_over)
             elif wanted.columns != own.columns:
@@ -235,7 +235,7 @@ class DestinationTable:
             return
         if fields and not own.saved:  # the database may have refused the columns of an earlier attempt
             own.columns = fields
-            own.key = [*key]
+            own.key = list(key)
         self._create_table(self.name, own)
         own.step = "restore" if own.saved else ""
 
@@ -285,7 +285,7 @@ class DestinationTable:
             values = self._load_columns(chunk, self.schema.fields)
             present.update(zip(*(self._encode_values(name, values[name]) for name in names), strict=True))
         columns = [self._columns[name] for name in names]
-        stored = [*map(tuple, self._db.execute(sa.select(*columns).where(*self.own_rows)))]
+        stored = list(map(tuple, self._db.execute(sa.select(*columns).where(*self.own_rows))))
         absent = [values for values in stored if values not in present]
         step = _MAX_PARAMETERS // len(key)
         for start in range(0, len(absent), step):
@@ -308,7 +308,9 @@ class DestinationTable:
             names = [self._columns[name].key for name in columns]
             rows = [dict(zip(names, row, strict=True)) for row in zip(*columns.values(), strict=True)]
             if key:
-                rows, deleted = self._change_rows(rows, {*chunk.deleted}, [self._columns[name.lower()] for name in key])
+                rows, deleted = self._change_rows(
+                    rows, set(chunk.deleted), [self._columns[name.lower()] for name in key]
+                )
                 grown -= deleted
             if rows:
                 self._db.execute(self._require_table().insert().inline(), rows)
@@ -344,13 +346,13 @@ class DestinationTable:
     def list_endangered_columns(self, task: str, fields: Collection[str], *, upserts: bool) -> list[str]:
         """Return the columns for `check_added_values`. `fields`: the names to be written, in lower case."""
         journal = self._state.get_task(task)
-        others = {name.lower() for name in self.foreign}.intersection(fields) - {*journal.filled.get(self.name, ())}
+        others = {name.lower() for name in self.foreign}.intersection(fields) - set(journal.filled.get(self.name, ()))
         if not self.is_owned_by(task):
             has_written = journal.published is not None and self.name in journal.filled
             columns = [self._columns[name] for name in others if upserts and has_written]
             return [column.name for column in columns if self._has_values(column)]
         for writer in self._state.tasks.values():
-            others -= {*writer.filled.get(self.name, ())}
+            others -= set(writer.filled.get(self.name, ()))
         if not (others and (self.own.is_made or self.name in journal.filled)):
             return []
         columns = [self._columns[name] for name in others]
@@ -374,7 +376,7 @@ class DestinationTable:
         trial_key = key if all(name.lower() in self._columns for name in key) else ()
         try:
             with self._db.begin_nested():
-                self.write_chunks([Chunk([*itertools.compress(chunk.fields, kept)], rows, chunk.deleted)], trial_key)
+                self.write_chunks([Chunk(list(itertools.compress(chunk.fields, kept)), rows, chunk.deleted)], trial_key)
         except Permanent:  # staged values need a wider column, which the table gets when they are published
             return {}
         except sa.exc.DBAPIError as error:
@@ -421,7 +423,7 @@ class DestinationTable:
         wanted = {field.name.lower(): field.type for field in columns}
         loaded = {}
         for field, texts in zip(chunk.fields, zip(*chunk.rows, strict=True), strict=True):
-            values = [*map(build_loader(field.type), texts)]
+            values = list(map(build_loader(field.type), texts))
             own = wanted[field.name.lower()]
             convert: Callable[[Any], Any] | None = None if own == field.type else build_converter(own)
             try:
@@ -448,7 +450,7 @@ class DestinationTable:
         table = self._require_table()
         last = {tuple(row[column.key] for column in key): None if n in deleted else row for n, row in enumerate(rows)}
         others = [name for name in rows[0] if name not in {column.key for column in key}]
-        stored = {*map(tuple, self._select_rows(key, [*last], ()))}
+        stored = set(map(tuple, self._select_rows(key, list(last), ())))
         updates = {row_key: row for row_key, row in last.items() if row is not None and row_key in stored}
         differing = stored - self._find_equal_rows(key, updates, others)
         names = [f"collect_key_{n}" for n in range(len(key))]
@@ -469,7 +471,7 @@ class DestinationTable:
         """Return the keys whose stored rows all have the values of `rows` in these columns."""
         is_equal: dict[tuple[Any, ...], bool] = {}
         try:
-            for stored in self._select_rows(key, [*rows], names):
+            for stored in self._select_rows(key, list(rows), names):
                 if row := rows.get(row_key := tuple(stored[: len(key)])):
                     matches = map(_is_same_value, map(row.get, names), stored[len(key) :])
                     is_equal[row_key] = is_equal.get(row_key, True) and all(matches)

@@ -64,7 +64,7 @@ class _Write(NamedTuple):
 
     def drop_rows(self, dropped: Container[int]) -> "_Write":
         kept = [index for index in range(len(self.records)) if index not in dropped]
-        deleted = {*self.chunk.deleted}
+        deleted = set(self.chunk.deleted)
         rows = [self.chunk.rows[index] for index in kept]
         records = [self.records[index] for index in kept]
         chunk = Chunk(self.chunk.fields, rows, [new for new, old in enumerate(kept) if old in deleted])
@@ -158,7 +158,7 @@ class Writer:
             given = {id(record): original for record, original in zip(own.records, batch.records, strict=True)}
             errors = [RecordError(given[id(error.record)], error.reason, code=error.code) for error in refused.errors]
             raise RecordsRefused(errors) from None
-        self._check_names(name, [*values])
+        self._check_names(name, list(values))
         if reasons := self._find_refusals(evolution, foreign, values, key, len(batch.records)):
             raise RecordsRefused(
                 [RecordError(batch.records[index], reasons[index], code="type") for index in sorted(reasons)]
@@ -170,7 +170,7 @@ class Writer:
         for field, column in typed.items():
             if columns.drops_duplicate_keys(column) and (count := count_duplicate_keys(iter_json_texts(values[field]))):
                 self._context.count_changed_values(field, DUPLICATE_KEY, count)
-        chunk = build_chunk([*typed.values()], [values[name] for name in typed])
+        chunk = build_chunk(list(typed.values()), [values[name] for name in typed])
         chunk.deleted = [
             number
             for number, row in enumerate(batch.records)
@@ -184,7 +184,7 @@ class Writer:
     def _protect_added_values(self, name: str, batch: Batch, *, upserts: bool) -> None:
         """Not part of the commit: its DDL would wait for ever if the same transaction had read the table."""
         checked = self._checked_fields.setdefault(name, set())
-        new = {*map(str.lower, {field.name for field in batch.schema.fields}.union(*batch.records))} - checked
+        new = set(map(str.lower, {field.name for field in batch.schema.fields}.union(*batch.records))) - checked
         task = self._shard.task
         upserts = upserts and bool(batch.records)  # without rows, the fields stay new
         if new and self.open_table(name=name).list_endangered_columns(task, new, upserts=upserts):
@@ -356,14 +356,14 @@ class Writer:
                 elif write.step.load:
                     load = self._get_load(task, write.table, write.step.load)
                     load.columns = merge_columns(load.columns, write.fields)
-                    load.key = [*write.key]
+                    load.key = list(write.key)
                     load.rows += self._stage_chunk(state, write.chunk)
                 elif run.is_staged:
                     change = TableChange(
                         table=write.table,
                         rows=self._stage_chunk(state, write.chunk),
-                        columns=[*write.fields],
-                        key=[*write.key],
+                        columns=list(write.fields),
+                        key=list(write.key),
                     )
                     task.stage_rows(shard, change)
                 else:
@@ -454,7 +454,7 @@ class Writer:
                 if not is_refusal(error):
                     raise
                 table.clear_unique_columns(
-                    {field.name.lower() for field in change.columns} - {*map(str.lower, change.key)}
+                    {field.name.lower() for field in change.columns} - set(map(str.lower, change.key))
                 )
             else:
                 return
@@ -464,10 +464,10 @@ class Writer:
         """Return the key by which replaced rows are updated in place, which keeps the values of the user's columns."""
         if change.key or not (table.stored.key and table.list_user_values(task, self._store.read_chunks(change.rows))):
             return change.key
-        key = {*map(str.lower, table.stored.key)}
+        key = set(map(str.lower, table.stored.key))
         chunks = self._store.read_chunks(change.rows)
         is_written = all(key <= {field.name.lower() for field in chunk.fields} for chunk in chunks)
-        return [*table.stored.key] if is_written else []
+        return list(table.stored.key) if is_written else []
 
     @contextlib.contextmanager
     def _report_lost_values(
@@ -668,7 +668,7 @@ class Writer:
             table.prepare_columns(write.fields, copy.key)
             if digest_rows(self.read_copy(copy, repair.selection)) != repair.digest:
                 return False
-            is_unique = {*map(str.lower, table.stored.key)} == {*map(str.lower, copy.key)}
+            is_unique = set(map(str.lower, table.stored.key)) == set(map(str.lower, copy.key))
             written = [] if is_unique else [[row[field] for field in copy.key] for row in rows.records]
             deleted = table.delete_keys(copy.key, [*repair.deleted, *written])
             table.write_chunks([write.chunk], copy.key if is_unique else (), copy.task)

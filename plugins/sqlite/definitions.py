@@ -16,7 +16,7 @@ _CHECK_OR_TEXT = re.compile(
 
 async def read_definitions(db: Database, table: str | None) -> Definitions:
     """See `DatabaseCatalog.read_definitions`."""
-    rows = [*await db.fetch_rows(_OBJECTS, table)]
+    rows = list(await db.fetch_rows(_OBJECTS, table))
     for name, text in await db.fetch_rows(f"{_LISTED} SELECT name, sql FROM tables WHERE sql LIKE '%check%'", table):  # noqa: S608
         rows += [("check constraint", name, "", "") for word in _CHECK_OR_TEXT.findall(text) if word]
     for name, text in await db.fetch_rows(f"{_LISTED} SELECT name, sql FROM listed WHERE rootpage = 0", table):  # noqa: S608

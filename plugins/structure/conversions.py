@@ -79,7 +79,7 @@ def count_time_digits(field: Field) -> int:
 def holds_type(given: Field, target: Field) -> bool:
     """Check whether the type of `target` has all ordinary values of the type of `given`."""
     kinds = {given.type.kind, target.type.kind}
-    if kinds <= {*TIME_KINDS} or kinds == {"time"}:
+    if kinds <= set(TIME_KINDS) or kinds == {"time"}:
         return count_time_digits(given) <= count_time_digits(target)
     if given.type.kind == "boolean" or target.type == types.DECIMAL:
         return kinds <= {"boolean", *_NUMBER_KINDS}
@@ -100,7 +100,7 @@ def choose_conversion(given: Field, target: Field) -> Conversion | None:
     elif kind == "interval":
         is_known = own in ("binary", *_NUMBER_KINDS)
     else:
-        is_known = "binary" in (own, kind) or {own, kind} <= {*_FRACTION_KINDS}
+        is_known = "binary" in (own, kind) or {own, kind} <= set(_FRACTION_KINDS)
     is_mixed = given.inferred and own == "text"
     if not is_mixed and (not is_known or holds_type(given, target)):
         return None

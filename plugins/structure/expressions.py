@@ -233,7 +233,7 @@ class ExpressionTranslator:
     def _call_function(self, name: str, arguments: Sequence[Sequence[Token]]) -> Term:
         if name == "NEXTVAL" and len(arguments) == 1 and arguments[0][-1].value in self._sequences:
             return Term(f"nextval({quote_text(self._sequences[arguments[0][-1].value])})", "integer")
-        terms = [*map(self.translate, arguments)]
+        terms = list(map(self.translate, arguments))
         literals = ["now" if term.is_clock and term.kind == "datetime" else term.literal for term in terms]
         term = self._call_constant(name, literals) if None not in literals else None
         if term is None and terms:

@@ -44,7 +44,7 @@ async def dump_objects(source: Postgresql, excluded: Sequence[str], unreadable: 
         environment["PGPASSWORD"] = await source.settings.fetch_password()
         if not conforms:
             environment["PGOPTIONS"] = "-c standard_conforming_strings=on"
-        return [*read_archive(await _run_program(command, environment))]
+        return list(read_archive(await _run_program(command, environment)))
 
 
 async def find_pg_dump(version: int) -> str:
@@ -64,7 +64,7 @@ async def find_pg_dump(version: int) -> str:
 def _list_programs() -> list[str]:
     on_path = (shutil.which("pg_dump", path=folder) for folder in os.get_exec_path())
     packaged = (str(path) for folder in _FOLDERS for path in sorted(Path("/").glob(f"{folder}/pg_dump")))
-    return [*dict.fromkeys(filter(None, (*on_path, *packaged)))]
+    return list(dict.fromkeys(filter(None, (*on_path, *packaged))))
 
 
 def _build_environment(settings: ConnectionSettings, folder: Path) -> dict[str, str]:

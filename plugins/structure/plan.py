@@ -174,7 +174,7 @@ class StructurePlan(msgspec.Struct, kw_only=True):
 
     def list_open_findings(self, accepted: Iterable[str]) -> list[Finding]:
         """List the obstacles, and the losses that none of these names or patterns accepts."""
-        patterns = [*accepted]
+        patterns = list(accepted)
         return [
             finding
             for finding in self.findings

@@ -104,7 +104,7 @@ async def find_default_privileges(
     `model`: the database that shows which rights they have now: the source, or a sink that has the tables.
     """
     gains = defaultdict[str, list[str]](list)
-    for role, kind, privilege, places in await fetch_qualified_rows(sink, _DEFAULT_PRIVILEGES, [*schemas]):
+    for role, kind, privilege, places in await fetch_qualified_rows(sink, _DEFAULT_PRIVILEGES, list(schemas)):
         if only_tables and kind != "r":
             continue
         is_comparable = isinstance(model, Postgresql)

@@ -43,7 +43,7 @@ async def plan_prepared(
 ) -> StructurePlan:
     """Plan to load rows only. `partners`: each table of the source that has one among `sink_tables` -> that table."""
     plan = StructurePlan(route="prepared", expected=await read_catalog(sink))
-    described = await sink.catalog.describe_tables(choose_schema(sink), [*partners.values()])
+    described = await sink.catalog.describe_tables(choose_schema(sink), list(partners.values()))
     for name in inventory.tables:
         if name in partners:
             await _pair_table(source, sink, inventory, plan, (name, partners[name]), described[partners[name]])
@@ -133,7 +133,7 @@ async def try_prepared_values(
         async with contextlib.aclosing(RuleTrial(sink, pair, columns)) as rules:
             unchanged = [name for name in trials if trials[name].keeps_values_apart]
             rules.choose_rules(sink_rules[index], source_rules[index], described, unchanged)
-            plan.findings += [*await try_columns(source, relation, [*trials.values()], rules), *rules.findings]
+            plan.findings += [*await try_columns(source, relation, list(trials.values()), rules), *rules.findings]
         conversions = {name: trial.choose_conversion() for name, trial in trials.items()}
         plan.tables[index] = replace(pair, conversions=(*filter(None, conversions.values()),))
         for name, trial in trials.items():
@@ -203,7 +203,7 @@ async def _read_references(sink: Database, name: str) -> list[Reference]:
         schema = other_schema or own_schema
         key = keys.get(label) or Reference(name, (), sink.qualify_table(schema, other) if schema else other, ())
         keys[label] = key._replace(columns=(*key.columns, column), referenced=(*key.referenced, referenced))
-    return [*keys.values()]
+    return list(keys.values())
 
 
 async def _pair_excluded(source: Database, sink: Database, name: str, sink_name: str) -> TablePair:
@@ -215,7 +215,7 @@ async def _pair_excluded(source: Database, sink: Database, name: str, sink_name:
 def _name_in_source(pair: TablePair | None, columns: Collection[str]) -> list[str]:
     """Return the source's names for columns of the sink; none unless it has them all."""
     names = {other: name for name, other in pair.columns.items()} if pair else {}
-    return [names[column] for column in columns] if names.keys() >= {*columns} else []
+    return [names[column] for column in columns] if names.keys() >= set(columns) else []
 
 
 async def _pair_sequences(source: Database, sink: Database, plan: StructurePlan) -> None:

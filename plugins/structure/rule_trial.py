@@ -51,7 +51,7 @@ class RuleTrial:
         enforced = [(rule.columns, rule.definition) for rule in source_rules]
         keys = [table.key, *(index.columns for index in table.indexes if index.unique)]
         for number, rule in enumerate(rules):
-            if not rule.columns or not self._origins.keys() >= {*rule.columns}:
+            if not rule.columns or not self._origins.keys() >= set(rule.columns):
                 continue
             names = {self._origins[name] for name in rule.columns}
             is_plain_key = re.fullmatch(r"btree \([^()]*\)", rule.definition)
@@ -66,7 +66,7 @@ class RuleTrial:
 
     async def try_rows(self, columns: Mapping[str, Sequence[Any]]) -> None:
         """`columns`: the values by the sink's names."""
-        for table, rule in [*self._rules.items()]:
+        for table, rule in list(self._rules.items()):
             rows = [row for row in zip(*(columns[name] for name in rule.columns), strict=True) if MISFIT not in row]
             try:
                 if rows:

@@ -212,7 +212,7 @@ class _Planner:
             {name: _list_sources(view.sql) & views.keys() for name, view in views.items()}
         )
         known = {*self._inventory.tables, *(program.name for program in programs)}
-        missing = {*self._inventory.left_out}
+        missing = set(self._inventory.left_out)
         for program in (*(other for other in programs if other.kind != "view"), *map(views.get, order.static_order())):
             assert program is not None
             problem = self._explain_omission(program, used[program], known, missing)
@@ -247,9 +247,9 @@ class _Planner:
         if "/*M!" in program.sql and self._sink.is_mariadb and not self._source.is_mariadb:
             return "MariaDB would run its comment /*M! ... */ as code", "remove the comment in the source"
         calls = {word for word, after in itertools.pairwise(words) if after == "("}
-        if lacking := missing & (_list_sources(program.sql) | calls if program.kind == "view" else {*words}):
+        if lacking := missing & (_list_sources(program.sql) | calls if program.kind == "view" else set(words)):
             return f"it uses {min(lacking)}, which is not migrated", "create it yourself when the sink has that"
-        if program.kind == "view" and (others := _list_sources(program.sql) & self._other_databases - {*known}):
+        if program.kind == "view" and (others := _list_sources(program.sql) & self._other_databases - set(known)):
             return f"it reads the database {min(others)}", "create it yourself when the sink's server has that"
         triples = zip(words, words[1:], words[2:], strict=False)
         if self._is_renamed and any(
@@ -284,7 +284,7 @@ def _list_sources(view: str) -> set[str]:
 async def _check_privileges(sink: Mysql, kinds: set[str]) -> list[Finding]:
     held = (await read_privileges(sink, None, is_mariadb=sink.is_mariadb)).get("*", set())
     findings = []
-    if "ALL PRIVILEGES" not in held and (lacking := sorted({*_list_needed_privileges(sink, kinds)} - held)):
+    if "ALL PRIVILEGES" not in held and (lacking := sorted(set(_list_needed_privileges(sink, kinds)) - held)):
         remedy = f"grant {', '.join(lacking)} on the database to the sink's user"
         findings.append(Finding("obstacle", "privileges", "", "the sink's user may not create everything", remedy))
     [[is_restricted]] = await sink.fetch_rows("SELECT @@log_bin AND NOT @@log_bin_trust_function_creators")

@@ -90,7 +90,7 @@ async def find_lagging_sequences(source: Database, sink: Database, plan: Structu
         has_cycled = plan.route == "same engine" and state.is_unused and wanted != state.next_value
         if (wanted - state.next_value) * direction > 0 or has_cycled:
             lagging[name] = LaggingSequence(pair, state, wanted)
-    return [*lagging.values()]
+    return list(lagging.values())
 
 
 async def read_table_counters(db: Database) -> dict[str, int]:

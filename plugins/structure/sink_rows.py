@@ -103,7 +103,7 @@ async def find_changed_references(
     """
     table = (await sink.catalog.describe_tables(choose_schema(sink), [parent.sink]))[parent.sink]
     comparable = _list_comparable_columns(sink, parent, table)
-    if not {*key.referenced} <= {*comparable} or (child and not {*key.columns} <= {*child.columns.values()}):
+    if not set(key.referenced) <= set(comparable) or (child and not set(key.columns) <= set(child.columns.values())):
         return []
     others = [name for name in comparable if name not in key.referenced]
     natural_key = [] if _select_texts(table, key.referenced) else _choose_natural_key(table, others)
@@ -147,9 +147,9 @@ def _select_texts(table: TableSchema, columns: Iterable[str]) -> list[str]:
 
 def _choose_natural_key(table: TableSchema, columns: Collection[str]) -> list[str]:
     """Choose the texts of a unique key, else a unique key, else all texts, else all `columns`."""
-    keys = [[*index.columns] for index in table.indexes if index.unique and {*index.columns} <= {*columns}]
+    keys = [list(index.columns) for index in table.indexes if index.unique and set(index.columns) <= set(columns)]
     candidates = [*(_select_texts(table, key) for key in keys), *keys, _select_texts(table, columns)]
-    return next(filter(None, candidates), [*columns])
+    return next(filter(None, candidates), list(columns))
 
 
 async def _find_missing_keys(source: Database, sink: Database, pair: TablePair, key: Sequence[str]) -> list[_Key]:
@@ -167,11 +167,11 @@ def _select_from_both(
 
 async def _subtract_rows(own: _Selection, other: _Selection, where: str = EVERY_ROW.text) -> list[_Key]:
     """Return the rows of `own` that meet a condition, and that `other` lacks."""
-    seeds = [*map(tuple, await own.db.fetch_rows(f"{own.select_texts()} WHERE {where} LIMIT {MAX_SEED_ROWS}"))]
+    seeds = list(map(tuple, await own.db.fetch_rows(f"{own.select_texts()} WHERE {where} LIMIT {MAX_SEED_ROWS}")))
     if not seeds:
         return []
-    missing = {*seeds}
-    sought = [*{seed[0] for seed in seeds}]
+    missing = set(seeds)
+    sought = list({seed[0] for seed in seeds})
     first = _cast_to_text(other.db, other.columns)[0]
     statement = f"{other.select_texts()} WHERE {first} IN ({', '.join(PLACEHOLDER for _ in sought)})"
     async with other.db.transaction(read_only=True), other.db.open_cursor(statement, sought) as fetch:

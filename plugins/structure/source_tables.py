@@ -179,7 +179,7 @@ class SourceTables:
                     [[highest]] = await self._source.fetch_rows(f"SELECT max({column.described.quoted}) FROM {quoted}")
                     if (highest or 0) < 2**63 - 1:
                         column.change_type(_BIGINT)
-        links = [*self._list_linked_columns()]
+        links = list(self._list_linked_columns())
         while link := next((link for link in links if _choose_common_type(*link)), None):
             common = _choose_common_type(*link)
             assert common is not None

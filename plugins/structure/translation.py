@@ -230,7 +230,7 @@ class _TableWriter:
                 subject = table.name if name == table.name else f"{table.name}.{name}"
                 remedy = f"rename it in the source, or {LEAVE_OUT}"
                 self._add_finding(Finding("obstacle", "name", subject, "PostgreSQL allows only 63 bytes", remedy))
-        items = [*map(self._format_column, table.columns.values())]
+        items = list(map(self._format_column, table.columns.values()))
         if table.key:
             name = self._writer.choose_name(f"{table.name}_pkey")
             self._constraints.add(name)
@@ -348,7 +348,7 @@ class _TableWriter:
                 self._create_index(index, label, exact + where)
             if is_unique and any(term.fold for term in terms):
                 values = [(term.fold or "{}").format(term.sql) for term in terms]
-                folded = _format_parts(index.parts, [*map(str.format, forms, values)])
+                folded = _format_parts(index.parts, list(map(str.format, forms, values)))
                 self._create_index(ParsedIndex("", "unique", (), ""), f"{label}_folded", folded + where)
                 columns = (word for word, term in zip(words, terms, strict=True) if term.fold)
                 self._writer.folded += [f"{self._table.name}.{column}" for column in columns]

@@ -85,7 +85,7 @@ class ColumnTrial:
         """Whether two different values are certain to stay different."""
         kinds = {self.column.value_type.kind, self.target.type.kind}
         is_same = len(kinds) == 1 and self._conversion is None and not self.column.inferred
-        return kinds <= {*types.INTEGER_RANGES} or (
+        return kinds <= set(types.INTEGER_RANGES) or (
             (is_same or kinds <= {"text", "binary"}) and not self.target.is_padded
         )
 
@@ -192,7 +192,7 @@ class ColumnTrial:
         if is_kept := writer.build_value_check(target):
             fitting = (index for index, value in enumerate(values) if value is not None and index not in misfits)
             misfits |= {index: "the column would change it" for index in fitting if not is_kept(values[index])}
-        return [*values], misfits
+        return list(values), misfits
 
     def _store_special(self, target: Type, value: Any) -> Any:
         if isinstance(self._source, Mysql) and str(value).startswith("0000") and not ZERO_DATE.fullmatch(value):
@@ -215,9 +215,9 @@ class ColumnTrial:
             self._count(_BLOB, [index for index, value in enumerate(values) if type(value) is bytes])
         self._count(_ZERO_DATE if target.nullable else _ZERO_DATE._replace(severity="obstacle"), zeros)
         refused_nulls = [] if target.nullable else nulls
-        self._count(_NULL, sorted({*refused_nulls} - {*zeros}))
+        self._count(_NULL, sorted(set(refused_nulls) - set(zeros)))
         self._count(_NUL, [index for index in nuls if index not in misfits])
-        self._count(self._describe_misfit(), [*misfits], f": {next(iter(misfits.values()), '')}")
+        self._count(self._describe_misfit(), list(misfits), f": {next(iter(misfits.values()), '')}")
         return [*misfits, *nuls, *refused_nulls]
 
     def _describe_misfit(self) -> ValueFinding:
@@ -260,7 +260,7 @@ async def try_columns(
     source: Database, table: Relation, trials: Sequence[ColumnTrial], rules: RuleTrial | None = None
 ) -> list[Finding]:
     """Give each trial its values in doubt. `rules` gets all values of its columns, as the sink would."""
-    doubts = {trial: [*trial.list_doubts()] for trial in trials}
+    doubts = {trial: list(trial.list_doubts()) for trial in trials}
     ruled = rules.list_columns() if rules else set()
     whole = [trial for trial in trials if EVERY_ROW.text in doubts[trial] or trial.target.name in ruled]
     partial = [trial for trial in trials if doubts[trial] and trial not in whole]

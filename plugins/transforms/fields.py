@@ -341,7 +341,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         copied = [name for name in options.types if name not in options.compute and options.get_new_name(name)]
         self._types = {name: options.types[name] for name in copied}
         """The casts of the result. That of a field which is replaced or dropped is only for the expressions."""
-        self._changes = [*(self._types | options.mask)]
+        self._changes = list(self._types | options.mask)
         self._choose_change = functools.lru_cache(maxsize=1024)(self._build_change)
         self._names = functools.lru_cache(maxsize=1024)(self._map_field_names)
         named = {*options.keep, *options.drop, *options.rename, *self._changes}
@@ -448,11 +448,11 @@ class FieldsTransform(Transform[FieldsOptions]):
             return fields
         schema = flatten_schema(batch.schema, separator or ".")
         records = self._flatten_records(batch, schema, {}, separator or ".")
-        nested = list_batch_fields(replace(batch, records=[*records.values()], schema=schema))
+        nested = list_batch_fields(replace(batch, records=list(records.values()), schema=schema))
         if not separator:
-            return [
-                *dict.fromkeys([*fields, *nested, *(outer for name in nested for outer in iter_outer_names(name, ""))])
-            ]
+            return list(
+                dict.fromkeys([*fields, *nested, *(outer for name in nested for outer in iter_outer_names(name, ""))])
+            )
         return nested
 
     # ---- columns
@@ -513,7 +513,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         seen = inputs.values()
         if self._step:
             inputs, schema = self._step.apply_to_records(inputs, schema, errors)
-        self._note_hashed_json([*inputs.values()], schema)
+        self._note_hashed_json(list(inputs.values()), schema)
         declared = schema.index_fields()
         output = {number: self._reshape_record(number, record, errors) for number, record in inputs.items()}
         for old in self._changes:

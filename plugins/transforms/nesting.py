@@ -46,7 +46,7 @@ def flatten_schema(schema: Schema, separator: str) -> Schema:
         for name, field in fields.items()
         if isinstance(field, Field) and field.type.kind != "json"
     }
-    return Schema(tuple(kept.values()), schema.key if kept.keys() >= {*schema.key} else ())
+    return Schema(tuple(kept.values()), schema.key if kept.keys() >= set(schema.key) else ())
 
 
 def open_objects(record: Record, declared: Mapping[str, Type], kept: Container[str], separator: str) -> Record:

@@ -96,7 +96,7 @@ class Downloader:
         Raises CollectError if the store or the login fails.
         """
         cells = [(record, name) for record in records for name in self._options.fields if name in record]
-        urls = [*dict.fromkeys(url for record, name in cells for url in _list_urls(record[name]))]
+        urls = list(dict.fromkeys(url for record, name in cells for url in _list_urls(record[name])))
         rejected = await self._download_files(urls, only_stored=False)
         for record, name in cells:
             paths = [self._paths[url] for url in _list_urls(record[name])]
@@ -106,7 +106,7 @@ class Downloader:
     async def update_files(self, records: Sequence[Record]) -> None:
         """Replace the stored files of these records if they have changed. Raises like `add_files`."""
         urls = (url for record in records for name in self._options.fields for url in _list_urls(record.get(name)))
-        await self._download_files([*dict.fromkeys(filter(normalize_url, urls))], only_stored=True)
+        await self._download_files(list(dict.fromkeys(filter(normalize_url, urls))), only_stored=True)
 
     def close(self) -> None:
         if self._store is not None:

@@ -46,7 +46,7 @@ class CrawlHistory:
         positions: Sequence[Position] = self._last or []
         if isinstance(self._last, str):
             stored = await self._cache.get("frontier", [f"{self._last} {self._shard}"], durable=True)
-            positions = [*map(msgspec.json.decode, stored.values())] or [None]
+            positions = list(map(msgspec.json.decode, stored.values())) or [None]
         results: dict[str, CrawlResult] = {}
         for position in positions:
             if (frontier := await self._load_frontier(position)) is None:

@@ -120,7 +120,7 @@ class LoginSession:
 
     def _find_form(self, tree: "LexborHTMLParser") -> "LexborNode | None":
         """Return the form that has all fields. One for a new user or a new password has two password fields."""
-        forms = [form for form in tree.css("form") if self._login.fields.keys() <= {*_list_names(form)}]
+        forms = [form for form in tree.css("form") if self._login.fields.keys() <= set(_list_names(form))]
         return next((form for form in forms if len(_find_container(form).css(_MASKED_INPUT)) <= 1), None)
 
     async def _log_in(self) -> None:
@@ -194,7 +194,7 @@ async def _pass_relays(client: SiteClient, page: SiteResponse) -> SiteResponse:
     """Send the forms with which SAML, OpenID Connect and WS-Federation return to the site."""
     for _ in range(MAX_RELAYS):
         forms = parse_html(page.body, page.charset).css("form")
-        relay = next((form for form in forms if {"SAMLResponse", "id_token", "wresult"} & {*_list_names(form)}), None)
+        relay = next((form for form in forms if {"SAMLResponse", "id_token", "wresult"} & set(_list_names(form))), None)
         if relay is None or not _resolve_action(relay, page):
             break
         page = await _submit_form(client, relay, page, {})
@@ -232,7 +232,7 @@ def _find_container(form: "LexborNode") -> "LexborNode":
 
 
 def _list_names(form: "LexborNode") -> list[str]:
-    return [*dict.fromkeys(control.attributes["name"] or "" for control in _find_container(form).css(_CONTROLS))]
+    return list(dict.fromkeys(control.attributes["name"] or "" for control in _find_container(form).css(_CONTROLS)))
 
 
 def _list_default_values(form: "LexborNode") -> list[tuple[str, str]]:

@@ -216,12 +216,12 @@ class CrawlOptions(PluginOptions, kw_only=True):
             raise InvalidOption("report_deleted", "needs the fields that identify an item", remedy='key = ["name"]')
 
     def _check_download_fields(self) -> None:
-        streams: list[StreamOptions | CrawlOptions] = [*self.streams.values()] if self.streams else [self]
+        streams: list[StreamOptions | CrawlOptions] = list(self.streams.values()) if self.streams else [self]
         parts = streams + [stream.detail for stream in streams if stream.detail]
         if self.download is None or any(part.jsonld for part in parts) or any(stream.table for stream in streams):
             return
         known = {"url", *(["links"] if self.links else []), *(name for part in parts for name in part.fields)}
-        if unknown := sorted({*self.download.fields} - known):
+        if unknown := sorted(set(self.download.fields) - known):
             raise InvalidOption("download", f"there is no field {unknown[0]!r}", allowed=sorted(known))
 
     def _check_browser_options(self) -> None:
@@ -302,5 +302,5 @@ def _check_stream(stream: StreamOptions | CrawlOptions) -> None:
         known = {"url", *stream.fields, *(stream.detail.fields if stream.detail else ())}
         known |= set() if has_items(stream) else {"title", "depth"}
         for option, names in (("key", stream.key), ("types", stream.types)):
-            if unknown := sorted({*names} - known):
+            if unknown := sorted(set(names) - known):
                 raise InvalidOption(option, f"there is no field {unknown[0]!r}", allowed=sorted(known))

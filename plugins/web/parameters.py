@@ -36,14 +36,14 @@ class ParameterFilter:
         if b"?" not in body or not self._find_name(body):
             return body
         text = body.decode("latin-1")
-        names = self._choose_names(_LINK.findall(text), {*cookies()})
+        names = self._choose_names(_LINK.findall(text), set(cookies()))
         cleaned = _LINK.sub(lambda link: _remove_parameters(link[1], link[2], names, "&amp;"), text)
         return cleaned.encode("latin-1") if names else body
 
     def clean_url(self, url: str, cookies: Iterable[str]) -> str:
         """Do the same for the target of a redirect, or an entry of a sitemap."""
         path, _, query = url.partition("?")
-        names = self._choose_names([(path, query)], {*cookies})
+        names = self._choose_names([(path, query)], set(cookies))
         return _remove_parameters(path, query, names, "&") if names else url
 
     def _choose_names(self, links: Sequence[tuple[str, str]], cookies: set[str]) -> set[str]:

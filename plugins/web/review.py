@@ -203,7 +203,7 @@ class CrawlReview:
             key: state.link or state.page for key, state in self._frontier.items.items() if key.startswith(NO_KEY)
         }
         failed = {url for url, result in self._frontier.results.items() if result.kind in ("failed", "redirect")}
-        places = failed | {*keyless.values()}
+        places = failed | set(keyless.values())
         new_places = failed | {place for key, place in keyless.items() if key not in self._history.items}
         return {
             key

@@ -170,7 +170,7 @@ class FieldConverter(msgspec.Struct, frozen=True):
 
     def convert_field(self, value: Any) -> Any:
         """Return the value in its Python form. Raises ValueError."""
-        return [*map(self._convert_value, value)] if self.selector.all else self._convert_value(value)
+        return list(map(self._convert_value, value)) if self.selector.all else self._convert_value(value)
 
     def _convert_value(self, value: Any) -> Any:
         kind = self.item.kind

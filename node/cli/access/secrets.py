@@ -91,4 +91,4 @@ def print_node_results(change: SecretChange | ConnectionChange, done: str, outpu
     rows += [{"node": node, "result": f"not {done}: {reason}"} for node, reason in change.failed.items()]
     rows += [{"node": node, "result": f"away; {done} when it returns"} for node in change.pending]
     print_result(change, rows, output)
-    return combine_exit_codes([*change.failed], len(change.nodes) + len(change.failed))
+    return combine_exit_codes(list(change.failed), len(change.nodes) + len(change.failed))

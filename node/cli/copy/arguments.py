@@ -100,7 +100,7 @@ class CopyArguments:
             if named and given not in ("", named):
                 raise UsageError(f"{role}: the address says {named}, but the format is {given}; change one of them")
             if actual := detect_lake_format(address):
-                if (named or given) in {*addresses.LAKE_FORMATS} - {actual}:
+                if (named or given) in set(addresses.LAKE_FORMATS) - {actual}:
                     raise UsageError(f"{role}: {address} is a table of the format {actual}, not {named or given}")
                 named = actual
                 address = address.rstrip("/")
@@ -283,7 +283,7 @@ def _add_targets(task: Table, address: str) -> list[Connection]:
     except UsageError as error:
         raise UsageError(f"--targets: {error}") from None
     task["targets"] = {"source": table | ({"sheet": ""} if get_traits(table).has_sheets else {})}
-    return [*filter(None, [_name_connection("targets", table, address, spec)])]
+    return list(filter(None, [_name_connection("targets", table, address, spec)]))
 
 
 def _set_write_mode(sink: Table, arguments: CopyArguments) -> None:
@@ -357,7 +357,7 @@ def _take_url_tables(arguments: CopyArguments, connections: dict[str, Connection
 
 def _add_expressions(task: Table, arguments: CopyArguments) -> None:
     """Put `--where` and `--compute` before the other transforms, so that they see the values of the source."""
-    step: Table = {"where": [*arguments.where]} if arguments.where else {}
+    step: Table = {"where": list(arguments.where)} if arguments.where else {}
     for text in arguments.compute:
         if (match := _COMPUTED_COLUMN.fullmatch(text)) is None:
             raise UsageError(f'--compute {text}: write NAME = EXPRESSION, such as --compute "total = price * qty"')

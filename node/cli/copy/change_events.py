@@ -26,7 +26,7 @@ def choose_event_source(task: dict[str, Any], registry: Registry, *, has_events:
     if not (name := _find_event_source(source)) or CHANGE_EVENTS_OPTION in source:
         return
     given = source.keys() - {"plugin", "connection", "connection_url"}
-    own, plain = ({*registry.get_source(plugin).Options.__struct_fields__} for plugin in (name, source["plugin"]))
+    own, plain = (set(registry.get_source(plugin).Options.__struct_fields__) for plugin in (name, source["plugin"]))
     traits = registry.find_sink_traits(task["sink"])
     if source["plugin"] == name or has_events or given & (own - plain):
         source["plugin"] = name

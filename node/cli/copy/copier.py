@@ -408,7 +408,7 @@ class Copier:
                 continue
             self._shown_warnings.setdefault(stream.name, None if saved.run else [])
             agrees &= not (is_copy_gone(self._job, stream) or (saved.run and saved.generation < sink.generation))
-            if saved.places and stream.draft and {*saved.places}.isdisjoint(stream.draft.places):
+            if saved.places and stream.draft and set(saved.places).isdisjoint(stream.draft.places):
                 self.result.warnings.append(CLONE_WARNING)
         return agrees
 
@@ -473,7 +473,7 @@ class Copier:
             await self._take_own_name()
             self.result.resumed = False
             raise _Overtaken
-        if not (codes & {*OVERLAP_CODES} and self._has_cursors_in_sink) or self._overlaps == OVERLAP_ATTEMPTS:
+        if not (codes & set(OVERLAP_CODES) and self._has_cursors_in_sink) or self._overlaps == OVERLAP_ATTEMPTS:
             return
         failed = {"", *(stream.name for stream in task.streams if stream.error)}
         deadline = time.monotonic() + OVERLAP_SECONDS

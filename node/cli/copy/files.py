@@ -262,7 +262,7 @@ def remove_unused_database(path: Path, tables: set[str]) -> None:
 def _list_identity_tables(db: Any, names: set[str]) -> list[str]:
     """Return the quoted names of the sink's tables of identities. DuckDB has one for each schema of the user."""
     if isinstance(db, sqlite3.Connection):
-        return [*names & {"_collect_identities"}]
+        return list(names & {"_collect_identities"})
     tables = db.execute(
         "SELECT database_name, schema_name, table_name FROM duckdb_tables() "
         "WHERE starts_with(table_name, '_collect_identities')"

@@ -342,7 +342,7 @@ class Follower(Copier):
 
     async def _start_over(self) -> None:
         if self._options.streams:
-            await self._refresh_tables([*self._options.streams])
+            await self._refresh_tables(list(self._options.streams))
         else:
             await super()._start_over()
             self._loaded_mark.unlink(missing_ok=True)
@@ -355,7 +355,7 @@ class Follower(Copier):
         tables = {stream.name for stream in self._streams}
         if publishes_changes(self._job.task.spec, self._registry):  # its topics are inspected as one destination
             position = find_change_position(self._node.open_task().live_task)
-            tables = {*position.tables} if position else set()
+            tables = set(position.tables) if position else set()
         if "" in tables:
             raise UsageError("this copy writes a single table, which --full-refresh loads again; leave out --stream")
         for name in names:

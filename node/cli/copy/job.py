@@ -389,7 +389,7 @@ def _check_task(table: Table, draft: DraftTask, config: Config, registry: Regist
         secrets=find_secret_names([table]),
         connections=Secrets(None).list_connections(),
         nodes=frozenset(),
-        bindings=[*Secrets(None).list_host_bindings().items()] if "targets" in table else (),
+        bindings=list(Secrets(None).list_host_bindings().items()) if "targets" in table else (),
         programs=list_programs(config).list_offers(),
     )
     try:

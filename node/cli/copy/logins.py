@@ -32,7 +32,7 @@ def add_logins(draft: DraftTask, registry: Registry) -> DraftTask:
         plugin = registry.find_plugin(role, str(table.get("plugin")))
         if plugin and "://" in address:
             options = _find_login_options(table, address, draft.connections)
-            if options and options.keys() <= {*plugin.Options.__struct_fields__}:
+            if options and options.keys() <= set(plugin.Options.__struct_fields__):
                 table.update(options)
                 extract_secrets(completed, role, table, registry, prefix=f"login_{hash_value(address)}")
     return completed

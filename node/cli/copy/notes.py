@@ -26,7 +26,7 @@ def select_new_notes(job: CopyJob, result: CopyResult, remedies: Iterable[str], 
     """Return the lines that the last call of the job did not have, and remember all of them for the next call."""
     file = locate_state_folder() / "notes" / job.folder.name
     lines = [*_describe_definitions(result), *remedies]
-    known = [*map(hash_value, lines)]
+    known = list(map(hash_value, lines))
     if result.stale_tables:
         lines.append(f"Gone from the source, but still in the copy: {abbreviate_names(result.stale_tables)}")
     with contextlib.suppress(OSError, ValueError):

@@ -118,7 +118,7 @@ class Repeater(Copier):
 
     def _print_problems(self, display: RepeatDisplay) -> None:
         """Print each warning and each error of a stream once. The summary keeps only the latest warnings."""
-        self.result.warnings = [*dict.fromkeys(self.result.warnings)][-MAX_WARNINGS:]
+        self.result.warnings = list(dict.fromkeys(self.result.warnings))[-MAX_WARNINGS:]
         lines = [f"warning: {text}" for text in self.result.warnings]
         lines += [
             f"{table.name} has failed, and is tried again: {table.error}" for table in self.result.tables if table.error

@@ -142,10 +142,10 @@ def run_copies(
         result.error = CopyFailure(code=reason, message=message, fault=fault)
     if result.error is None and (failed := [table.name for table in result.tables if table.error]):
         result.error = CopyFailure(code="tables", message=f"not copied: {', '.join(failed)}")
-    result.warnings = [*dict.fromkeys(map(format_message, result.warnings))]
+    result.warnings = list(dict.fromkeys(map(format_message, result.warnings)))
     if len({table.destination for table in result.tables}) <= 1 or not result.destination:
         written = [table for table in result.tables if not table.error] or result.tables
-        result.destination = abbreviate_names([*dict.fromkeys(table.destination for table in written)])
+        result.destination = abbreviate_names(list(dict.fromkeys(table.destination for table in written)))
     if code != INTERRUPTED and result.tables and (result.error or result.dead_letters):
         code = PARTLY
     result.state = {OK: "succeeded", PARTLY: "partial"}.get(code, "failed")  # type: ignore[assignment]  # they are literals

@@ -75,7 +75,7 @@ def compare_addresses(arguments: CopyArguments, comparison: Comparison, rate: fl
     for stream in result.streams:
         if stream.error:
             stream.error = format_message(stream.error)
-        stream.notes = [*map(format_message, stream.notes)]
+        stream.notes = list(map(format_message, stream.notes))
     return result
 
 
@@ -160,8 +160,8 @@ async def _choose_streams(plugins: JobPlugins) -> dict[str, StreamState]:
     async with plugins.open_source() as source:
         if collects_several_streams(plugins.facts, source):
             plans = await RunPlanner(plugins, JobControl(), lambda error, _: {"error": str(error)}).choose_streams(
-                source, replaced={*await source.list_streams()}
+                source, replaced=set(await source.list_streams())
             )
         else:
-            plans = [*filter(None, [(await narrow_to_only_stream(plugins, source)).facts.job.stream])]
+            plans = list(filter(None, [(await narrow_to_only_stream(plugins, source)).facts.job.stream]))
     return {plan.name: StreamState(plan, published="copy") for plan in plans if not plan.status}

@@ -80,7 +80,7 @@ class TableComparer:
                     if column not in self._tables[name].skipped_columns:
                         self._add_caveat("not-compared", f"{name}.{column}", reason)
                 return result
-            if not rows.key or any(key.keys() != {*rows.key} for key in keys):
+            if not rows.key or any(key.keys() != set(rows.key) for key in keys):
                 return None
             if conversions := self._index_key_conversions(name, rows):
                 fields = (await rows.source.describe_stream(name)).schema.index_fields()
@@ -107,8 +107,8 @@ class TableComparer:
         if conversions and selection.keys is not None:
             keys = [dict(zip(rows.key, key, strict=True)) for key in selection.keys]
             batch = Batch(name, keys, None, None, schema=(await rows.source.describe_stream(name)).schema)
-            converted = convert_batch(batch, [*conversions.values()]).records
-            selection = RowSelection(keys=[to_json_value([*key.values()]) for key in converted])
+            converted = convert_batch(batch, list(conversions.values())).records
+            selection = RowSelection(keys=[to_json_value(list(key.values())) for key in converted])
         result = await compare_batches(source, rows.read_sink(selection), rows.copy, rows.key, selection=selection)
         count, reason = rows.rejected
         if count:

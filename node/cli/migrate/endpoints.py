@@ -107,7 +107,7 @@ class Endpoints:
         self.sink = await self._sign_in("sink")
         if await _identify_database(self.source) == await _identify_database(self.sink):
             raise UsageError("the source and the sink are the same database; name another one as the sink")
-        self.source_tables = [*await self.source.catalog.list_tables(choose_schema(self.source))]
+        self.source_tables = list(await self.source.catalog.list_tables(choose_schema(self.source)))
 
     async def _sign_in(self, role: str) -> Database:
         for prompts in range(MAX_PROMPTS + 1):
@@ -173,7 +173,7 @@ class Endpoints:
     def format_follow(self, record: MigrationRecord, *, watches: bool = False) -> CopyArguments:
         """Return the arguments that follow the log. `watches`: for a second reader, which leaves nothing behind."""
         tables = record.followed_tables
-        settings = {"name": "migration-changes", "source.tables": [*map(glob.escape, tables)]}
+        settings = {"name": "migration-changes", "source.tables": list(map(glob.escape, tables))}
         if is_postgresql(self.source):
             settings["source.slot"] = record.slot + "_watch" * watches
             if publication := record.publication or record.slot * watches:
@@ -187,9 +187,9 @@ class Endpoints:
         rules: dict[str, dict[str, Any]] = {glob.escape(name): {"mode": "upsert"} for name in upserted}
         settings: dict[str, Any] = {"sink.schema": schema} if (schema := self.choose_sink_schema(record)) else {}
         for table in record.plan.tables:
-            steps = [{"plugin": "fields", "drop": [*table.skipped_columns]}] if table.skipped_columns else []
+            steps = [{"plugin": "fields", "drop": list(table.skipped_columns)}] if table.skipped_columns else []
             if table.conversions:
-                steps.append({"plugin": CONVERSION_TRANSFORM, "columns": msgspec.to_builtins([*table.conversions])})
+                steps.append({"plugin": CONVERSION_TRANSFORM, "columns": msgspec.to_builtins(list(table.conversions))})
             if steps and table.source in tables:
                 rules.setdefault(glob.escape(table.source), {})["transform"] = steps
         return settings | {"streams": rules} if rules else settings

@@ -181,7 +181,7 @@ class Migrator:
         comparer = TableComparer(self._endpoints, plugins, self._plan.tables, self._display.count_rows)
         await self._take_sink_writes()
         await self._source_checksums.take_changed_tables()
-        problems = await compare_changes(comparer, ChangedRows(tables={*self._unfollowed}))
+        problems = await compare_changes(comparer, ChangedRows(tables=set(self._unfollowed)))
         if self._record.follow:
             problems = await self._follow_until_cutover(stack, comparer, {item.subject for item in problems})
         if not problems:
@@ -194,7 +194,7 @@ class Migrator:
 
     def _list_open_findings(self, comparer: TableComparer) -> list[Finding]:
         """Record the losses that the comparisons have found so far, and return those that are not accepted."""
-        self._record.caveats = [*comparer.caveats.values()]
+        self._record.caveats = list(comparer.caveats.values())
         return self._record.list_open_findings()
 
     async def _take_sink_writes(self) -> set[str]:

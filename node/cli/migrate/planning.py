@@ -45,8 +45,8 @@ async def plan_migration(endpoints: Endpoints, arguments: MigrationArguments) ->
         source=source.label,
         follow=arguments.follow,
         publication=arguments.publication,
-        exclude=[*arguments.exclude],
-        accept=[*arguments.accept],
+        exclude=list(arguments.exclude),
+        accept=list(arguments.accept),
         plan=await plan_structure(source, sink, exclude=arguments.exclude, accept=arguments.accept),
         definitions=definitions,
         existing=await list_drop_statements(sink),
@@ -153,7 +153,7 @@ async def _find_partly_published_tables(source: Database, record: MigrationRecor
     remedy = "publish the whole table, without a row filter or a list of columns"
     return [
         Finding("obstacle", "publication", table.name, table.describe_omissions(), remedy)
-        for table in await read_tables(source, ALL_SCHEMAS, [*record.followed_tables], record.publication)
+        for table in await read_tables(source, ALL_SCHEMAS, list(record.followed_tables), record.publication)
         if table.row_filter or not all(column.is_published or column.is_generated for column in table.columns)
     ]
 
@@ -165,7 +165,7 @@ async def choose_upserted_tables(source: Database, sink: Database, record: Migra
     """
     if record.plan.route == "prepared" or not is_postgresql(sink):
         return []
-    unloaded = {*record.unloaded}
+    unloaded = set(record.unloaded)
     names = []
     for table in (table for table in record.plan.tables if table.source in unloaded):
         late_row = f"SELECT 1 FROM {quote_table(source, table.source)} LIMIT 1 OFFSET {MIN_UPSERTED_ROWS}"  # noqa: S608
@@ -178,8 +178,8 @@ async def require_same_structure(db: Database, record: MigrationRecord) -> None:
     """Raise CommandError if the schema of the source has changed since the plan."""
     present = await describe_structure(db, record.exclude)
     if present != record.definitions:
-        changes = [f"it has got the {line:.150}" for line in sorted({*present} - {*record.definitions})]
-        changes += [f"it has lost the {line:.150}" for line in sorted({*record.definitions} - {*present})]
+        changes = [f"it has got the {line:.150}" for line in sorted(set(present) - set(record.definitions))]
+        changes += [f"it has lost the {line:.150}" for line in sorted(set(record.definitions) - set(present))]
         shown = "; ".join(changes[:3]) or "a table has another number of similar objects"
         raise CommandError(
             f"the schema of the source has changed since the plan: {shown}. "
@@ -192,7 +192,7 @@ async def list_replaced_rows(sink: Database, record: MigrationRecord) -> list[Lo
     prepared = record.plan.tables if record.plan.route == "prepared" else ()
     quoted = {table.sink: sink.quote_table(*locate_sink_table(sink, table)) for table in prepared}
     counts = dict[str, int]()
-    for names in split_tables([*quoted]):
+    for names in split_tables(list(quoted)):
         [row] = await sink.fetch_rows("SELECT " + ", ".join(f"(SELECT count(*) FROM {quoted[name]})" for name in names))  # noqa: S608 -- quoted
         counts |= zip(names, row, strict=True)
     tables = tuple(name for name, count in counts.items() if count)

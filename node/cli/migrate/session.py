@@ -255,11 +255,11 @@ class MigrationSession:
 
     async def _continue_migration(self, record: MigrationRecord, engine: CopyEngine) -> None:
         arguments = self._arguments
-        is_same = arguments.follow == record.follow and {*arguments.exclude} == {*record.exclude}
+        is_same = arguments.follow == record.follow and set(arguments.exclude) == set(record.exclude)
         if not (is_same or (arguments.cut_over and not arguments.exclude)):
             options = " ".join(["--follow"] * record.follow + [f"--exclude {name}" for name in record.exclude])
             raise UsageError(f"the unfinished migration was begun with {options or 'neither --follow nor --exclude'}")
-        record.accept = [*dict.fromkeys([*record.accept, *arguments.accept])]
+        record.accept = list(dict.fromkeys([*record.accept, *arguments.accept]))
         advance_sink_sequences(self._records.db, record.plan, arguments.advance_sequence)
         if record.stale:
             self._plan_reload(record)

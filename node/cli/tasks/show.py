@@ -446,7 +446,7 @@ def format_streams(streams: Sequence[StreamStatus]) -> str:
         for stream in streams
         for text in filter(None, (stream.error, *stream.warnings))
     )
-    return "\n".join([format_table([*map(_build_stream_row, streams)], colour=should_use_colour()), *notes])
+    return "\n".join([format_table(list(map(_build_stream_row, streams)), colour=should_use_colour()), *notes])
 
 
 def _build_stream_row(stream: StreamStatus) -> dict[str, Any]:

@@ -100,7 +100,7 @@ def _allow_source_host(config: "Config", source: dict[str, Any]) -> "Config":
         return msgspec.structs.replace(config, network=network)
     rules = NetworkRules(config.network.allow)
     host = None if source.get("connection") else find_host(source)  # a connection brings its own permission
-    if not (private := [*filter(rules.find_block_reason, list_private_addresses(host))]):
+    if not (private := list(filter(rules.find_block_reason, list_private_addresses(host)))):
         return config
     print_warning(f"a node reaches {host} only through a connection, or with [network] allow = {format_json(private)}")
     network = msgspec.structs.replace(config.network, allow=(*config.network.allow, *private))
@@ -231,7 +231,7 @@ def _print_sample(result: "Sample") -> None:
         ]
         print(f"\n{format_table(rows)}")
     if result.selectors:
-        print(f"\n{format_table([*map(_describe_selector, result.selectors)])}")
+        print(f"\n{format_table(list(map(_describe_selector, result.selectors)))}")
     if not result.records:
         print("\nthe source has no rows for this task")
     else:

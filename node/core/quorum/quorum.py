@@ -425,7 +425,7 @@ class QuorumLeases:
             return []
         out: list[Effect] = []
         if self._dirty or self.voter.changed:
-            items: list[VoterRecord] = [*self.voter.changed.values()]
+            items: list[VoterRecord] = list(self.voter.changed.values())
             if self._dirty:
                 items.append(self.electorates.dump_state())
             self._dirty = False

@@ -107,7 +107,7 @@ def explain_placement_mismatch(node: NodeId, facts: NodeFacts, placement: Placem
 def find_secret_names(values: list[Any]) -> frozenset[str]:
     """Return the name of each `{"secret": NAME}` in these values, at any depth."""
     names = set()
-    pending = [*values]
+    pending = list(values)
     for value in pending:
         if type(value) is list:
             pending += value

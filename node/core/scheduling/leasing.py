@@ -182,7 +182,7 @@ class Leasing:
         whole = [] if needs.has_placed_sides or needs.steps else self._list_matching_nodes(needs)
         sinks = [] if whole else self.split_needs(msgspec.structs.replace(needs, steps=None))[1:]
         count = len(needs.spec.sink) if needs.spec else 1
-        return [*map(self._list_matching_nodes, sinks)] or [whole or self._list_matching_nodes(needs)] * count
+        return list(map(self._list_matching_nodes, sinks)) or [whole or self._list_matching_nodes(needs)] * count
 
     def choose_sink_nodes(self, needs: TaskRequirements, node: NodeId, seed: str = "") -> tuple[str, ...]:
         """Return `Job.sink_nodes` for a job on this node. Jobs with different seeds are spread over the candidates."""
@@ -208,7 +208,9 @@ class Leasing:
         sides = self.split_needs(needs) if needs.has_placed_sides else [needs]
         objections = [self._explain_nodes(side) for side in sides]
         return {
-            node: [] if node in eligible else [*dict.fromkeys(reason for side in objections for reason in side[node])]
+            node: []
+            if node in eligible
+            else list(dict.fromkeys(reason for side in objections for reason in side[node]))
             for node in objections[0]
         }
 

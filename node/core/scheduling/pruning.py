@@ -84,7 +84,7 @@ def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -
         last=max([*names, *(earlier.last for earlier in before)]),
         unfinished=find_late_unfinished_runs(task_facts),
         collected=list(_merge_carried_state(live_task, old)),
-        streams=[*collect_stream_states(old).values()],
+        streams=list(collect_stream_states(old).values()),
         names=merge_task_names(old) or None,
         samples=select_run_samples(old, live_task.desired),
     )

@@ -289,7 +289,14 @@ class ResultRecorder:
         node = run.step.node or ""
         warnings = report.counts.warnings
         plan = RunPlan(
-            run.token, shards, node, report.notes, report.schema, [*report.stream_plans], warnings, report.counts.names
+            run.token,
+            shards,
+            node,
+            report.notes,
+            report.schema,
+            list(report.stream_plans),
+            warnings,
+            report.counts.names,
         )
         self.scheduler.queue_plan(task, run.name, plan)
         for stream in report.stream_plans:
@@ -309,7 +316,7 @@ class ResultRecorder:
         """End a run that its plan has published already. Call it when the run has its shards."""
         report = run.published_plan
         run.published_plan = None
-        if report is None or run.phase != "shards" or [*run.shards] != [report.plans[0].key]:
+        if report is None or run.phase != "shards" or list(run.shards) != [report.plans[0].key]:
             return
         (shard,) = run.shards.values()
         planned = report.plans[0]
@@ -618,7 +625,7 @@ def _list_superseded_letters(task: LiveTask, run: LiveRun, replaced: set[str]) -
     letters = merge.list_dead_letters(task.facts)
     has_read_all = not (targets.failed or targets.missing or run.request.targets)
     read = {letter.shard for name, letter in letters if has_read_all or name == run.name}
-    old = {*find_superseded_letter_ids(task.facts, run.name, root, {split_shard_key(target)[0] for target in read})}
+    old = set(find_superseded_letter_ids(task.facts, run.name, root, {split_shard_key(target)[0] for target in read}))
     return [letter.id for _, letter in letters if letter.id in old and letter.shard in read]
 
 

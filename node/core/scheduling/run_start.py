@@ -129,7 +129,7 @@ def _plan_replay(
             fault=None,
             since=None,
             source_state={},
-            after=[*names & current.keys() & {*current[name].after}],
+            after=list(names & current.keys() & set(current[name].after)),
         )
         if name in current
         else structs.replace(plans.get(name, StreamPlan(name or "?", generation=-1)), status="failed", error=outdated)
@@ -166,7 +166,9 @@ def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) 
     if run.request.kind == "letters":
         if run.stream_runs is not None:  # later runs must know that the sinks of these streams have this run
             shards = [shard.plan for shard in run.shards.values()]
-            scheduler.queue_plan(task, run.name, RunPlan(run.token, shards, streams=[*run.stream_runs.plans.values()]))
+            scheduler.queue_plan(
+                task, run.name, RunPlan(run.token, shards, streams=list(run.stream_runs.plans.values()))
+            )
         run.advance_phase()
         return
     if loaded := _find_load_to_retry(task, run):

@@ -91,4 +91,4 @@ def _choose_folder(
         return submitted
     if (own := folders.get(NodeId(needs.origin))) is not None:
         return own
-    return distinct.pop() if len(distinct := {*folders.values()}) == 1 else _NO_FOLDER
+    return distinct.pop() if len(distinct := set(folders.values())) == 1 else _NO_FOLDER

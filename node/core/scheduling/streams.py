@@ -86,7 +86,7 @@ class RunStreams:
             ended: The shard that has just ended. None: look at all streams.
 
         """
-        names = [*self._reading] if ended is None else [split_shard_key(ended.key)[0]]
+        names = list(self._reading) if ended is None else [split_shard_key(ended.key)[0]]
         closed = [shard for name in names if name in self._reading for shard in self._finish_reading(name)]
         blocker = explain_unusable_run(0, self._shards.sum_totals().written, {}, min_records=self._min_records)
         closed += self._cancel_before_restart()
@@ -97,7 +97,7 @@ class RunStreams:
                 closed.append(_close_shard(self._ready.popleft(), "failed", blocker))
             return closed
         self._publishing = [shard for shard in self._publishing if shard.state in OPEN_STATES]
-        for shard in [*itertools.islice(self._iter_publishable(), MAX_PUBLISHING - len(self._publishing))]:
+        for shard in list(itertools.islice(self._iter_publishable(), MAX_PUBLISHING - len(self._publishing))):
             self._ready.remove(shard)
             self._publishing.append(shard)
             self._shards.lease_next(shard)
@@ -161,11 +161,11 @@ class RunStreams:
             del self._held[name]
             for shard in self._readers[name]:
                 self._shards.lease_next(shard)
-        unseen = {*self._deferred}
+        unseen = set(self._deferred)
         while unseen:
             group = self._find_group(min(unseen))
             unseen -= group
-            if not any(self._is_open(child) for name in group for child in {*self._children[name]} - group):
+            if not any(self._is_open(child) for name in group for child in set(self._children[name]) - group):
                 self._release_group(group)
 
     def _find_group(self, first: str) -> set[str]:
@@ -181,7 +181,7 @@ class RunStreams:
 
     def _release_group(self, group: set[str]) -> None:
         parents = {name: sorted(group.intersection(self.plans[name].after)) for name in sorted(group)}
-        ordered = [*graphlib.TopologicalSorter(parents).static_order()]
+        ordered = list(graphlib.TopologicalSorter(parents).static_order())
         self._deferred -= group
         self._groups |= dict.fromkeys(ordered, ordered)
         self._ready += [self._shards[make_publish_key(name)] for name in ordered]

@@ -273,7 +273,7 @@ class LiveTask:
         requested = [*first, *self.desired.requests]
         if not self.due_times and self.id.group_index not in self.group.tasks:
             return requested
-        if restarts := [*list_restart_requests(self.facts, requested)]:
+        if restarts := list(list_restart_requests(self.facts, requested)):
             requested = sorted([*requested, *restarts], key=lambda request: request.run)
         names = {request.run for request in requested}
         instants = [RunRequest(self._derive_run_id(ms), 0, ms, "schedule") for ms in self.due_times]

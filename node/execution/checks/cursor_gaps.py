@@ -41,9 +41,9 @@ def _compare_columns(run: PlannedRun, columns: Sequence[str]) -> list[str]:
     """Return the gaps that new columns leave, and add the columns to the source state."""
     job = run.plugins.facts.job
     known = job.notes.get(COLUMNS_KEY)
-    if job.since is None or known == [*columns]:
+    if job.since is None or known == list(columns):
         return []
-    run.state[COLUMNS_KEY] = [*columns]
+    run.state[COLUMNS_KEY] = list(columns)
     return _describe_new_columns(run.plugins, [name for name in columns if known and name not in known])
 
 
@@ -73,7 +73,7 @@ def _describe_new_columns(plugins: JobPlugins, names: Sequence[str]) -> list[str
     if not names or plugins.facts.job.cursor is None or not _copies_new_columns(plugins):
         return []
     place = f" of {plugins.facts.stream_name}" if plugins.facts.stream_name else ""
-    listed = textwrap.shorten(", ".join(sorted({*names})), MAX_NAMES_LENGTH, placeholder=" ...")
+    listed = textwrap.shorten(", ".join(sorted(set(names))), MAX_NAMES_LENGTH, placeholder=" ...")
     return [f"new columns{place} are NULL in the earlier rows: {listed}"]
 
 

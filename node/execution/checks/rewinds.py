@@ -69,7 +69,7 @@ def check_gaps(
     """
     last = facts.job.notes.get(GAPS_KEY) or []
     gaps = []
-    for gap in [*dict.fromkeys([*last, *new_gaps])][-MAX_GAPS:]:
+    for gap in list(dict.fromkeys([*last, *new_gaps]))[-MAX_GAPS:]:
         if KIND not in _list_dismissed(facts) and (warning := format_gap(facts, gap, remedy)):
             gaps.append(gap)
             warn(warning)

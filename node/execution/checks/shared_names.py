@@ -60,7 +60,7 @@ class _NameSearch:
         if self._tables is None:
             source = await self._open_source()
             if isinstance(source, FollowsLog):
-                self._tables = [*(await source.preview_changes(self._build_change_context())).keys]
+                self._tables = list((await source.preview_changes(self._build_change_context())).keys)
             else:
                 self._tables = await source.list_streams()
         return self._tables
@@ -241,7 +241,7 @@ async def bind_sampled_names(plugins: JobPlugins, shards: Sequence[ShardPlan], s
         async for sample in samples:
             has_records = has_records or bool(sample.records)
             fields = await transforms.list_step_fields(sample)
-            for use in [*missing]:
+            for use in list(missing):
                 missing[use].update(fields[use.step])
                 if has_match(use, missing[use]):
                     binder.bind_field(stream, use, missing.pop(use))

@@ -432,7 +432,7 @@ class NameBinder:
         if not (has_order and self._holds_columns(stream)) or (stream, *columns) in self._checked_orders:
             return
         known = self._list_known_fields(stream)
-        hidden = {*filter(self.describe_stream(stream).is_hidden, columns)}
+        hidden = set(filter(self.describe_stream(stream).is_hidden, columns))
         pairs = [pair for pair in itertools.combinations(columns, 2) if len(hidden.intersection(pair)) == 1]
         if moved := [order for pair in pairs if (order := _find_new_order(*pair, known))]:
             table = f"the table {stream!r}" if stream else "the table"
@@ -471,7 +471,7 @@ class NameBinder:
 
     def _record_columns(self, stream: str, names: Sequence[str]) -> None:
         if names and len(self.found.columns.get(stream, ())) < 10 * MAX_NEW_FIELDS:
-            self.found = self.found.add(BoundNames(columns={stream: [*dict.fromkeys(names)]}))
+            self.found = self.found.add(BoundNames(columns={stream: list(dict.fromkeys(names))}))
 
     def _remove_new_fields(self, stream: str, batch: Batch, new: Sequence[str]) -> Batch:
         held = self.found.held_back.get(stream, ())
@@ -526,7 +526,7 @@ class NameBinder:
         objects = [name for name, value in record.items() if isinstance(value, dict | list)]
         hidden += [name for name in objects if any(_is_outer_name(name, path) for path in paths)]
         hidden += self._iter_unknown_fields(stream, record)
-        return [*dict.fromkeys([*hidden, *(name for name in record if hidden and name == PREVIOUS_KEY)])]
+        return list(dict.fromkeys([*hidden, *(name for name in record if hidden and name == PREVIOUS_KEY)]))
 
     def _iter_unknown_fields(self, stream: str, record: Mapping[str, Any]) -> Iterator[str]:
         is_sealed = stream in self._earlier.columns or (self._source.captures_changes and stream in self.found.columns)

@@ -198,7 +198,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """Return a key as this job's records have it. The column of a site or a target is added to both later."""
         if self.job.target:
             return [name for name in key if name != TARGET]
-        return [] if [*key] == [SITE] and self.names_site_in_key(stream) else [*key]
+        return [] if list(key) == [SITE] and self.names_site_in_key(stream) else list(key)
 
     def name_site_key(self, key: Sequence[str]) -> tuple[str, ...]:
         """Return a key as a site sends it, which is with another name for a column `_site` of the source."""

@@ -230,7 +230,7 @@ def _check_step(step: str, outcome: _Outcome) -> None:
 
 
 def _list_packages(environment: Path) -> Iterator[importlib.metadata.Distribution]:
-    return iter(importlib.metadata.distributions(path=[*map(str, environment.glob("lib/*/site-packages"))]))
+    return iter(importlib.metadata.distributions(path=list(map(str, environment.glob("lib/*/site-packages")))))
 
 
 def _list_pins(environment: Path) -> set[str]:

@@ -57,7 +57,7 @@ class JobNotices:
 
     def sum_writes(self) -> SinkWrites | None:
         """Return what the sinks have last reported of their writes; None if none has."""
-        return functools.reduce(SinkWrites.add, [*self._writes.values()]) if self._writes else None
+        return functools.reduce(SinkWrites.add, list(self._writes.values())) if self._writes else None
 
     def add_notices(self, index: int, remote: JobCounts) -> None:
         if remote.writes:

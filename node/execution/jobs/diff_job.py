@@ -293,7 +293,7 @@ def _add_uncounted_rows(
     result.superseded = first.superseded
     rows = [RowDifference(kind="kept", key=key) for key in first.kept_keys]
     rows += [
-        RowDifference(kind="unsettled", key=difference.key, columns=[*difference.columns])
+        RowDifference(kind="unsettled", key=difference.key, columns=list(difference.columns))
         for difference in unsettled[:MAX_KEPT_KEYS]
     ]
     result.examples = [row for row in rows if len(msgspec.json.encode(row)) * len(rows) <= size]
@@ -312,7 +312,9 @@ def _add_differences(
     """Count the differences, and list them for as long as the list is smaller than `size` bytes."""
     size -= len(msgspec.json.encode(result.differences))
     for difference in differences:
-        row = RowDifference(kind=difference.kind, key=difference.key, columns=[*difference.columns], repaired=repaired)
+        row = RowDifference(
+            kind=difference.kind, key=difference.key, columns=list(difference.columns), repaired=repaired
+        )
         if (size := size - len(msgspec.json.encode(row))) < 0:
             break
         result.differences.append(row)

@@ -52,7 +52,7 @@ def _group_by_row(differences: Iterable[RowDifference]) -> dict[bytes, list[RowD
 
 def _select_keys(differences: Iterable[RowDifference]) -> RowSelection:
     return RowSelection(
-        keys=[*{identify_row(difference): [*difference.key.values()] for difference in differences}.values()]
+        keys=list({identify_row(difference): list(difference.key.values()) for difference in differences}.values())
     )
 
 
@@ -180,7 +180,7 @@ class RowChecker:
             is_busy = result.source_rows != self._source_rows
             self._source_rows = result.source_rows
         is_complete = len(result.differences) >= sum(result.counts.values())
-        for row, candidate in [*pending.items()]:
+        for row, candidate in list(pending.items()):
             if (differences := current.get(row)) is None and is_complete:
                 is_busy = True
                 del pending[row]

@@ -135,7 +135,7 @@ class StreamRows:
             described = await self.source.describe_stream(self._name)
             own = plugins.facts.spec.sink[self._index].get("key", ())
         traced, _ = streams.trace_source_key(described, self._steps)
-        self.key = traced if {*own} in ({*traced}, set()) else own
+        self.key = traced if set(own) in (set(traced), set()) else own
         # A function keeps the key only if the task upserts by it, so its rows cannot be looked up in the source.
         is_certain = all(plugin.typed for plugin, _ in self._steps)
         self.seeks = bool(traced) and self.key == traced and is_certain and isinstance(self._reader, ReadsByKey)
@@ -248,7 +248,7 @@ class StreamRows:
                 if self.plugins.facts.needs_rate_limit:
                     await self._subject.companion.budget.take(len(batch.records))
                 letters.add_rejected_records(batch, self._source_step)
-                kept = batch if keeps is None else replace(batch, records=[*filter(keeps, batch.records)])
+                kept = batch if keeps is None else replace(batch, records=list(filter(keeps, batch.records)))
                 transformed = await self._transform_batch(kept, letters)
                 reason = reason or next((letter.reason for letter in letters.uncommitted), "")
                 letters.uncommitted = []

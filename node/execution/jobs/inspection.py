@@ -214,7 +214,7 @@ class TaskInspector:
                 inspected.append(await _add_bookmark(stream, described, drafts[name]) if drafts else described)
         if self._faults and not inspected:
             raise self._faults[0]
-        return Inspection(inspected, [*self._plugins.notices.pending.warnings])
+        return Inspection(inspected, list(self._plugins.notices.pending.warnings))
 
     @contextlib.contextmanager
     def _skip_faulty_table(self, name: str) -> Iterator[None]:
@@ -238,7 +238,7 @@ class TaskInspector:
                     sinks[stream] = await stream.create_sink(0)
                     stack.push_async_callback(sinks[stream].shutdown)
             tables = await sink_class.inspect_sinks(
-                self._facts.job.key.task, [*sinks.values()], lambda content: bool(self._get_fingerprint(content))
+                self._facts.job.key.task, list(sinks.values()), lambda content: bool(self._get_fingerprint(content))
             )
         inspected = {}
         for stream, table in zip(sinks, tables, strict=True):
@@ -309,7 +309,7 @@ class TaskInspector:
         planner = RunPlanner(
             plugins, JobControl(), lambda error, _: {"error": str(error), "fault": getattr(error, "fault", None)}
         )
-        chosen = await planner.choose_streams(source, {*self._call.replaced})
+        chosen = await planner.choose_streams(source, set(self._call.replaced))
         failed = next((stream for stream in chosen if stream.status == "failed"), None)
         if failed and all(stream.status for stream in chosen):
             raise Permanent(
@@ -370,7 +370,7 @@ async def _read_columns(plugins: JobPlugins) -> list[str]:
                 await sink.describe_copy(copy)
                 async with contextlib.aclosing(sink.read_copy(copy, RowSelection())) as batches:
                     async for batch in batches:
-                        return [*list_batch_fields(batch)]
+                        return list(list_batch_fields(batch))
     return []
 
 

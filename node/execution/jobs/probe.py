@@ -129,7 +129,7 @@ async def list_streams(plugins: JobPlugins, *, in_detail: bool) -> tuple[Connect
             if not traits.needs_queue or source.options.queue not in str(error):
                 raise
             return ConnectionTest(), {}  # the server has let us look for the queue
-        listing = ConnectionTest(streams=[*map(_describe_stream, discovered)])
+        listing = ConnectionTest(streams=list(map(_describe_stream, discovered)))
         if not source.discovers:  # the default has not connected
             await source.check_connection()
         if in_detail and traits.has_dialect:

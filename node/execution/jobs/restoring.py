@@ -92,7 +92,7 @@ async def take_over_copy(plugins: JobPlugins) -> None:
             await ask(request)
         return
     for is_named in (True, False):  # the command may have had the name by default
-        if streams := [*filter(_can_continue, await _inspect_streams(plugins, is_named=is_named))]:
+        if streams := list(filter(_can_continue, await _inspect_streams(plugins, is_named=is_named))):
             sinks = [stream.sinks[0] for stream in streams]
             runs = [max(sink.content.history.run, sink.identity.run) for sink in sinks if sink.identity]
             await ask(TakeOverCopy(job.key, summarize_streams(streams), runs))

@@ -247,7 +247,7 @@ class CommitQueue:
                 self._answer_commits(group, stored)
         finally:
             unregister()
-            self._answer_commits([*self.waiting], ())
+            self._answer_commits(list(self.waiting), ())
             await sink.shutdown()
 
     def _form_group(self) -> list[RunCommit]:

@@ -99,7 +99,7 @@ class _ReadStream(Source[Any], ListsColumns):
         self.source_state = {**stream.source_state}
         self.highest_cursor = stream.highest_cursor
         self.planned_columns = stream.planned_columns
-        self.unique_keys = [*map(tuple, stream.unique_keys)]
+        self.unique_keys = list(map(tuple, stream.unique_keys))
 
     async def restart(self) -> Source:
         """Become the source of the shard, which knows nothing of the plan."""
@@ -159,7 +159,7 @@ class SmallStreamCopier:
         log = functools.partial(first.process_host.log, task=first.facts.job.key.task)
         with fall_back_on_error(first):
             async with contextlib.AsyncExitStack() as stack:
-                stack.push_async_callback((sink := await _create_any_sink([*chosen.values()])).shutdown)
+                stack.push_async_callback((sink := await _create_any_sink(list(chosen.values()))).shutdown)
                 names = await self._order_streams(sink)
                 contexts = {name: self._build_context(chosen[name], sink) for name in names if name in chosen}
                 groups = await stack.enter_async_context(contextlib.aclosing(source.read_small_streams(contexts)))
@@ -175,7 +175,7 @@ class SmallStreamCopier:
     async def _order_streams(self, sink: Sink) -> list[str]:
         """List parents before their children. Leaves out the streams that must be published together with others."""
         tables = {name: stream.facts.spec.sink[0].get("table", "") for name, stream in self._streams.items()}
-        known = await sink.list_references([*tables.values()]) if isinstance(sink, CommitsGroups) else {}
+        known = await sink.list_references(list(tables.values())) if isinstance(sink, CommitsGroups) else {}
         references = {(0, name): known[table] for name, table in tables.items() if table in known}
         plans = [plan for stream in self._streams.values() if (plan := stream.facts.job.stream)]
         self._parents = {plan.name: plan.after for plan in order_by_references(plans, references) if not plan.together}
@@ -195,7 +195,7 @@ class SmallStreamCopier:
         for name, read in group.items():
             has_effect = read.batch.records or self._streams[name].facts.job.cursor is None
             parents = [parent for parent in self._parents[name] if has_effect and parent not in self.plans]
-            if {*parents} <= commits.keys() and (result := await self._run_stream(self._streams[name], read)):
+            if set(parents) <= commits.keys() and (result := await self._run_stream(self._streams[name], read)):
                 commit, stream = result
                 after = [commits[parent] for parent in parents]
                 commits[name] = dataclasses.replace(commit, after=after, build_plan=stream.complete_plan)
@@ -228,14 +228,14 @@ class SmallStreamCopier:
 async def _store_commits(sink: Sink, streams: Mapping[RunCommit, _CopiedStream]) -> Collection[RunCommit]:
     """Return the commits that are published."""
     if isinstance(sink, CommitsGroups):
-        return await commit_group(sink, [*streams])
+        return await commit_group(sink, list(streams))
     turns = asyncio.Semaphore(CONCURRENT_STREAMS)
 
     async def store_commit(commit: RunCommit) -> bool:
         async with turns:
             return await commit_in_steps(streams[commit].plugins, commit)
 
-    return [*itertools.compress(streams, await asyncio.gather(*map(store_commit, streams)))]
+    return list(itertools.compress(streams, await asyncio.gather(*map(store_commit, streams))))
 
 
 async def _create_any_sink(streams: Sequence[JobPlugins]) -> Sink:

@@ -89,7 +89,7 @@ def _describe_stream(stream: JobPlugins, options: dict[str, Any], default_schema
     find = facts.registry.get_transform
     steps = [drop_operational_options(find(step["plugin"]), step) for step in facts.spec.transform]
     filters = [] if facts.stream_name else [spec.streams, *map(spec.source.get, facts.source_class.stream_filters)]
-    return [options, steps, spec.mode, field, spec.incremental and spec.incremental.start, [*filter(None, filters)]]
+    return [options, steps, spec.mode, field, spec.incremental and spec.incremental.start, list(filter(None, filters))]
 
 
 def _hash_account(table: dict[str, Any], source: Source, salt: str) -> str:

@@ -32,7 +32,7 @@ async def find_stale_copies(
         pattern = str(table.get(find_table_option(table["plugin"])))
         may_be_stale = stored is None or not known.issuperset(_extract_stream_names(pattern, stored))
         copies = await _list_copies(plugins, index) if STREAM_PLACEHOLDER in pattern and may_be_stale else ()
-        names = {*_extract_stream_names(pattern, copies)} - known
+        names = set(_extract_stream_names(pattern, copies)) - known
     elif str(table.get("path")).rstrip("/").endswith(f"/{STREAM_PLACEHOLDER}"):
         folders = await _list_folders(plugins, index, str(table["path"]).rstrip("/").rpartition("/")[0])
         expected = {streams.name_stream_folder(table, name) for name in known}

@@ -61,7 +61,7 @@ def find_target(targets: list[Target], wanted: str) -> Target:
     """Return the target with this id. Raises Permanent."""
     by_id = {target.id: target for target in targets}
     if wanted not in by_id:
-        remedy = suggest_closest_word(wanted, [*by_id][:10_000], f"its first is {targets[0].id!r}")
+        remedy = suggest_closest_word(wanted, list(by_id)[:10_000], f"its first is {targets[0].id!r}")
         raise Permanent(f"the list has no target {wanted!r}; {remedy}", code="target")
     return by_id[wanted]
 

@@ -148,7 +148,7 @@ async def _narrow_to_target(result: Sample, plugins: JobPlugins, wanted: str) ->
             render_spec(plugins, target)
         except CollectError as error:
             errors[target.id] = f"the target {target.id} would fail: {error}"
-    result.warnings += [*errors.values()][:MAX_REASONS]
+    result.warnings += list(errors.values())[:MAX_REASONS]
     result.target = wanted or next((target for target in targets if target.id not in errors), targets[0]).id
     result.targets = len(targets)
     return plugins.derive_for_spec(render_spec(plugins, find_target(targets, result.target)))
@@ -178,8 +178,8 @@ async def _sample_tables(result: Sample, source: Source, plugins: JobPlugins, wa
     changes = build_change_context(plugins.facts.job, plugins.facts.spec, plugins.facts.registry)
     preview = await require_capability(source, FollowsLog).preview_changes(changes)
     modes = ["upsert" if changes.mirrors else "append"]
-    find_unmatched_patterns(plugins.facts, [*preview.keys])
-    await bind_shared_names(plugins, [*preview.keys])
+    find_unmatched_patterns(plugins.facts, list(preview.keys))
+    await bind_shared_names(plugins, list(preview.keys))
     result.shards = 1
     result.warnings += preview.warnings
     result.streams = [
@@ -210,7 +210,7 @@ async def _narrow_to_streams(result: Sample, source: Source, plugins: JobPlugins
     chosen = await RunPlanner(
         plugins, JobControl(), lambda error, _: {"error": mask_secrets(str(error), plugins.credentials.secret_values)}
     ).choose_streams(source)
-    result.streams = [*map(describe_stream_plan, chosen)]
+    result.streams = list(map(describe_stream_plan, chosen))
     readable = [stream for stream in chosen if not stream.status and wanted in ("", stream.name)]
     errors = [
         f"table {stream.name}: {stream.error}" for stream in chosen if stream.error and wanted in ("", stream.name)
@@ -253,7 +253,7 @@ async def read_short_sample(plugins: JobPlugins) -> Sample:
         for record in result.records
     ]
     result.target = format_value(result.target)
-    result.warnings = [*map(format_value, result.warnings[:MAX_FIELDS])]
+    result.warnings = list(map(format_value, result.warnings[:MAX_FIELDS]))
     result.selectors = [
         SelectorMatches(
             format_value(each.name), format_value(each.selector), each.hits, each.tried, format_value(each.example)

@@ -77,7 +77,7 @@ class ComparedTransforms(TracedTransforms):
         rows = remove_fields(batch, [CHANGE])
         is_replay = bool(self._plugins.facts.job.letters)
         deletes = [number for number, kind in enumerate(kinds) if kind == "delete" and not is_replay]
-        others = sorted({*range(len(kinds))}.difference(deletes))
+        others = sorted(set(range(len(kinds))).difference(deletes))
         given = replace(rows, records=take_records(rows.records, others))
         traced = self.apply_traced(given, letters, lambda origin: {CHANGE: kinds[others[origin]]})
         traced = traced._replace(batch=rename_reserved_fields(traced.batch, [CHANGE], self._plugins))
@@ -85,7 +85,7 @@ class ComparedTransforms(TracedTransforms):
         if deletes:
             keys = replace(rows, records=take_records(rows.records, deletes))
             key = next((table["key"] for table in self._plugins.facts.spec.sink if table.get("key")), ())
-            results |= _renumber_groups(self.find_keys(narrow_batch(keys, [*keys.records[0]]), key), deletes)
+            results |= _renumber_groups(self.find_keys(narrow_batch(keys, list(keys.records[0])), key), deletes)
         records = [record | {CHANGE: kinds[number]} for number in sorted(results) for record in results[number]]
         declared = [field for field in batch.schema.fields if field.name == CHANGE and traced.batch.schema.fields]
         schema = replace(traced.batch.schema, fields=(*traced.batch.schema.fields, *declared))
@@ -183,7 +183,7 @@ class TableTransforms(TracedTransforms):
         elif step.is_page:
             result = self._transform_page(batch, letters)
         else:
-            result = self._transform_changes(rows, [*map(self._split_record, batch.records)], letters)
+            result = self._transform_changes(rows, list(map(self._split_record, batch.records)), letters)
         key = self._key if self._mirrors else ()
         fields = [field for field in result.schema.fields if field.name not in self._reserved]
         fields += [field for field in batch.schema.fields if field.name in self._reserved]
@@ -203,7 +203,7 @@ class TableTransforms(TracedTransforms):
         """Tell a batch of a table without declared fields from one that only has an action."""
         if isinstance(batch.records, Columns):
             return True
-        return any(record.keys() - {*self._reserved} for record in batch.records[:1])
+        return any(record.keys() - set(self._reserved) for record in batch.records[:1])
 
     def _choose_key(self, rows: Batch) -> tuple[str, ...]:
         """Choose the key of `[streams]`, that of the sink if the table has its fields, or else that of the source."""
@@ -253,7 +253,9 @@ class TableTransforms(TracedTransforms):
         count = len(result.records)
         if count > len(rows.records):
             self._require_distinct_keys(rows, result.records)
-        elif batch.change and (self._mirrors or self._publishes) and self._key and {*self._source_key} - {*self._key}:
+        elif (
+            batch.change and (self._mirrors or self._publishes) and self._key and set(self._source_key) - set(self._key)
+        ):
             self._warn_of_repeated_keys(rows.stream, result.records)
         if batch.change is not None and batch.change.old_rows_remedy:
             self._require_known_keys(rows, result.records)
@@ -272,7 +274,7 @@ class TableTransforms(TracedTransforms):
         marks.pop(PREVIOUS_KEY, None)
         if omitted := marks.pop(UNCHANGED, ()):  # the row was gone when these values were to be read
             row |= dict.fromkeys(omitted)
-            marks[UNCHANGED] = [*omitted]
+            marks[UNCHANGED] = list(omitted)
         if old is not None:
             old = {name: value for name, value in old.items() if name not in self._reserved}
         return _Change(marks, row, old)
@@ -297,7 +299,7 @@ class TableTransforms(TracedTransforms):
             if number not in rejected and self._may_delete(change, has_results=number in new)
         }
         old, old_schema = self._transform_old_rows(rows, ending)
-        records = [*self._build_records(rows.stream, changes, old, new)]
+        records = list(self._build_records(rows.stream, changes, old, new))
         has_schema = traced.batch.records or traced.batch.schema.fields
         return replace(traced.batch, records=records, schema=traced.batch.schema if has_schema else old_schema)
 
@@ -314,9 +316,9 @@ class TableTransforms(TracedTransforms):
         results: dict[int, list[Record]] = {}
         schemas = []
         if whole:
-            traced = self.apply_traced(replace(rows, records=[*whole.values()]), DeadLetters("", secrets=set()))
+            traced = self.apply_traced(replace(rows, records=list(whole.values())), DeadLetters("", secrets=set()))
             traced = traced._replace(batch=rename_reserved_fields(traced.batch, self._reserved, None))
-            results = {number: [] for number in whole} | _renumber_groups(traced, [*whole])
+            results = {number: [] for number in whole} | _renumber_groups(traced, list(whole))
             schemas.append(traced.batch.schema)
             if self._source_key:  # the version before a rejected one may be stored
                 partial += [number for origin, number in enumerate(whole) if origin in traced.rejected]
@@ -345,7 +347,7 @@ class TableTransforms(TracedTransforms):
             before = old.get(number, [])
             gone = self._list_gone_records(before, after)
             if has_unique_key:  # within one statement, a row may take a key before another row gives it up
-                holder = identify_record(change.row, self._source_key or [*change.row])
+                holder = identify_record(change.row, self._source_key or list(change.row))
                 gone = [record for record in gone if holders.get(identify_record(record, self._key), holder) == holder]
                 holders |= dict.fromkeys(collect_identities(after, self._key), holder)
             marks = {name: value for name, value in change.marks.items() if name != UNCHANGED}
@@ -434,7 +436,7 @@ class TableTransforms(TracedTransforms):
 
     async def _warn_of_unknown_rows(self, result: Batch) -> None:
         """Raise one alert if a history gets a delete that does not tell its row."""
-        marks = {*self._reserved}
+        marks = set(self._reserved)
         if not self._has_warned and any(record.keys() <= marks for record in result.records):
             self._has_warned = True
             await self._task.notices.raise_alert(

@@ -173,7 +173,7 @@ class ShardProgress:
             values = list_cursor_values(batch.records, field) if batch.max_cursor is None else [batch.max_cursor]
             self._pending_cursor = self._pending_cursor.include_values(values)
             if not self.first_fields and batch.records and self.pending_cursor is None:
-                self.first_fields = [*list_batch_fields(batch)]
+                self.first_fields = list(list_batch_fields(batch))
 
     def count_written_records(self, *, written: int = 0, skipped: int = 0) -> None:
         """Count a batch that the sinks have taken."""

@@ -545,7 +545,7 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
         if is_loss or _has_later_run(job, job.past, history):
             return False
     stored = identity.mask_keys if identity and identity.generation == job.generation else ()
-    knows_keys = not stored or {*stored} <= {*list_bindings(plugins, facts.stream_name)}
+    knows_keys = not stored or set(stored) <= set(list_bindings(plugins, facts.stream_name))
     state = SinkFacts(history=history, identity=identity)
     return knows_keys and find_sink_conflict(job, facts.spec, job.past, state) is None
 
@@ -652,7 +652,7 @@ async def require_shards(
         return
     if not facts.replayable and (past.accept_sink or index < len(facts.spec.sink) - 1):
         return  # with a queue, only the last sink is certain to be at the reported position
-    positions = await sink.verify_shards(facts.build_sink_context(index), [*reported], discard=facts.replayable)
+    positions = await sink.verify_shards(facts.build_sink_context(index), list(reported), discard=facts.replayable)
     positions = {shard: facts.checkpoints.decrypt(stored) for shard, stored in positions.items()}
     lost = [shard for shard, digest in reported.items() if hash_position(positions.get(shard)) != digest]
     if not lost:

@@ -98,7 +98,7 @@ class TracedTransforms(ShardTransforms):
         result, raised = self._call_step(index, _number_records(batch))
         made_of = (result.origins or ()) if count > 1 else [0] * len(result.records)
         rejected = [*raised, *result.rejected]
-        lost = sorted({*range(count)}.difference(made_of)) if rejected and count > 1 else [0] * len(rejected)
+        lost = sorted(set(range(count)).difference(made_of)) if rejected and count > 1 else [0] * len(rejected)
         if count > 1 and (raised or len(lost) != len(rejected)):
             return _join_batches(batch, [self._trace_step(index, part) for part in _split_batch(batch, -(-count // 2))])
         marked = [self._mark_rejected(each, origins[number]) for each, number in zip(rejected, lost, strict=True)]
@@ -136,7 +136,7 @@ class TracedTransforms(ShardTransforms):
         for part in _split_batch(padded, 1):
             with contextlib.suppress(Exception):  # the transform need not expect such a row
                 result, _ = self._call_step(index, _number_records(part))
-                results.append(replace(result, origins=[*(part.origins or ())] * len(result.records)))
+                results.append(replace(result, origins=list(part.origins or ()) * len(result.records)))
         return _join_batches(batch, results)
 
     def find_keys(self, batch: Batch, key: Sequence[str]) -> TracedRows:
@@ -162,7 +162,7 @@ class TracedTransforms(ShardTransforms):
         batch = narrow_batch(rows, given)
         unchanged = self.map_keys(batch, probes=False).batch
         if not self.is_opaque:
-            self._has_declared_key = any({*key} <= record.keys() for record in unchanged.records)
+            self._has_declared_key = any(set(key) <= record.keys() for record in unchanged.records)
             return self._has_declared_key
         stored = collect_identities(result, key)
         if key and self.has_kept_keys(rows, unchanged, stored, key):
@@ -175,9 +175,9 @@ class TracedTransforms(ShardTransforms):
 
         def suffices(given: Collection[str]) -> bool:
             sample = narrow_batch(replace(rows, records=take_records(rows.records, [0])), given)
-            return any({*key} <= record.keys() for record in self.map_keys(sample, probes=False).batch.records)
+            return any(set(key) <= record.keys() for record in self.map_keys(sample, probes=False).batch.records)
 
-        parts = [{*source_key} - {name} for name in source_key] if len(source_key) > 1 else []
+        parts = [set(source_key) - {name} for name in source_key] if len(source_key) > 1 else []
         return suffices(source_key) and not any(map(suffices, parts))
 
     def has_kept_keys(self, rows: Batch, unchanged: Batch, stored: set[Identity], key: Sequence[str]) -> bool:
@@ -196,13 +196,13 @@ class TracedTransforms(ShardTransforms):
             again = self.apply_traced(replace(rows, records=records), DeadLetters("", secrets=set())).batch
             own = [identity for identity in identities if identity in sample]
             made = [identify_record(record, key) for record in again.records]
-            self._has_kept_sample = {*made} == sample and made == [own[origin] for origin in again.origins or ()]
+            self._has_kept_sample = set(made) == sample and made == [own[origin] for origin in again.origins or ()]
         return self._has_kept_sample or not stored
 
 
 def _keep_key(probed: Record, key: Sequence[str]) -> Record:
     """The other fields of a probe are made up. A history may have no key, so it gets the fields that have a value."""
-    if key and {*key} <= probed.keys():
+    if key and set(key) <= probed.keys():
         return {name: probed[name] for name in key}
     return {name: value for name, value in probed.items() if value is not None}
 

@@ -77,8 +77,8 @@ class VersionFilter:
 
     def _list_versions(self, batch: Batch) -> tuple[list[tuple[Any, ...]], list[ordering.SortKey | None]]:
         *key, field = spell_names(batch, [*self._key, self._field])
-        keys = [*zip(*(list_values(batch.records, name) for name in key), strict=True)]
-        return keys, [*map(parse_version, list_values(batch.records, field))]
+        keys = list(zip(*(list_values(batch.records, name) for name in key), strict=True))
+        return keys, list(map(parse_version, list_values(batch.records, field)))
 
     async def _read_stored_versions(
         self, stream: str, keys: Sequence[Sequence[Any]]
@@ -89,7 +89,7 @@ class VersionFilter:
             return {}
         stored = {}
         asked: dict[tuple[Type | None, ...], dict[tuple[Any, ...], list[Identity]]] = {}
-        batches = read_rows_by_key(self._plugins, self._index, stream, [*wanted.values()])
+        batches = read_rows_by_key(self._plugins, self._index, stream, list(wanted.values()))
         async with contextlib.aclosing(batches):
             async for batch in batches:
                 targets = tuple(_find_key_type(batch, name) for name in spell_names(batch, self._key))
@@ -139,7 +139,7 @@ def _group_keys(keys: Sequence[Sequence[Any]], targets: Sequence[Type | None]) -
 
 def _convert_key(key: Sequence[Any], targets: Sequence[Type | None]) -> tuple[Any, ...]:
     """Return the values of a key in these types. A value without a type, or one that does not fit, becomes text."""
-    values: list[Any] = [*_identify_key(key)]
+    values: list[Any] = list(_identify_key(key))
     for index, target in enumerate(targets):
         if target is not None:
             with contextlib.suppress(ValueError):

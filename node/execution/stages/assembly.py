@@ -51,7 +51,7 @@ def can_skip_stages(plugins: JobPlugins) -> bool:
 
     A quota applies only after the first batch, and a member whose batch may be an error message leaves its bundle.
     """
-    return {*list_stages(plugins)} <= {QuotaStage, ErrorDocumentStage}
+    return set(list_stages(plugins)) <= {QuotaStage, ErrorDocumentStage}
 
 
 def build_pipeline(

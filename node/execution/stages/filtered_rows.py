@@ -138,8 +138,8 @@ class FilteredRows:
 
     def _is_covered(self, batch: Batch, source_key: tuple[str, ...]) -> bool:
         """Check whether the key of the sink has all fields of a key of the source."""
-        traced = {*map(str.casefold, self._trace_fields(batch, source_key))}
-        return bool(traced) and traced <= {*map(str.casefold, self._key)}
+        traced = set(map(str.casefold, self._trace_fields(batch, source_key)))
+        return bool(traced) and traced <= set(map(str.casefold, self._key))
 
     async def _spare_other_rows(self, batch: Batch, keys: Batch, gone: dict[Identity, int]) -> dict[Identity, int]:
         """Leave out the keys whose stored rows are copies of other rows of the source than the dropped ones."""
@@ -160,7 +160,7 @@ class FilteredRows:
     ) -> dict[Identity, Identity] | None:
         """Map those of the keys that are stored to the primary keys of their rows. None: these are unknown."""
         names = [*self._key, *primary]
-        records = take_records(keys.records, [*gone.values()])
+        records = take_records(keys.records, list(gone.values()))
         readable = [index for index in self.indexes if self._facts.get_sink_traits(index).has(Comparable)]
         is_plain = all(isinstance(record.get(name), _PLAIN_CLASSES) for record in records for name in names)
         if not (primary and readable and is_plain):
@@ -196,28 +196,28 @@ class FilteredRows:
         if self._transforms.is_opaque and binder.is_bound(stream, _CHANGED_KEY):
             return None
         keys = self._transforms.map_keys(narrow_batch(batch, self._list_source_fields(batch)), probes=False).batch
-        if not {*self._key} <= {*list_batch_fields(keys)}:
+        if not set(self._key) <= set(list_batch_fields(keys)):
             keys = self._transforms.map_keys(batch, probes=False).batch
         if self._transforms.is_opaque and not self._transforms.has_kept_keys(batch, keys, stored, self._key):
             binder.record_match(stream, _CHANGED_KEY)
             return None
-        return keys if {*self._key} <= {*list_batch_fields(keys)} or not keys.records else None
+        return keys if set(self._key) <= set(list_batch_fields(keys)) or not keys.records else None
 
     def _list_source_fields(self, batch: Batch) -> set[str]:
         """List the fields that the key is probably made of. Another field may have a value that a cast rejects."""
-        names = {*self._key}
+        names = set(self._key)
         for plugin, options in reversed(self._steps):
-            for name in [*names]:
+            for name in list(names):
                 with contextlib.suppress(LookupError):
                     names.add(plugin.source_field(options, name))
-        return names | {*batch.schema.key}
+        return names | set(batch.schema.key)
 
     async def _find_gone_rows(
         self, batch: Batch, keys: Batch, stored: set[Identity], *, may_repeat: bool, has_rejected: bool
     ) -> dict[Identity, int]:
         """Return the keys whose latest records were dropped, each with its index in `keys`."""
         origins = keys.origins or ()
-        versions = [*map(parse_version, self._list_versions(batch))] if self._is_unordered else []
+        versions = list(map(parse_version, self._list_versions(batch))) if self._is_unordered else []
         latest: dict[Identity, int] = {}
         repeated = set()
         for index, record in enumerate(keys.records):

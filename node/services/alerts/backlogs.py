@@ -45,7 +45,7 @@ class BacklogWatcher:
     async def run(self) -> None:
         while True:
             await asyncio.sleep(MEASURE_SECONDS)
-            for task_id in [*self._backlogs]:
+            for task_id in list(self._backlogs):
                 await self._measure_task(task_id)
 
     async def _measure_task(self, task_id: TaskId) -> None:

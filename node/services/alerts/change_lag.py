@@ -52,7 +52,7 @@ class ChangeWatcher:
 
     def _list_tasks(self) -> Iterator[LiveTask]:
         """Yield the watched tasks, and forget those that are cancelled, deleted or have another steward."""
-        for task_id in [*self._watched]:
+        for task_id in list(self._watched):
             task = None
             with contextlib.suppress(Refused):
                 task = self.open_task(task_id)

@@ -215,7 +215,7 @@ class BackupShipper:
         async with self._busy:
             await self._ship_changes_under_lock()
             series = self._series
-            slot = random.choice([*series.copied] or [None])
+            slot = random.choice(list(series.copied) or [None])
             expected = [] if slot is None else list(self._snapshot_slot(slot))
             await self._ship_next_object()
             numbers = [series.length] if slot is None else list(series.objects[slot])

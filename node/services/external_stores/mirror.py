@@ -259,7 +259,7 @@ async def _compare_rows(store: MirrorStore, table: str, rows: Sequence[MirrorRow
     """Compare rows with the store. Old runs stay there as history; a delivered dead letter is removed."""
     versions = {row.values["task"]: row.values["version"] for row in rows}
     async with asyncio.timeout(STORE_TIMEOUT):
-        read = await store.read(table, [*versions], ("id", "task", "version", *COMPARED_COLUMNS[table]))
+        read = await store.read(table, list(versions), ("id", "task", "version", *COMPARED_COLUMNS[table]))
     stored = {values["id"]: values for values in read}
     compared = []
     for row in rows:

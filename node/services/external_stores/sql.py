@@ -48,7 +48,7 @@ class SqlStore:
                 for name, column in self._schemas[table].columns.items()
                 if name in COLUMNS[table]
             }
-            await db.writer.insert_rows(None, table, columns, db.writer.build_upsert_clause([*columns], ["id"]))
+            await db.writer.insert_rows(None, table, columns, db.writer.build_upsert_clause(list(columns), ["id"]))
 
     async def delete(self, table: str, ids: Sequence[str]) -> None:
         await self._db.execute(f"DELETE FROM {table} WHERE id IN ({_format_placeholders(ids)})", *ids)

@@ -76,7 +76,7 @@ def _list_destinations(call: EraseRecords, registry: Registry) -> Iterator[tuple
 
     A folder with a subfolder for each stream may still hold files from before an edit, when all streams shared it.
     """
-    streams: list[StreamPlan | None] = [*call.streams] or [None]
+    streams: list[StreamPlan | None] = list(call.streams) or [None]
     for index, table in enumerate(decode_spec(call.spec).sink):
         yield from ((index, table, stream) for stream in streams)
         if not call.streams or registry.locate_output(table) is None or has_placeholder(table):

@@ -115,7 +115,7 @@ class Sweeper:
             call_node_while_alive(self._host, node, ListTaskSupport(slots[node], request)) for node in slots if node
         ]
         try:
-            return [*chain(*await asyncio.gather(*calls))]
+            return list(chain(*await asyncio.gather(*calls)))
         except (NoAnswer, Refused):
             return []
 

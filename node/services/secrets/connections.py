@@ -118,7 +118,7 @@ class ConnectionRoutes:
             for connection in connections
             if wanted in (None, connection.tenant)
         }
-        users = await self._find_dependent_tasks([*shown]) if tasks and shown else {}
+        users = await self._find_dependent_tasks(list(shown)) if tasks and shown else {}
         return [replace(self._add_holders(info), tasks=users.get(key, ())) for key, info in shown.items()]
 
     @get("/v1/connections/{name}", role="viewer", scope="tenant", problems=(404,))
@@ -407,7 +407,7 @@ def _match_source_connections(task: LiveTask, keys: Iterable[str]) -> list[str]:
     """Return the keys of the connections that the source uses, or that a list of targets may choose."""
     spec = task.effective.spec
     name = spec.source.get("connection")
-    return [*match_names(make_connection_key(spec.tenant, name), keys)] if name else []
+    return list(match_names(make_connection_key(spec.tenant, name), keys)) if name else []
 
 
 def _format_task_names(names: Sequence[str]) -> str:

@@ -364,7 +364,7 @@ class TaskControls:
         if body.streams and (outdated := self._replicas.core.scheduler.outdated_nodes):
             detail = f"{outdated[0]} runs version 3.0.0, which cannot set the cursor of one table; upgrade all nodes"
             raise build_refusal(409, "cursor", detail)
-        options = ControlOptions(cursor=ENCODER.encode(body.streams or body.cursor), streams=[*body.streams])
+        options = ControlOptions(cursor=ENCODER.encode(body.streams or body.cursor), streams=list(body.streams))
         return await self._apply_change(change, "state", options)
 
     @delete("/v1/tasks/{id}/state", **_DESTROY)

@@ -99,7 +99,7 @@ class UpstreamReader:
     async def _read_ancestors(self, tenant: str, after: Iterable[str], known: TasksByName) -> dict[str, list[str]]:
         """Return the `after` of the named tasks and of all tasks upstream of them. Adds what it reads to `known`."""
         edges: dict[str, list[str]] = {}
-        names = [*after]
+        names = list(after)
         for name in names:
             for task in await self._read_named_tasks(tenant, name, known):
                 if task.name not in edges:

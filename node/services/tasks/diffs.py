@@ -395,7 +395,7 @@ def _add_result(total: StreamDiff, part: StreamDiff, *, keys: bool) -> None:
     total.differences += part.differences if keys else []
     total.examples += part.examples if keys else []
     total.losses = _add_losses([*total.losses, *part.losses])
-    total.notes = [*dict.fromkeys([*total.notes, *part.notes])]
+    total.notes = list(dict.fromkeys([*total.notes, *part.notes]))
     total.error = total.error or part.error
     total.truncated = total.truncated or part.truncated
 

@@ -74,7 +74,7 @@ class TaskEdits:
         has_run = current.run is not None or before.sites is not None
         changes = diff_specs(msgspec.to_builtins(before), msgspec.to_builtins(after))
         reloads = self._list_reloads(current, before, after)
-        effects = [*(reloads or ["the task keeps its cursor and all that it has collected"])]
+        effects = list(reloads or ["the task keeps its cursor and all that it has collected"])
         if reloads and reload:
             effects = [RELOAD_WARNING]
         if reloads and (section := after.range):

@@ -110,7 +110,7 @@ def _list_stream_sinks(registry: Registry, task: Task, name: str) -> list[Plugin
             raise build_refusal(409, "no-stream", f"the task has {remedy}")
         return [fill_stream_name(table, name) for table in tables]
     if name not in streams and (name or streams):
-        known = f"choose one with --stream: {', '.join([*streams][:50])}" if streams else "leave out --stream"
+        known = f"choose one with --stream: {', '.join(list(streams)[:50])}" if streams else "leave out --stream"
         what = f"no table {name!r}" if name else "several tables"
         raise build_refusal(409, "no-stream", f"the task has {what}; {known}")
     sinks: list[PluginTable] = task.spec["sink"]

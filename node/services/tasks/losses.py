@@ -116,10 +116,12 @@ class CopyInspections:
             if copies.node is None:
                 raise NoAnswer("no node can reach the sink")
             answer = await self.host.rpc.call_node(copies.node, copies.call, timeout=INSPECT_TIMEOUT + 2)
-            names = [*dict.fromkeys([*answer.foreign, *await _list_grown_mirrors(copies, answer.grown, find_copies)])]
+            names = list(
+                dict.fromkeys([*answer.foreign, *await _list_grown_mirrors(copies, answer.grown, find_copies)])
+            )
             effect = f"{copies.name} would start over and replace its copy, in which somebody else has changed rows"
         except (NoAnswer, Refused) as error:
-            names = [*copies.tables] if copies.has_same_sink else []
+            names = list(copies.tables) if copies.has_same_sink else []
             effect = (
                 f"{copies.name} would start over and replace its copy, which could not be checked for rows that "
                 f"somebody else has added: {error}"
@@ -151,7 +153,7 @@ class CopyInspections:
 async def _list_grown_mirrors(copies: ReplacedCopies, grown: dict[str, int], find_copies: FindCopies) -> list[str]:
     """A running task may have inserted rows since its last report, so its next report decides."""
     if not (grown and copies.is_running):
-        return [*grown]
+        return list(grown)
     await asyncio.sleep(REPORT_DELAY)
     before = copies.call.mirror_counts
     after = before | (await find_copies() or copies).call.mirror_counts
@@ -220,7 +222,7 @@ class TaskLosses:
         """
         after = self._find_new_spec(commands)
         sinks = [self._registry.find_sink_traits(table) for table in after.sink]
-        has_tables = any(sink and {"replace", "upsert"} <= {*sink.modes} for sink in sinks)
+        has_tables = any(sink and {"replace", "upsert"} <= set(sink.modes) for sink in sinks)
         has_scopes = after.sites is not None or after.targets is not None
         if has_scopes or not has_tables or all(table.get("mode") == "replace" for table in after.sink):
             return None
@@ -403,7 +405,7 @@ class TaskLosses:
             return Content.NOTHING
         if after.source != before.source and fills_from_other_source(before, after, stream.name, self._registry):
             return Content.FOREIGN
-        is_in_place = [*map(_name_endpoint, before.sink)] == [*map(_name_endpoint, after.sink)]
+        is_in_place = list(map(_name_endpoint, before.sink)) == list(map(_name_endpoint, after.sink))
         is_filtered = is_in_place and hash_filter(after) not in ("", hash_filter(before))
         return Content.OTHER_FILTER if is_filtered and not is_reload else Content.OWN_COPY
 
@@ -451,7 +453,7 @@ class TaskLosses:
 
     def _list_scope_streams(self, patterns: Sequence[str]) -> list[StreamDetail]:
         """Only the sites or targets know the streams, so each pattern and each table of `[streams]` stands for one."""
-        names = dict.fromkeys(["" if pattern == "*" else pattern for pattern in patterns] + [*self._spec.streams])
+        names = dict.fromkeys(["" if pattern == "*" else pattern for pattern in patterns] + list(self._spec.streams))
         described = []
         for name in names:
             rule = streams.merge_stream_rules(self._spec, name)

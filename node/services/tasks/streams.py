@@ -435,7 +435,10 @@ def _split_run(reader: TaskReader, run: Run) -> Iterator[tuple[str, StreamRun]]:
         publish = facts.ended.get(make_publish_key(stream.name))
         total = totals[stream.name]
         is_published = publish is not None and publish.state == "succeeded"
-        yield stream.name, StreamRun(run, load, stream.generation, is_published, total.written, [*total.schema_changes])
+        yield (
+            stream.name,
+            StreamRun(run, load, stream.generation, is_published, total.written, list(total.schema_changes)),
+        )
 
 
 def _add_history(reader: TaskReader, detail: StreamDetail, runs: list[StreamRun]) -> None:

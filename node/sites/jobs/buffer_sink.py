@@ -158,7 +158,7 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
         await self._commit_entry(replace(self._pending, to=state))
 
     async def _commit_entry(self, commit: calls.BufferCommit) -> None:
-        commit = replace(commit, expected=self._stored.position, mask_keys=[*self._facts.mask_keys.values()])
+        commit = replace(commit, expected=self._stored.position, mask_keys=list(self._facts.mask_keys.values()))
         call = calls.AppendBuffer(self._shard, self._entry, self._offset, bytes(self._frames), commit)
         answer = await self._call_node(call)
         self._begin_entry()

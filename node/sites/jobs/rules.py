@@ -69,10 +69,10 @@ def _is_flat_kind(kind: str) -> bool:
 
 def _matches_key(named: Sequence[str] | None, sent: Sequence[str]) -> bool:
     """Check the key of a site against that of the task, in which `_site` may also name a column of the source."""
-    stored = {*add_site_to_key(sent)}
+    stored = set(add_site_to_key(sent))
     if named and SITE in named and SOURCE_SITE not in named:
         stored.discard(SOURCE_SITE)
-    return not named or stored == {*add_site_to_key(named)}
+    return not named or stored == set(add_site_to_key(named))
 
 
 def _build_refusal(reason: str) -> Permanent:

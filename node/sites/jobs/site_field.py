@@ -30,7 +30,7 @@ def free_site_field(batch: Batch, plugins: JobPlugins) -> Batch:
     is_misnamed = any(rename_reserved_field(name, key) != names[name] for key in keys for name in names.keys() & key)
     is_bound = plugins.facts.captures_changes and SITE in batch.schema.key  # each table of a mirror has its own key
     if is_misnamed or (plugins.facts.names_site_in_key(batch.stream) and not is_bound):
-        name = [*names][-1]
+        name = list(names)[-1]
         raise Permanent(
             f"the source has a field {name}, which the key cannot tell from the name of the site; add the transform "
             f'`fields` with rename = {{ "{name}" = "source_site" }}',

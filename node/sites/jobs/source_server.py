@@ -123,7 +123,7 @@ class SourceServer:
         )
         return calls.SourceDescription(
             run=run,
-            ignored=[*rows.ignored],
+            ignored=list(rows.ignored),
             unread_columns=await rows.list_unread_columns(),
             filters_by_time=rows.filters_by_time,
             seeks=rows.seeks,

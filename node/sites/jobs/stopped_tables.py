@@ -39,8 +39,8 @@ class TableGate:
             for index, (name, table) in enumerate(tables)
         }
         """The stopped tables after the batches so far."""
-        self._committed = {*self.tables}
-        self._faults = {*faults}
+        self._committed = set(self.tables)
+        self._faults = set(faults)
 
     def admit_batch(self, batch: Batch) -> bool:
         """Check whether a batch is to be written, and note the loads that it begins or ends."""
@@ -63,5 +63,5 @@ class TableGate:
         return name in self._committed
 
     def mark_committed(self) -> None:
-        self._committed = {*self.tables}
+        self._committed = set(self.tables)
         self._faults = set()

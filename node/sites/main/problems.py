@@ -88,7 +88,7 @@ def group_task_problems(sites: Iterable[Site], entries: Iterable[SiteTaskEntry])
     for entry in entries:
         by_status = names.get(entry.id, {})
         texts = {
-            status: f"{status}: {abbreviate_names([*group])}"
+            status: f"{status}: {abbreviate_names(list(group))}"
             for status, group in by_status.items()
             if status != "online"
         }

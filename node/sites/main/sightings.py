@@ -205,7 +205,7 @@ class Sightings:
         """Fetch what the other live nodes know. A node that does not answer is left out."""
         core = self._host.core
         self._urls[core.me] = await self._open_port()
-        for node in [*self._urls]:
+        for node in list(self._urls):
             if node != core.me and ((entry := self._host.roster.get_entry(node)) is None or entry.revoked):
                 del self._urls[node]
         await asyncio.gather(*map(self._fetch_from_node, core.ownership.get_live_nodes() - {core.me}))

@@ -146,7 +146,7 @@ def _describe_task(
     task.dead_letters = report.dead_letters
     task.error = insert_name("; ".join(filter(None, (report.error, backlog.error, *report.stopped))), site.name) or None
     task.blocked = backlog.blocked or report.state == "refused"
-    task.warnings = [*report.warnings]
+    task.warnings = list(report.warnings)
     if backlog.current_at is not None:
         task.data_age = round(max(0.0, site_now - backlog.current_at) + (report.lag or 0), 3)
     if backlog.notice and site_now - (backlog.notice_at or site_now) < WARNING_LIFE:

@@ -256,7 +256,7 @@ class UpstreamAgent:
             tasks=reports,
         )
         is_newly_full = self._report.buffer_full_at is not None and before.buffer_full_at is None
-        if is_newly_full or [*map(_summarize_report, reports)] != [*map(_summarize_report, before.tasks)]:
+        if is_newly_full or list(map(_summarize_report, reports)) != list(map(_summarize_report, before.tasks)):
             self._sync_due.set()
 
     async def _ask_sources_forever(self) -> None:
@@ -267,7 +267,7 @@ class UpstreamAgent:
             await asyncio.sleep(ROUND_INTERVAL)
             with contextlib.suppress(Refused, OSError):  # it is tried again
                 await self._tasks.release_sources()
-                for task_id in [*self._log_risks]:
+                for task_id in list(self._log_risks):
                     is_due = read_boottime() - measured_at.get(task_id, -math.inf) > RETENTION_INTERVAL
                     if is_due and (task := self._tasks.tasks.get(task_id)) and task.changes and not task.changes.slot:
                         measured_at[task_id] = read_boottime()
@@ -311,7 +311,7 @@ class UpstreamAgent:
             if state.invitation is not None:
                 await self._enroll(state.invitation)
             headers = build_site_headers(state.credential, self._instance)
-            report = msgspec.structs.replace(self._report, at=time.time(), warnings=[*self._list_shared_warnings()])
+            report = msgspec.structs.replace(self._report, at=time.time(), warnings=list(self._list_shared_warnings()))
             tasks = [assignment.task for assignment in state.assignments]
             request = SyncRequest(
                 report=report,

@@ -114,7 +114,7 @@ def _check_source(
     if "connection" not in source:
         options = decode_options(plugin.Options, extract_options(source))
         roots = {split_path(path)[0] for path in plugin.list_paths(options)}
-        yield from (_build_denial("/source/path", "root", root) for root in sorted(roots - {*policy.roots}))
+        yield from (_build_denial("/source/path", "root", root) for root in sorted(roots - set(policy.roots)))
         for root in sorted(roots.intersection(policy.roots) - context.roots.keys()):
             yield ProblemItem(
                 pointer="/source/path",

@@ -196,7 +196,9 @@ class Buffer:
 
     @property
     def used_bytes(self) -> int:
-        return sum(log.size for log in [*self.logs.values()]) + sum(size for _, size in [*self._uncommitted.values()])
+        return sum(log.size for log in list(self.logs.values())) + sum(
+            size for _, size in list(self._uncommitted.values())
+        )
 
     def _encode(self, value: object) -> bytes:
         return self._cipher.encrypt(msgspec.msgpack.encode(value))
@@ -289,7 +291,7 @@ class Buffer:
             return
         if before is not None:
             self._db.execute("DELETE FROM positions WHERE task = ? AND stream = ? AND run = ?", (*key, before.name))
-        for log_key, shard in [*self._uncommitted]:
+        for log_key, shard in list(self._uncommitted):
             if log_key == key:
                 self._discard_uncommitted(key, shard)
         log.run, log.replay = (log.run, new) if is_replay else (new, log.replay)
@@ -531,7 +533,7 @@ class Buffer:
         with self._db:
             for _ in self._iter_deleted_entries(key, replace(self.logs[key])):
                 pass
-            for log_key, shard in [*self._uncommitted]:
+            for log_key, shard in list(self._uncommitted):
                 if log_key == key:
                     self._discard_uncommitted(key, shard)
             self._db.execute("DELETE FROM positions WHERE task = ? AND stream = ?", key)
@@ -554,9 +556,9 @@ def _build_entry(run: LocalRun, kind: Literal["commit", "publish"]) -> Entry:
 def _add_mask_keys(log: Log, shard: BufferedShard, keys: list[UsedKey]) -> None:
     merged = {(used.table, used.secret): used for used in (*log.list_mask_keys(shard), *keys)}
     if log.is_staged(shard):
-        log.staged_keys = [*merged.values()]
+        log.staged_keys = list(merged.values())
     else:
-        log.mask_keys = [*merged.values()]
+        log.mask_keys = list(merged.values())
 
 
 def _replace_run(log: Log, run: LocalRun) -> bool:

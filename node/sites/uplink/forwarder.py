@@ -156,7 +156,7 @@ class Forwarder:
         if self._error:
             return {task: Backlog(error=self._error, code="buffer", blocked=True) for task in self._assignments}
         by_task: dict[str, list[tuple[str, Log, DeliveryFailed | None]]] = {}
-        for key, log in [*self._buffer.logs.items()] if self._buffer else ():
+        for key, log in list(self._buffer.logs.items()) if self._buffer else ():
             delivery = self._deliveries.get(key)
             by_task.setdefault(key[0], []).append((key[1], log, delivery.failure if delivery else None))
         backlogs = {task: _sum_logs(logs) for task, logs in by_task.items()}
@@ -169,7 +169,7 @@ class Forwarder:
         """Count the records of a task in the buffer. None: the buffer is not open."""
         if self._buffer is None:
             return None
-        return sum(log.records for key, log in [*self._buffer.logs.items()] if key[0] == task)
+        return sum(log.records for key, log in list(self._buffer.logs.items()) if key[0] == task)
 
     async def run(self, limit_bytes: int) -> None:
         """Open the buffer, and deliver it until cancelled."""
@@ -187,7 +187,7 @@ class Forwarder:
             async with asyncio.TaskGroup() as group:
                 while True:
                     self._has_new_log.clear()
-                    for key in {*buffer.logs} - self._deliveries.keys():
+                    for key in set(buffer.logs) - self._deliveries.keys():
                         self._deliveries[key] = _Delivery(key)
                         group.create_task(self._deliver_forever(buffer, self._deliveries[key]))
                     await self._has_new_log.wait()

@@ -133,7 +133,7 @@ def describe_task(main_id: str, task: Task, error: ErrorEntry | None) -> TaskRep
         state=task.state,
         last_run=task.last_run or "",
         warnings=[*_describe_held_names(task), *_list_warnings(task)],
-        stopped=[*_describe_stopped_tables(task)],
+        stopped=list(_describe_stopped_tables(task)),
         held_back=len(task.run.held_back) if task.run else 0,
         dead_letters=task.dead_letters,
         lag=task.changes.lag_s if task.changes else None,

@@ -170,7 +170,7 @@ class AssignedTasks:
 
     async def release_sources(self) -> None:
         """Drop the replication slots of removed tasks. While a source is down, this is tried again for some days."""
-        for task in [*self._state.removed.values()]:
+        for task in list(self._state.removed.values()):
             if read_boottime() < self._released_at.get(task.id, -math.inf) + RELEASE_INTERVAL:
                 continue
             async with self._lock:  # a task that is assigned again has the same slot

@@ -260,7 +260,7 @@ class CsvSink(FileSink[CsvSinkOptions]):
         count = 16
         names = next(rows, [])
         while chunk := list(itertools.islice(rows, count)):
-            if {*map(len, chunk)} != {len(names)}:
+            if set(map(len, chunk)) != {len(names)}:
                 raise ValueError(f"a row does not have {len(names)} fields, as the header does")
             table = pa.table([pa.array(column, pa.string()) for column in zip(*chunk, strict=True)], names=names)
             count = max(1, min(4 * count, COPY_BYTES * len(chunk) // table.nbytes))

@@ -90,7 +90,7 @@ class LineReader(SegmentReader, ABC):
     def _locate_line(self, line: bytes) -> str:
         if self._line_numbers is None:
             self._line_numbers = {}
-            for number, text in reversed([*enumerate(self._parsed_text.split(self.line_end), 1)]):
+            for number, text in reversed(list(enumerate(self._parsed_text.split(self.line_end), 1))):
                 self._line_numbers.setdefault(text.removeprefix(BOM).strip(), []).append(number)
         numbers = self._line_numbers.get(line.removeprefix(BOM).strip())
         number = numbers.pop() if numbers else 1

@@ -52,7 +52,7 @@ class TextReader(LineReader):
         raw = split_lines(text, self.line_end)
         field = self.options.field
         try:
-            decoded = [*(map(bytes.decode, raw) if self.encoding == "utf-8" else map(str, raw, repeat(self.encoding)))]
+            decoded = list(map(bytes.decode, raw) if self.encoding == "utf-8" else map(str, raw, repeat(self.encoding)))
         except UnicodeDecodeError:
             decoded = [line for item in raw if (line := self._decode_line(item, chunk)) is not None]
         non_blank = filterfalse(str.isspace, decoded)

@@ -49,7 +49,7 @@ def list_published_names(location: FileLocation, manifest: StoredFile) -> tuple[
     with translate_read_errors(manifest.name), manifest.open() as file:
         content = file.read()
     try:
-        pages = [*walk_manifest(open_page, content)]
+        pages = list(walk_manifest(open_page, content))
         names = [f"{folder}{part['file']}" for parts in reversed(pages) for part in parts if part.get("file")]
         return names, json.loads(content)["complete"]
     except (ValueError, LookupError, TypeError, AttributeError):

@@ -124,10 +124,10 @@ class RecordSamples:
             for file_id, sample in self._superseded.items():
                 is_taken = file_id in samples or file_id in others
                 others.setdefault(f"{file_id}~" if is_taken else file_id, sample)
-        samples = dict(spread_evenly([*others.items()])) | samples
+        samples = dict(spread_evenly(list(others.items()))) | samples
         size = MAX_CHECKSUMS // max(sum(bool(sample.checksums) for sample in samples.values()), 1)
         entry = {file_id: _shrink_sample(sample, size) for file_id, sample in samples.items()}
-        return {} if entry == self._saved else {STATE_KEY: {file_id: [*sample] for file_id, sample in entry.items()}}
+        return {} if entry == self._saved else {STATE_KEY: {file_id: list(sample) for file_id, sample in entry.items()}}
 
     def _is_rotated(self, old_id: str) -> bool:
         """Any file seems to continue an empty one, so that counts only if a new file has taken its name."""

@@ -810,7 +810,7 @@ class FileSource(Source[FileOptionsT]):
         if request.all_sinks_upsert:
             return entries
         has_cursor = request.since is not None or request.range is not None
-        manifests = [*folders.find_replaced_results(unread, has_cursor=has_cursor)]
+        manifests = list(folders.find_replaced_results(unread, has_cursor=has_cursor))
         for manifest in manifests:
             self.context.warn(
                 f"{manifest}: files that were collected have been replaced, so their rows are collected again; to "

@@ -115,7 +115,7 @@ class RunPublisher:
     def _drop_replaced_parts(self, log: PublishLog, run: PublishedRun) -> None:
         """Remove the files that other runs have in the partitions of this one."""
         log.load_pages(self.folder.store, lambda archive: archive.files)
-        partitions = {*map(self._find_partition, run.parts)}
+        partitions = set(map(self._find_partition, run.parts))
         for other in log.list_visible_runs():
             if other is not run:
                 parts = {

@@ -98,7 +98,7 @@ def _fill_encoded_rows(
             return False
         from plugins.sql import arrow_pages
 
-        index = [*rows.columns].index(row_filter.field)
+        index = list(rows.columns).index(row_filter.field)
         cursors = arrow_pages.TableRows(arrow_pages.parse_text_rows(text, [index]))
         table = arrow_pages.build_table(cursors, [rows.columns[row_filter.field]])
         if table is None or not _accept_all_rows(batch, rows, page, row_filter, table):
@@ -134,7 +134,7 @@ def _build_table(rows: KeysetScan, page: RowPage, row_filter: RowFilter | None) 
         return None
     from plugins.sql import arrow_pages
 
-    return arrow_pages.build_table(page.rows, [*rows.columns.values()])
+    return arrow_pages.build_table(page.rows, list(rows.columns.values()))
 
 
 def _accept_all_rows(batch: Batch, rows: KeysetScan, page: RowPage, row_filter: RowFilter, table: "pa.Table") -> bool:

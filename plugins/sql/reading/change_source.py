@@ -141,9 +141,9 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
         if self.options.table:
             return [self.options.table]
         if self.options.schema == ALL_SCHEMAS:  # the log does not tell the user's rows from those of an extension
-            names = [*(await db.catalog.survey_tables(with_extensions=False)).tables]
+            names = list((await db.catalog.survey_tables(with_extensions=False)).tables)
         else:
-            names = [*await db.catalog.list_tables(self.options.schema)]
+            names = list(await db.catalog.list_tables(self.options.schema))
         own = set[str]()
         if self._task:
             with contextlib.suppress(Permanent):  # the state tables belong to another user
@@ -162,7 +162,7 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
 
     async def list_all_streams(self) -> list[str]:
         async with self.borrow_connection() as db:
-            return [*await db.catalog.list_tables(self.options.schema)]
+            return list(await db.catalog.list_tables(self.options.schema))
 
     async def list_unreadable_tables(self) -> dict[str, str]:
         reasons = (await self._survey_tables()).explain_unreadable_tables()
@@ -210,7 +210,7 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
             described = await self._get_relation(db, table)
             await has_irregular_key(db, described)  # refuses a key that cannot be sorted
             plans = await plan_shards(db, described, CollectRequest(task="", run="", hints={"shards": MAX_READERS}))
-        return [*map(list, itertools.pairwise([None, *(plan.end for plan in plans[:-1]), None]))]
+        return list(map(list, itertools.pairwise([None, *(plan.end for plan in plans[:-1]), None])))
 
     async def _get_relation(self, db: Database, table: str) -> Relation:
         if table not in self._relations:
@@ -314,7 +314,7 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
         if context.accepts_columns and len(page.rows) > scan.FIRST_ROWS:
             from plugins.sql import arrow_pages
 
-            if (table := arrow_pages.build_table(page.rows, [*rows.columns.values()])) is not None:
+            if (table := arrow_pages.build_table(page.rows, list(rows.columns.values()))) is not None:
                 return TablePage(Columns(table), schema, bytes=table.nbytes)
         records, rejected = rows.convert_page(page)
         return TablePage(records, schema, bytes=estimate_bytes(records), rejected=rejected)
@@ -346,4 +346,4 @@ def _require_free_names(described: Relation, names: Sequence[str] = CHANGE_FIELD
 
 
 def _format_key(key: Sequence[Any]) -> str:
-    return repr([*map(to_json_value, key)])
+    return repr(list(map(to_json_value, key)))

@@ -101,7 +101,7 @@ def _compute_horizon(blocking: Sequence[OpenTransaction], bound: Any, pending: P
     writers = [transaction.id for transaction, start in zip(blocking, starts, strict=True) if start is None]
     if not writers:
         return Horizon(min(limits), processes, None)
-    if pending is not None and {*pending.transactions} & {*writers}:
+    if pending is not None and set(pending.transactions) & set(writers):
         return Horizon(None, processes, pending)
     value = (
         None if pending is None else min([pending.value, *limits], key=lambda limit: ordering.to_sort_key(limit) or ())

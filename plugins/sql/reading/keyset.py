@@ -56,7 +56,7 @@ class Keyset:
         return SqlCondition(f"{key.expression} {self.db.null_test}")
 
     def _pair_with_keys(self, position: Position) -> list[tuple[SortKey, Any]]:
-        return [*zip(self.keys, position if isinstance(position, list) else [position], strict=False)]
+        return list(zip(self.keys, position if isinstance(position, list) else [position], strict=False))
 
     def _compare_position(self, position: Position, *, forward: bool, inclusive: bool) -> SqlCondition:
         """Write the comparison in the form for which the database uses an index.
@@ -67,12 +67,12 @@ class Keyset:
         signs = ["<" if key.descending == forward else ">" for key, _ in pairs]
         last_sign = signs[-1] + "=" * inclusive
         plain = all(value is not None and not (key.nullable or key.operators or key.collated) for key, value in pairs)
-        if len(pairs) > 1 and self.db.row_comparisons and plain and len({*signs}) == 1:
+        if len(pairs) > 1 and self.db.row_comparisons and plain and len(set(signs)) == 1:
             placeholders, values = zip(*(key.bind(value) for key, value in pairs), strict=True)
             columns = ", ".join(_format_operand(key) for key, _ in pairs)
             return SqlCondition(f"({columns}) {last_sign} ({', '.join(placeholders)})", values)
         condition = self._compare_column(pairs[-1][0], last_sign, pairs[-1][1])
-        for (key, value), sign in reversed([*zip(pairs[:-1], signs, strict=False)]):
+        for (key, value), sign in reversed(list(zip(pairs[:-1], signs, strict=False))):
             tied = join_and([self._compare_column(key, "=", value), condition])
             beyond = join_or([self._compare_column(key, sign, value), tied])
             condition = join_and([self._compare_column(key, f"{sign}=", value), beyond])

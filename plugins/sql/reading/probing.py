@@ -135,7 +135,7 @@ def _list_changed_fields(evidence: Sequence[_Evidence]) -> list[Field]:
 def _choose_type(declared: Type, values: Sequence[Any]) -> Type:
     """Return a type that holds all the values: the declared one if it does."""
     if declared in (types.DECIMAL, types.NULL) or not all(_fits_type(value, declared) for value in values):
-        classes = {*map(type, values)}
+        classes = set(map(type, values))
         return infer_type(values) if len(classes) == 1 or classes == {int, float} else types.TEXT
     has_zone = declared.kind == "datetime" and any(_ZONE.search(str(value)) for value in values)
     return Type("timestamp") if has_zone else declared

@@ -149,8 +149,8 @@ def build_relation(
     primary_key = described.key or next(iter(identifying), ())
     if db.rowid_column not in map(str.lower, described.columns):
         identifying.append((db.rowid_column,))
-    if not any({*columns} <= {*key} for columns in identifying):
-        key = [*dict.fromkeys([*key, *primary_key])]
+    if not any(set(columns) <= set(key) for columns in identifying):
+        key = list(dict.fromkeys([*key, *primary_key]))
     only = "ONLY " if described.inherited and not children else ""
     unique = bool(primary_key) and (not described.inherited or not children)
     relation = Relation(
@@ -167,7 +167,7 @@ def build_relation(
     if relation.keyless:
         return relation
     nullable = {column.name for column, sort in zip(relation.key, relation.order, strict=True) if sort.nullable}
-    not_null = nullable.isdisjoint(primary_key) or any({*columns} <= {*key} for columns in identifying)
+    not_null = nullable.isdisjoint(primary_key) or any(set(columns) <= set(key) for columns in identifying)
     return replace(relation, unique_with_nulls=unique and not_null)
 
 
@@ -175,7 +175,7 @@ def find_primary_key(table: TableSchema) -> tuple[str, ...]:
     """Return the primary key, or else the columns of a unique index without nulls. A rowid is not a column."""
     unique = [index.columns for index in (*table.indexes, *table.prefix_indexes) if index.unique and index.not_null]
     keys = (table.declared_key, table.key, *unique)
-    return next((key for key in keys if key and {*key} <= table.columns.keys()), ())
+    return next((key for key in keys if key and set(key) <= table.columns.keys()), ())
 
 
 async def has_null_key(db: Database, source: str, columns: Mapping[str, Column], key: Sequence[str]) -> bool:
@@ -209,7 +209,7 @@ def _suggest_name(name: str, known: Collection[str]) -> str:
 
 def _with_key_columns(db: Database, relation: Relation, key: Sequence[Column]) -> Relation:
     if key:
-        return replace(relation, key=key, order=[*map(db.reader.build_sort_key, key)])
+        return replace(relation, key=key, order=list(map(db.reader.build_sort_key, key)))
     digest = db.reader.build_row_digest(relation.columns.values())
     order = replace(db.reader.build_sort_key(digest), expression=digest.select, nullable=False, untyped=False)
     return replace(relation, key=[digest], order=[order], keyless=True)

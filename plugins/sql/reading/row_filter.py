@@ -144,7 +144,7 @@ class RowFilter:
         if self._span.group is not None:
             return self._filter_group(self._span.group, records)
         verdicts = [self.should_collect_row(record[self.field]) for record in records]
-        kept = [*itertools.compress(records, verdicts)]
+        kept = list(itertools.compress(records, verdicts))
         null_cursor_rows = [record for record, verdict in zip(records, verdicts, strict=True) if verdict is None]
         if self._ranged:
             return FilterResult(
@@ -152,7 +152,7 @@ class RowFilter:
             )
         if self._sinks_deduplicate and (null_cursor_rows or self._span.horizon is not None):
             wanted = itertools.compress(records, (verdict is not False for verdict in verdicts))
-            return FilterResult([*wanted], max_cursor=self._find_max_cursor(kept))
+            return FilterResult(list(wanted), max_cursor=self._find_max_cursor(kept))
         if self._span.null_cursors_apart:
             return FilterResult(kept)
         remedy = "so later runs could not tell whether the row is new; give every sink a key to collect such rows"

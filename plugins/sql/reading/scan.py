@@ -103,7 +103,7 @@ class KeysetScan:
         self.is_dense = not where
         self._has_index = relation.is_ordered_by_primary_key and order == relation.order
         self.columns = relation.columns
-        columns = [*relation.columns.values()]
+        columns = list(relation.columns.values())
         self._names = [column.name for column in columns]
         self._converters = [(column.name, column.to_json) for column in columns if column.to_json is not None]
         self._large_columns = [index for index, column in enumerate(columns) if column.is_large]
@@ -187,9 +187,9 @@ class KeysetScan:
         read = self._stream_pages() if self._relation.keyless else self._read_pages(None, None, PAGE_ROWS)
         async with contextlib.aclosing(read) as pages:
             async for page in pages:
-                rows = [*map(_replace_row_surrogates, page.rows)] if page.has_invalid_text else page.rows
+                rows = list(map(_replace_row_surrogates, page.rows)) if page.has_invalid_text else page.rows
                 values = (record[column.name] for record in self._to_records(rows, page))
-                yield [*zip(values, map(self._get_position, page.rows), strict=True)]
+                yield list(zip(values, map(self._get_position, page.rows), strict=True))
 
     async def list_positions(self, limit: int) -> list[Position]:
         """Return the positions of the first `limit` rows."""
@@ -278,7 +278,7 @@ class KeysetScan:
     async def _fetch_positions(self, low: Position, end: Position, order: str) -> list[Position]:
         select = ", ".join(key.select for key in self._keyset.keys)
         page = await self._run_select(select, self._where_between(low, end), f"ORDER BY {order}")
-        return [*map(self._keyset.to_position, page.rows)]
+        return list(map(self._keyset.to_position, page.rows))
 
     async def _run_select(
         self,
@@ -304,7 +304,7 @@ class KeysetScan:
             return page or await self._db.fetch_page(statement, where.values, large_columns, limit)
 
     def _where_between(self, low: Position, end: Position) -> SqlCondition:
-        parts = [*self._where]
+        parts = list(self._where)
         if low is not None:
             parts.append(self._keyset.where_after(low))
         if end is not None:
@@ -339,13 +339,13 @@ class KeysetScan:
         return [row[index] if convert is None or row[index] is None else convert(row[index]) for row in rows]
 
     def _to_records(self, rows: Sequence[Row], page: RowPage) -> list[Record]:
-        records: list[Record] = [*map(dict, map(zip, repeat(self._names), rows))]  # a hidden column may follow
+        records: list[Record] = list(map(dict, map(zip, repeat(self._names), rows)))  # a hidden column may follow
         for name, convert in self._converters:
             for record in records:
                 if (value := record[name]) is not None:
                     record[name] = convert(value)
         if page.has_python_values and not self._relation.typed:
-            return [*map(to_json_value, records)]
+            return list(map(to_json_value, records))
         return records
 
     def _get_end(self, rows: Sequence[Row]) -> Position:

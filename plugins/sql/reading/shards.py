@@ -114,7 +114,7 @@ async def plan_incremental_shards(
         await find_boundary_rows(db, relation, request, rows, bound.max_time)
         if relation.keyless:
             for part in (rows.at_cursor, rows.at_bound, rows.null_cursor):
-                part.keys = [*map(_build_numbering(), part.keys)]
+                part.keys = list(map(_build_numbering(), part.keys))
         boundary = plan_boundary(since, rows, last_state)
     span = ShardSpan(
         by="odd" if bound.value is None else "key",
@@ -222,7 +222,7 @@ def prepare_scan(
 def _build_group_filter(relation: Relation, column: Column, group: KeyGroup) -> Callable[[Position, Row], bool]:
     is_member = group.build_key_filter()
     number_row = _build_numbering()
-    index = [*relation.columns].index(column.name)
+    index = list(relation.columns).index(column.name)
 
     def is_in_group(key: Position, row: Row) -> bool:
         if group.low is not None and (value := row[index]) is not None:

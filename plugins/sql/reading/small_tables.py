@@ -203,7 +203,7 @@ class SmallTableReader:
             else:
                 highest[name] = await find_max_value(self.db, relation, planner.request, planner.since, max_time)
         if native:
-            highest |= zip(native, await find_native_maxima(self.db, [*native.values()], max_time), strict=True)
+            highest |= zip(native, await find_native_maxima(self.db, list(native.values()), max_time), strict=True)
         return highest
 
     async def _read_group(self, tables: Mapping[str, _Table]) -> dict[str, SmallStream]:
@@ -211,7 +211,7 @@ class SmallTableReader:
         self._bytes = 0
         streams = dict[str, SmallStream]()
         while self._untried and self._bytes < MAX_GROUP_BYTES:
-            names = [name for name in self._untried if name in self._snapshots] or [*self._untried]
+            names = [name for name in self._untried if name in self._snapshots] or list(self._untried)
             streams |= await _skip_faulty_tables(functools.partial(self._read_tables, tables), names)
         return {name: streams[name] for name in tables if name in streams}
 
@@ -229,7 +229,7 @@ class SmallTableReader:
                 self._bytes += stream.batch.bytes
                 if self._bytes >= MAX_GROUP_BYTES:
                     break
-        changed = await self._find_changed_tables([*streams])
+        changed = await self._find_changed_tables(list(streams))
         return {name: stream for name, stream in streams.items() if name not in changed}
 
     @contextlib.asynccontextmanager
@@ -270,7 +270,7 @@ class SmallTableReader:
             table.changed,
             source_state=table.planner.source_state if table.planner else {},
             highest_cursor=table.highest_cursor,
-            planned_columns=[*table.relation.columns],
+            planned_columns=list(table.relation.columns),
             unique_keys=table.relation.unique_keys,
         )
 

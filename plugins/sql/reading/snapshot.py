@@ -112,7 +112,7 @@ class Holder:
 
     async def _is_lock_awaited(self, context: PluginContext) -> bool:
         async with await connect_database(context, pooled=context.options.query is None) as other:
-            return await other.reader.is_lock_awaited([*self._locked])
+            return await other.reader.is_lock_awaited(list(self._locked))
 
     def on_close(self, callback: Callable[[], None]) -> None:
         assert self._watcher is not None

@@ -123,7 +123,7 @@ class SqlSourceOptions(SqlTableOptions):
 
     @property
     def key_columns(self) -> list[str]:
-        return [self.key] if isinstance(self.key, str) and self.key else [*self.key]
+        return [self.key] if isinstance(self.key, str) and self.key else list(self.key)
 
     @property
     def is_whole_schema(self) -> bool:
@@ -244,7 +244,7 @@ class SqlSource(
         return self._survey.tables
 
     async def list_all_streams(self) -> list[str]:
-        return [*await self._list_tables_and_views()]
+        return list(await self._list_tables_and_views())
 
     async def list_unreadable_tables(self) -> dict[str, str]:
         options = self.options
@@ -270,7 +270,7 @@ class SqlSource(
         options = self.options
         if options.query is not None:
             (query,) = await self._describe_relations()
-            return Definitions({"": [*query.schema.fields]})
+            return Definitions({"": list(query.schema.fields)})
         db = await self._ensure_connected()
         return await read_selected_definitions(db, options.schema, options.table, options.excludes_table)
 
@@ -339,7 +339,7 @@ class SqlSource(
             flags = INDEX_ORDER * index_order
             flags += NULL_KEY * await has_null_key(db, table.source, table.columns, table.primary_key)
             adapted = table.adapt_order(irregular=irregular, index_order=index_order)
-            columns = hash_columns([*table.columns]) if request.mode == "full" else ""
+            columns = hash_columns(list(table.columns)) if request.mode == "full" else ""
             label = f"-{_make_table_label(table.name)}" if combined else ""
             if planner and bound:
                 shards: Sequence[ShardPlan] = await planner.plan_shards(adapted, bound)
@@ -375,7 +375,7 @@ class SqlSource(
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         flags = context.shard.key.partition("-")[0]
         table = await self._describe_shard_relation(context)
-        require_planned_columns(context.shard, table.name, [*table.columns])
+        require_planned_columns(context.shard, table.name, list(table.columns))
         self.unique_keys = table.unique_keys
         table = table.adapt_order(irregular=IRREGULAR in flags, index_order=INDEX_ORDER in flags)
         table = msgspec.structs.replace(table, primary_key=()) if NULL_KEY in flags else table

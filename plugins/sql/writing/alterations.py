@@ -28,7 +28,7 @@ class TableEditor(SinkPart):
         await self.ownership.refresh_claims(name)
         columns = await self.schemas.describe_columns(name)
         own = columns.keys() - await self.ownership.find_fixed_columns(name)
-        remaining = columns.keys() - {*map(fold_case, alteration.dropped)}
+        remaining = columns.keys() - set(map(fold_case, alteration.dropped))
         new = [*alteration.renamed.values(), *alteration.filled]
         self.schemas.check_column_names(name, [field.name for field in alteration.schema.fields])
         if not await self.ownership.is_own_table(name):

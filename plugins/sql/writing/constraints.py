@@ -80,10 +80,10 @@ async def plan_staging_check(
         key for key in keys if key.parent != key.child and not key.is_partial and not await is_filled(key.parent)
     ]
     indexes = [index.columns for index in table.indexes if index.unique and all(index.columns)]
-    unique = [names for names in dict.fromkeys([table.key, *indexes]) if appends and names and {*names} <= columns]
+    unique = [names for names in dict.fromkeys([table.key, *indexes]) if appends and names and set(names) <= columns]
     trial = appends and (rules.has_triggers or rules.unique_indexes > len(indexes) + table.has_rowid_key)
     trial = trial and checkable == keys
-    checkable = [key for key in checkable if {*key.columns} <= columns]
+    checkable = [key for key in checkable if set(key.columns) <= columns]
     if not (checkable or unique or trial):
         return None
     return StagingCheck(

@@ -31,7 +31,7 @@ async def inspect_tables(
             states = {name: state for (_, name), state in stored.items() if not state.is_shared(name)}
         else:
             states = {name: StoredTarget() for name in names}
-        existing = await db.catalog.describe_tables(schema, [*states])
+        existing = await db.catalog.describe_tables(schema, list(states))
         contents = {name: SinkContent(history=states[name].history) for name in states.keys() - existing.keys()}
         plain = [name for name, table in existing.items() if not (table.inherited or table.user_rows)]
         wanted = {}

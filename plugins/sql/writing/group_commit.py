@@ -80,7 +80,7 @@ def decide_write(commit: RunCommit, state: StoredTarget, columns: Collection[str
         return WriteKind.ADD
     is_published = state.published is not None and (name, TableClaim.PUBLISHED) in state.claims
     shared = state.claims.get((name, TableClaim.CREATED), set()) if scope else set()
-    is_own = is_published and {*columns} - shared <= state.claims.get((name, TableClaim.WROTE), set())
+    is_own = is_published and set(columns) - shared <= state.claims.get((name, TableClaim.WROTE), set())
     return WriteKind.REPLACE if (is_own or not rows) and not state.is_shared(name) else None
 
 
@@ -191,7 +191,7 @@ class _Load:
         self.commits = [commit]
         self.state = state
         self.kind = kind
-        self.claims = {claim: {*fields} for claim, fields in state.claims.items()}
+        self.claims = {claim: set(fields) for claim, fields in state.claims.items()}
         self.writes: list[TableWrite] = []
         self.schemas = _KnownTable(group.db, commit.plugin, declarations=group.declarations)
         parts = (group.db, StateTables(group.db, group.place, task, self.name, scope=commit.plugin.scope), self.schemas)
@@ -225,7 +225,7 @@ class _Load:
         for batch in (batch for commit in self.commits for batch in commit.batches):
             if self.schemas.scope:
                 check_scope_batch(self.schemas.scope, batch)
-            pending.add_batch(replace(batch, records=[*batch.records]) if self.kind is WriteKind.JOIN else batch)
+            pending.add_batch(replace(batch, records=list(batch.records)) if self.kind is WriteKind.JOIN else batch)
         for batch in pending.batches:
             self.writer.validate_batch(batch)
         with contextlib.suppress(_TableMissing):
@@ -303,7 +303,7 @@ class GroupCommit:
                 if not (table and (state.has_other_writer or has_scopes)):
                     occupied.add(name)
         await self._describe_rules([load for load in loads.values() if load.schemas.table])
-        return [*loads.values()], later
+        return list(loads.values()), later
 
     async def _count_parts(self, parts: Collection[_Part]) -> dict[_Part, int]:
         names = sorted({name for name, _ in parts})
@@ -317,7 +317,7 @@ class GroupCommit:
         catalog = self.db.catalog
         unknown = sorted({load.name for load in loads} - self._created)
         replaces = any(load.kind is WriteKind.REPLACE for load in loads)
-        special = {*unknown} - await catalog.find_plain_tables(self.schema, unknown, incoming=replaces)
+        special = set(unknown) - await catalog.find_plain_tables(self.schema, unknown, incoming=replaces)
         for load in loads:
             load.schemas.is_plain = load.name not in special
         keyed = {
@@ -326,7 +326,7 @@ class GroupCommit:
             if load.writer.on_delete != "keep"
         }
         if keyed:
-            tables = await catalog.describe_tables(self.schema, sorted({*keyed.values()}))
+            tables = await catalog.describe_tables(self.schema, sorted(set(keyed.values())))
             for load, name in keyed.items():
                 load.schemas.key_table = tables.get(name)
 
@@ -369,7 +369,7 @@ class GroupCommit:
         for load in loads:
             if all(parent in kept or parent in self.stored for parent in load.commits[0].after):
                 kept[load.commits[0]] = load
-        return [*kept.values()]
+        return list(kept.values())
 
     async def _create_tables(self, loads: Sequence[_Load]) -> bool:
         """Create the missing tables. Returns False if that has ended the transaction."""
@@ -392,7 +392,7 @@ class GroupCommit:
                 await db.execute(wanted.build_create_table(name, wanted.columns, wanted.key, if_missing=False))
                 self._created.add(name)
         if db.transactional_ddl:
-            tables = await db.catalog.describe_tables(self.schema, [*missing])
+            tables = await db.catalog.describe_tables(self.schema, list(missing))
             for name, load in missing.items():
                 load.schemas.table = tables[name]
                 await load.prepare_writes()
@@ -411,10 +411,10 @@ class GroupCommit:
             for load in filled
             if not load.schemas.is_plain
         }
-        while key := await find_blocking_key(db, [*deletions.values()]):  # such a table must be updated in place
+        while key := await find_blocking_key(db, list(deletions.values())):  # such a table must be updated in place
             loads = self._drop_orphans(load for load in loads if load.schemas.quote_table(load.name) != key.parent)
             deletions = {load: deletion for load, deletion in deletions.items() if load in loads}
-        await delete_together(db, [*deletions.values()])
+        await delete_together(db, list(deletions.values()))
         async with db.queue_statements():
             await db.writer.make_constraints_immediate()
             for load in loads:

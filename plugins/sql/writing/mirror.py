@@ -347,11 +347,11 @@ class Mirror(SinkPart):
         for name, load in self._steps if len(targets) > 1 else ():
             if not load and name not in self._parents and await self.schemas.describe_table(name):
                 self._parents[name] = [key.parent for key in await self.schemas.find_foreign_keys(name, incoming=False)]
-        graph = {quoted: {*self._parents.get(target.name, ())} - {quoted} for quoted, target in targets.items()}
+        graph = {quoted: set(self._parents.get(target.name, ())) - {quoted} for quoted, target in targets.items()}
         try:
             return [targets[quoted] for quoted in graphlib.TopologicalSorter(graph).static_order() if quoted in targets]
         except graphlib.CycleError:
-            return [*targets.values()]
+            return list(targets.values())
 
     async def _begin_transaction(self, expected: Position) -> None:
         self._transaction = contextlib.AsyncExitStack()
@@ -380,7 +380,7 @@ class Mirror(SinkPart):
     async def _commit_transaction(self, to: Checkpoint, transfers: Sequence[tuple[RowTransfer, list[str]]]) -> None:
         stale = dict[str, list[str]]()
         for transfer, names in transfers:
-            loaded = {name: {*await self.schemas.describe_columns(self._name_staging(name))} for name in names}
+            loaded = {name: set(await self.schemas.describe_columns(self._name_staging(name))) for name in names}
             await self._swap_tables(transfer, names)
             for name in names if transfer.starts_over else ():
                 stale[name] = await self._list_stale_columns(name, loaded[name])
@@ -429,7 +429,7 @@ class Mirror(SinkPart):
             elif any(id(record) in refused for record in step.records):
                 step.records = [record for record in step.records if id(record) not in refused]
         self._held -= len(refused)
-        return RecordsRefused([*refused.values()])
+        return RecordsRefused(list(refused.values()))
 
     # ---- alterations
 
@@ -507,7 +507,7 @@ class Mirror(SinkPart):
         if transfer.starts_over:
             swapped = await transfer.swap_tables(replaces=True, whole=True)
             await self._protect_added_values(transfer, names)
-            moves = await transfer.plan_replacements(sorted({*names} - swapped), self._shards, first=False, keys=keys)
+            moves = await transfer.plan_replacements(sorted(set(names) - swapped), self._shards, first=False, keys=keys)
             for warning in await move_past_triggers(mover, moves):
                 self.schemas.context.warn(warning)
             await transfer.add_missing_keys()

@@ -99,7 +99,7 @@ class RowMover:
             stored = {name: f"{table}.{db.quote_name(name)}" for name in staged}
             conditions = [f"{stored[name]} = {staged[name]}" for name in key]
             conditions.append(
-                db.writer.build_row_difference([stored[name] for name in values], [*values.values()]) or "1 = 1"
+                db.writer.build_row_difference([stored[name] for name in values], list(values.values())) or "1 = 1"
             )
             other = f"{self.schemas.quote_table(move.staging)} AS staged"
             assignments = {db.quote_name(name): value for name, value in values.items()}
@@ -130,10 +130,10 @@ class RowMover:
                 if steps[later] != steps[earlier]:
                     sorter.add(steps[later], steps[earlier])
             try:
-                return [*sorter.static_order()]
+                return list(sorter.static_order())
             except graphlib.CycleError as error:
                 cycle = tuple(move for step in error.args[1][1:] for move in step)
-            if within := [write for write in writes if {*write} <= {*cycle}]:  # a foreign key outranks a trigger
+            if within := [write for write in writes if set(write) <= set(cycle)]:  # a foreign key outranks a trigger
                 writes.remove(within[0])
             else:
                 steps |= dict.fromkeys(cycle, cycle)
@@ -196,7 +196,7 @@ class RowMover:
         """Choose a unique key that the task writes."""
         table = await self.schemas.describe_table(move.name)
         assert table is not None
-        return next((names for names in self.schemas.list_unique_keys(table) if {*names} <= {*move.columns}), ())
+        return next((names for names in self.schemas.list_unique_keys(table) if set(names) <= set(move.columns)), ())
 
     def _build_deletion(self, move: TableMove, key: Sequence[str]) -> Deletion:
         """Select the rows that no staged row updates by this key."""
@@ -209,7 +209,7 @@ class RowMover:
             return Deletion(table, keys, replaced)
         same = []
         referenced = {column for foreign_key in keys for column in foreign_key.referenced}
-        for name in sorted({*key, *referenced} & {*move.columns}):
+        for name in sorted({*key, *referenced} & set(move.columns)):
             pair = (f"staged.{move.columns[name].quoted}", f"{table}.{self.db.quote_name(name)}")
             same.append(" = ".join(pair))
             if move.columns[name].kind == "text":
@@ -224,13 +224,13 @@ class RowMover:
             (move, key) for move in moves for key in await self.schemas.find_foreign_keys(move.name, incoming=False)
         ]
         recursive = any(key.parent == key.child for _, key in keys)
-        checkable = all({*key.columns} <= {*move.columns} for move, key in keys)
+        checkable = all(set(key.columns) <= set(move.columns) for move, key in keys)
         suspends = len(moves) > 1 or (recursive and checkable) or (keys and not db.enforces_foreign_keys)
         async with db.writer.suspend_foreign_keys() if suspends else contextlib.nullcontext() as suspended:
             await self._execute_inserts(moves, inserts)
         for move, key in keys if suspended else ():
             stored = SqlCondition(f"FROM {key.child} AS staged WHERE 1 = 1")
-            await check_foreign_key(db, key, move.staged if {*key.columns} <= {*move.columns} else stored)
+            await check_foreign_key(db, key, move.staged if set(key.columns) <= set(move.columns) else stored)
 
     async def _execute_inserts(self, moves: Sequence[TableMove], inserts: Sequence[SqlCondition]) -> None:
         """Rows that are updated in place may exchange the values of a unique index; see `unique_values`."""
@@ -256,7 +256,7 @@ class RowMover:
         referenced = {name for key in incoming for name in key.referenced}  # ON UPDATE CASCADE would pass a NULL on
         same = [f"staged.{move.columns[name].quoted} = {table}.{db.quote_name(name)}" for name in move.key]
         only = await self.schemas.quote_only(move.name)
-        for name in await select_unique_columns(self.schemas, move.name, described, {*move.columns} - {*move.key}):
+        for name in await select_unique_columns(self.schemas, move.name, described, set(move.columns) - set(move.key)):
             column = described.columns[name]
             old = f"{table}.{column.quoted}"
             new = f"staged.{move.columns[name].quoted}"
@@ -306,7 +306,7 @@ async def select_unique_columns(
     The columns of a partial index or of an expression are unknown, so all count then.
     """
     rules = await schemas.read_write_rules(name)
-    keys = {key for key in schemas.list_unique_keys(table) if {*key} <= {*table.columns}} if table else set()
+    keys = {key for key in schemas.list_unique_keys(table) if set(key) <= set(table.columns)} if table else set()
     indexed = {column for key in keys for column in key}
     return [
         column

@@ -48,7 +48,7 @@ class NetChanges:
         rows = self.rows
         deleted = self.deleted
         key = self.schema.key
-        keys = [*map(operator.itemgetter(*key), records)] if key else range(self._count, self._count + len(records))
+        keys = list(map(operator.itemgetter(*key), records)) if key else range(self._count, self._count + len(records))
         hash(tuple(keys))
         self._count += len(records)
         for identity, record in zip(keys, records, strict=True):
@@ -133,7 +133,7 @@ class ChangeWriter(ShardWriter):
         """Return the statement that gives all rows these values. Call it outside of transactions."""
         stored = self._copy_batch(schema, []).schema
         fitted = await self._fit_batch(name, Batch("", [values], None, None, schema=stored), partial=True)
-        columns, [row] = await self._encode_fields(TableWrite(name, [values], fitted.values), [*values])
+        columns, [row] = await self._encode_fields(TableWrite(name, [values], fitted.values), list(values))
         assigned = build_assignments(self.db, columns, row)
         table = await self.schemas.quote_only(name)
         return SqlCondition(f"UPDATE {table} SET {assigned.text}", assigned.values)
@@ -141,8 +141,8 @@ class ChangeWriter(ShardWriter):
     async def prepare_changes(self, name: str, changes: NetChanges) -> list[TableWrite]:
         """Return the writes for changes, in their order. Call it outside of transactions."""
         schema = changes.schema
-        rows = [*changes.rows.values()]
-        deleted = [*changes.deleted.values()]
+        rows = list(changes.rows.values())
+        deleted = list(changes.deleted.values())
         if not self._key and self.on_delete != "delete":  # no row can be marked, so the deletes are kept as rows
             merged = changes.rows | changes.deleted
             return await self._prepare_rows(name, self._copy_batch(schema, [merged[index] for index in sorted(merged)]))
@@ -186,7 +186,7 @@ class ChangeWriter(ShardWriter):
                 records.table.drop_columns([name for name in dropped if name in records.table.column_names])
             )
         else:
-            copies = [*map(dict.copy, records)]
+            copies = list(map(dict.copy, records))
             for name in dropped:
                 for record in copies:
                     record.pop(name, None)
@@ -230,7 +230,7 @@ class ChangeWriter(ShardWriter):
         listed = ", ".join(column.quoted for column in stored.values())  # * would leave out an invisible key
         await self._create_scratch_table(MOVED_ROWS, f"{listed} FROM {table}")
         columns, keys = await self._encode_fields(write, self._key)
-        keys = [*dict.fromkeys(keys)]
+        keys = list(dict.fromkeys(keys))
         for chunk in chunk_by_count(keys, ROWS_PER_STATEMENT):
             where = db.writer.match_encoded_keys(columns, chunk)
             await db.execute(f"INSERT INTO {MOVED_ROWS} SELECT {listed} FROM {table} WHERE {where.text}", *where.values)
@@ -319,7 +319,7 @@ class ChangeWriter(ShardWriter):
         columns, rows = await self._encode_fields(write, [name for name in write.values if name not in CHANGE_FIELDS])
         for row in rows:
             if not await self.db.writer.delete_one_row(
-                self.schemas.quote_table(table), [*zip(columns, row, strict=True)]
+                self.schemas.quote_table(table), list(zip(columns, row, strict=True))
             ):
                 raise Permanent(f"table {write.name} has no row with the values of this deleted one", code="refused")
         await self.state.record_deletions(table, len(rows))
@@ -330,7 +330,7 @@ class ChangeWriter(ShardWriter):
         """Return the columns of some fields, and the encoded values of each row."""
         columns = await self._find_columns(self.get_table(write.name), fields)
         encoded = [self._encode_column(column, write.values[prefix + field]) for field, column in columns.items()]
-        return [*columns.values()], [*zip(*encoded, strict=True)]
+        return list(columns.values()), list(zip(*encoded, strict=True))
 
 
 def join_on_key(table: str, key: Sequence[Column], staged: Sequence[str]) -> str:

@@ -142,7 +142,7 @@ class TableOwnership(SinkPart):
 
     async def add_claim(self, name: str, claim: TableClaim, columns: Iterable[str] = ("",)) -> None:
         """Store a claim on a table, or on some of its columns. Needs a transaction."""
-        columns = sorted({*map(self.db.fold_case, columns)} - self.get_claimed_columns(name, claim))
+        columns = sorted(set(map(self.db.fold_case, columns)) - self.get_claimed_columns(name, claim))
         if columns:
             rows = ", ".join([f"({', '.join(PLACEHOLDER * len(_FIELDS))})"] * len(columns))
             insert = f"INSERT INTO {self.state.quoted_claims} ({', '.join(_FIELDS)}) VALUES {rows}"
@@ -239,7 +239,7 @@ class TableOwnership(SinkPart):
         self.schemas.check_column_names(name, fields)
         if table is None and not written:
             await self._refuse_twin_table(name)
-        missing = {*map(self.db.fold_case, fields)} - {*index_columns(self.db, table)}
+        missing = set(map(self.db.fold_case, fields)) - set(index_columns(self.db, table))
         if self._select_new_fields(name, fields) - missing:
             await self._protect_added_values(name, fields, appends=appends)
         async with self.db.transaction():
@@ -251,7 +251,7 @@ class TableOwnership(SinkPart):
         """Return the fields that the task has not written. A column that the scopes created may be new to this one."""
         known = self.get_claimed_columns(name, TableClaim.WROTE)
         created = set() if self.schemas.scope else self.get_claimed_columns(name, TableClaim.CREATED)
-        return {*map(self.db.fold_case, fields)} - known - created
+        return set(map(self.db.fold_case, fields)) - known - created
 
     async def _protect_added_values(self, name: str, fields: Collection[str], *, appends: bool) -> None:
         """Apply `check_added_values`. An append does not record whether a table of the user had rows before it."""
@@ -272,7 +272,7 @@ class TableOwnership(SinkPart):
         if filled := await self._select_filled_columns(name, columns if overwrites else manual):
             await self.refresh_claims(name)  # another shard may have begun to write them
             filled = [column for column in filled if self._select_new_fields(name, [column])]
-            defaulted = {*columns} - {*manual}
+            defaulted = set(columns) - set(manual)
             check_added_values(f"table {name}", filled, self.schemas.context.warn, is_own=is_own, defaulted=defaulted)
 
     async def _record_inherited_rows(self, name: str) -> None:

@@ -132,7 +132,7 @@ class SqlPublisher(SinkPart):
         If a newer run has begun, it has written some of these rows, so the sweep is left to that run.
         """
         run = self.run
-        if [*map(tuple, await self.state.select_rows(TARGETS, "run"))] == [(run.run,)]:
+        if list(map(tuple, await self.state.select_rows(TARGETS, "run"))) == [(run.run,)]:
             names = await self.state.list_tables()
             async with self.verifier.track_deletions(names):
                 await self.transfer.sweep_missing_rows(names, run, self.on_delete)
@@ -164,7 +164,7 @@ class SqlPublisher(SinkPart):
         some shards have no record, and with several sinks each may refuse other records.
         """
         rows = await self.state.select_rows(POSITIONS, "shard, records", run=self.run.run)
-        lost = sorted({*self.run.shards} - {shard for shard, _ in rows})
+        lost = sorted(set(self.run.shards) - {shard for shard, _ in rows})
         if lost and sum(records for _, records in rows) < self.run.records:
             raise Retryable(
                 f"{self.db.label}: rows that this run committed are missing (shard {lost[0]}); "

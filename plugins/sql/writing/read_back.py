@@ -100,8 +100,8 @@ class TableCopy(SinkPart):
     async def _find_key_columns(self) -> list[Column]:
         """Return the columns of the key; none if one of them is missing."""
         columns = await self.schemas.describe_columns(self.name)
-        names = [*map(self.db.fold_case, self.copy.key)]
-        return [columns[name] for name in names] if {*names} <= columns.keys() else []
+        names = list(map(self.db.fold_case, self.copy.key))
+        return [columns[name] for name in names] if set(names) <= columns.keys() else []
 
     # ---- reading
 
@@ -115,7 +115,7 @@ class TableCopy(SinkPart):
         is_paged = table.unique_with_nulls and not any(key.max_length for key in table.order)
         table = table.adapt_order(irregular=False, index_order=True)
         live = await self._select_live_rows()
-        columns = [*table.columns.values()]
+        columns = list(table.columns.values())
         for selected in await self._select_rows(selection):
             scan = (KeysetScan if is_paged else SnapshotScan)(self.db, table, table.order, [*live, selected])
             scan.is_dense = selection.keys is None

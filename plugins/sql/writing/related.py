@@ -29,7 +29,7 @@ async def find_references(db: Database, schemas: SchemaManager, names: Sequence[
     for group in split_tables(names):
         async with db.combine_statements():
             plain = await db.catalog.find_plain_tables(schemas.schema, group, incoming=False)
-            for name in await db.catalog.describe_tables(schemas.schema, sorted({*group} - plain)):
+            for name in await db.catalog.describe_tables(schemas.schema, sorted(set(group) - plain)):
                 references[name] = await _read_references(db, schemas, name)
     return references
 
@@ -72,8 +72,8 @@ class RelatedTables:
 
     async def _publish_separately(self, runs: Mapping[str, RunSummary]) -> set[str]:
         """Return the tables that were refused. New rows need their parents first, and deleted rows their children."""
-        refused = {*runs}
-        for name in (*runs, *reversed([*runs])):
+        refused = set(runs)
+        for name in (*runs, *reversed(list(runs))):
             if name in refused:
                 with contextlib.suppress(Permanent):
                     await self._publish_together({name: runs[name]}, keeps_rows=False)

@@ -197,7 +197,7 @@ class SchemaManager:
             child, parent = (other, self.quote_table(name)) if incoming else (self.quote_table(name), other)
             columns, referenced = zip(*parts, strict=True)
             keys.append(ForeignKey(child, columns, parent, referenced, partial))
-        return [*dict.fromkeys(keys)]
+        return list(dict.fromkeys(keys))
 
     async def change_table(
         self, name: str, table: TableSchema | None, columns: Sequence[Field], key: Sequence[str] = ()
@@ -331,7 +331,9 @@ class SchemaManager:
                 raise Retryable(
                     f"table {keyed_table}: another {self.scope.noun} has changed its key columns", code="conflict"
                 )
-        elif columns and not (follows and {*columns} == {*wanted, extra}):  # the task has started over with another key
+        elif columns and not (
+            follows and set(columns) == {*wanted, extra}
+        ):  # the task has started over with another key
             await self.drop_table(name)
         elif wider:
             await self.change_table(name, table, wider)
@@ -375,7 +377,7 @@ class SchemaManager:
     def build_create_table(
         self, name: str, columns: Sequence[Field], key: Sequence[str], *, if_missing: bool = True
     ) -> str:
-        parts = [*map(self._db.editor.format_column, columns)]
+        parts = list(map(self._db.editor.format_column, columns))
         parts += [f"PRIMARY KEY ({self._db.quote_columns(key)})"] if key else []
         create = "CREATE TABLE IF NOT EXISTS" if if_missing else "CREATE TABLE"
         return f"{create} {self.quote_table(name)} ({', '.join(parts)}){self._db.table_options}"
@@ -384,7 +386,7 @@ class SchemaManager:
         """Build the statement that creates the unique index of an upsert, if it is missing."""
         unique = [table.key, *(index.columns for index in table.indexes if index.unique)]
         fold_case = self._db.fold_case
-        if not key or any({*map(fold_case, columns)} == {*map(fold_case, key)} for columns in unique):
+        if not key or any(set(map(fold_case, columns)) == set(map(fold_case, key)) for columns in unique):
             return []
         digest = hashlib.blake2b("\0".join([name, *key]).encode(), digest_size=6).hexdigest()
         index = self._db.quote_name(f"collect_{digest}")
@@ -397,7 +399,7 @@ class SchemaManager:
     def check_column_names(self, table: str, fields: Collection[str]) -> None:
         """Raise Permanent if the database cannot tell two fields apart, or would truncate a name."""
         folded = {self._db.fold_case(name): name for name in sorted(fields)}
-        if twin := min({*fields} - {*folded.values()}, default=""):
+        if twin := min(set(fields) - set(folded.values()), default=""):
             raise Permanent(
                 f"the fields {twin!r} and {folded[self._db.fold_case(twin)]!r} differ only in upper and lower case; "
                 f"{self._db.name} cannot tell such columns apart, so rename one with the transform `fields`",

@@ -57,7 +57,9 @@ async def count_scopes(db: Database, table: str, scopes: Sequence[Scope]) -> lis
 
 def check_scope_key(scope: Scope, key: Sequence[str]) -> None:
     if key and (key[0] != scope.column or _find_invalid_name(scope, key) is not None):
-        raise Permanent(f"the key {[*key]!r:.200} must begin with {scope.column}, and name valid columns", code="key")
+        raise Permanent(
+            f"the key {list(key)!r:.200} must begin with {scope.column}, and name valid columns", code="key"
+        )
 
 
 def check_scope_batch(scope: Scope, batch: Batch) -> None:
@@ -70,7 +72,7 @@ def check_scope_batch(scope: Scope, batch: Batch) -> None:
     columns = records.table.column_names if isinstance(records, Columns) else ()
     if (name := _find_invalid_name(scope, [*batch.schema.index_fields(), *columns])) is not None:
         raise Permanent(_explain_invalid_name(scope, name), code="column")
-    names = {*columns} or set[str]().union(*records)
+    names = set(columns) or set[str]().union(*records)
     for record in records if PREVIOUS_KEY in names or _find_invalid_name(scope, names) is not None else ():
         previous = record.get(PREVIOUS_KEY)
         if (

@@ -395,7 +395,7 @@ class SqlSink(
             with contextlib.suppress(Permanent):  # the table concerned reports it
                 tables = await contents.inspect_tables(group[0].context, task, names, needs_fingerprint)
                 inspected |= zip(group, map(tables.get, names), strict=True)
-        return [*map(inspected.get, sinks)]
+        return list(map(inspected.get, sinks))
 
     async def publish(self, run: RunSummary) -> None:
         publisher = await self._create_publisher(run)

@@ -163,7 +163,7 @@ class StateTables:
             f"SELECT task, run FROM {self.quoted_names[TARGETS]} WHERE task <> {PLACEHOLDER} "
             f"AND target = {PLACEHOLDER} AND run = published AND task IN ({counted}) ORDER BY task{lock}"
         )
-        return {*map(tuple, await self._db.fetch_rows(statement, *self._scope.values(), self.target))}
+        return set(map(tuple, await self._db.fetch_rows(statement, *self._scope.values(), self.target)))
 
     async def remove_writer(self, task: str) -> None:
         for name in self.quoted_names.values():
@@ -262,4 +262,4 @@ class StateTables:
     def build_where(self, **fields: Any) -> tuple[str, list[Any]]:
         """Build a condition on columns that have these values."""
         fields = {**self._scope, **fields}
-        return " AND ".join(f"{name} = {PLACEHOLDER}" for name in fields), [*fields.values()]
+        return " AND ".join(f"{name} = {PLACEHOLDER}" for name in fields), list(fields.values())

@@ -34,7 +34,7 @@ async def plan_swap(
     if (table := await schemas.describe_table(name)) is not None:
         if not (replaces and await ownership.is_own_table(name)) or await ownership.is_table_shared(name):
             return False
-        same_key = not table.primary_key or {*table.primary_key} == {*key}
+        same_key = not table.primary_key or set(table.primary_key) == set(key)
         if not (starts_over or (same_key and await is_swappable(ownership, name))):
             return False
     async with db.transaction():

@@ -110,7 +110,7 @@ class StoredTargets:
         lock = f" ORDER BY 1, 2{self.db.for_update}" if locks else ""
         columns = "generation, run, published_generation, published, state_format"
         targets = await self._select_rows(TARGETS, columns, keys, lock)
-        known = [*targets]
+        known = list(targets)
         is_needed = " AND (position IS NOT NULL AND records > 0 OR run = '')"
         positions = await self._select_rows(POSITIONS, "run, published, high", known, is_needed)
         counts = await self._select_rows(COUNTS, "min_rows", known, lock)
@@ -138,7 +138,7 @@ class StoredTargets:
                     {(name, kind): {field for (field,) in rows} for kind, rows in group_rows(claims[key]).items()},
                     staging=[table for (table,) in staging[key]],
                     min_rows=counts[key][0][0] if counts[key] else None,
-                    has_other_writer=any({*tasks} != {task} for _, *tasks in writers[name]),
+                    has_other_writer=any(set(tasks) != {task} for _, *tasks in writers[name]),
                 )
         return states
 

@@ -151,7 +151,7 @@ class RowTransfer:
 
     async def _list_key_fields(self, name: str) -> list[str]:
         table = await self._schemas.describe_table(name)
-        return [*map(self._db.fold_case, table.primary_key)] if table else []
+        return list(map(self._db.fold_case, table.primary_key)) if table else []
 
     async def _plan_redefinition(self, name: str, staged: Sequence[Field]) -> None:
         """Note the types and the key that a table of the task's own must get, because the task starts over."""
@@ -159,7 +159,9 @@ class RowTransfer:
         new = {self._db.fold_case(column.name): column for column in staged}
         existing = await self._schemas.describe_columns(name)
         fixed = await self._ownership.find_fixed_columns(name)
-        key = None if await self._list_key_fields(name) == [*map(db.fold_case, self._keys[name])] else self._keys[name]
+        key = (
+            None if await self._list_key_fields(name) == list(map(db.fold_case, self._keys[name])) else self._keys[name]
+        )
         columns = [
             replace(column, name=old.name)
             for field, old in existing.items()
@@ -191,7 +193,7 @@ class RowTransfer:
         """
         db = self._db
         schemas = self._schemas
-        for name, change in [] if db.transactional_ddl else [*self._redefined.items()]:
+        for name, change in [] if db.transactional_ddl else list(self._redefined.items()):
             staging, columns = self._staged[name]
             references = [await schemas.find_foreign_keys(name, incoming=incoming) for incoming in (True, False)]
             if any(references) or await db.catalog.read_triggers(schemas.schema, name):
@@ -384,7 +386,7 @@ class RowTransfer:
         rules = await self._schemas.read_write_rules(name)
         own = self._ownership.get_claimed_columns(name, TableClaim.WROTE)
         own = own | self._ownership.get_claimed_columns(name, TableClaim.CREATED)
-        return any(self._db.fold_case(field) not in own for field in {*table.columns} - rules.generated)
+        return any(self._db.fold_case(field) not in own for field in set(table.columns) - rules.generated)
 
     async def _match_columns(self, name: str) -> Mapping[str, Column]:
         """Map the names of the table's columns to the staged columns that fill them."""

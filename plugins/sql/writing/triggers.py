@@ -36,7 +36,7 @@ async def move_past_triggers(mover: RowMover, moves: Sequence[TableMove]) -> lis
     triggers = {move.name: await db.catalog.read_triggers(schemas.schema, move.name) for move in moves}
     written = {name: find_written_tables("\n".join(code for _, code in rows)) for name, rows in triggers.items()}
     writers = {name: [other for other in written if strip_schema(name) in written[other]] for name in triggers}
-    triggered = {name: others for name in writers if (others := {*writers[name]} - {name})}
+    triggered = {name: others for name in writers if (others := set(writers[name]) - {name})}
     await mover.move_rows(moves, triggered)
     if not any(triggers.values()):
         return []
@@ -78,7 +78,7 @@ async def warn_of_assignments(db: Database, schemas: SchemaManager, name: str, f
     for trigger, code in await db.catalog.read_triggers(schemas.schema, name):
         assigned = find_assigned_columns(code)
         if strip_schema(name) in find_written_tables(code):  # as triggers of SQLite do, which cannot change NEW
-            assigned |= {*re.findall(r"""(?:\bset|,)\s*["`]?(\w+)["`]?\s*=""", code.lower())}
+            assigned |= set(re.findall(r"""(?:\bset|,)\s*["`]?(\w+)["`]?\s*=""", code.lower()))
         if columns := sorted(field for field in fields if field.lower() in assigned):
             schemas.context.warn(
                 f"the trigger {trigger} of table {name} sets {', '.join(columns)}, so the copy may differ from its "

@@ -138,7 +138,7 @@ class MirrorWriter(ChangeWriter):
                 await db.execute(f"INSERT INTO {_TAKEN_ROWS} SELECT {listed} FROM {table} WHERE {selected}")
                 await db.writer.delete_where({table: SqlCondition(selected)})
                 if assigned := {
-                    column.quoted: value for column, value in [*zip(columns, staged, strict=True)][len(key) :]
+                    column.quoted: value for column, value in list(zip(columns, staged, strict=True))[len(key) :]
                 }:
                     condition = join_on_key(_TAKEN_ROWS, key, staged)
                     await db.execute(db.writer.build_joined_update(_TAKEN_ROWS, STAGED_VALUES, condition, assigned))
@@ -154,7 +154,7 @@ def _list_spare_values(column: Column, new: Sequence[Any], start: int) -> list[A
     """Return a spare value for each of the `new` ones; none for other types. `start`: the first free number or day."""
     kind = column.value_type.kind
     if _is_numeric(column):
-        return [*range(start, start + len(new))]
+        return list(range(start, start + len(new)))
     if kind == "uuid":
         return [str(uuid.uuid4()) for _ in new]
     if kind == "text":  # it ends like the real value, which a check may demand

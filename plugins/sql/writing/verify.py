@@ -111,7 +111,7 @@ class SqlVerifier(SinkPart):
             positions = {row[0]: msgspec.json.decode(row[1]) for row in rows if row[0] in wanted and row[1]}
             if context.mode == "upsert" or not staged_counts:  # records with one key share a row: counts prove nothing
                 return positions
-            staging = [*map(self.schemas.quote_table, await self._list_written_tables(context.run))]
+            staging = list(map(self.schemas.quote_table, await self._list_written_tables(context.run)))
             staged = await self._count_staged_rows(staging)
             damaged = {shard for shard, count in staged_counts.items() if shard in positions and staged[shard] != count}
             for shard in sorted(damaged) if discard else ():

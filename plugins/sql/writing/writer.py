@@ -90,7 +90,7 @@ class PendingRecords(msgspec.Struct):
         elif last is not None and isinstance(last.records, list) and _is_same_kind(last, batch):
             last.records += batch.records
         else:
-            self.batches.append(replace(batch, records=[*batch.records]))
+            self.batches.append(replace(batch, records=list(batch.records)))
 
 
 def _is_same_kind(first: Batch, second: Batch) -> bool:
@@ -120,7 +120,7 @@ class TableWrite(msgspec.Struct, frozen=True):
     def select_rows(self, indexes: Sequence[int]) -> "TableWrite":
         """Return the same write with some of its rows."""
         values = {field: [column[index] for index in indexes] for field, column in self.values.items()}
-        records = self.records if isinstance(self.records, list) else [*self.records]
+        records = self.records if isinstance(self.records, list) else list(self.records)
         return replace(self, records=[records[index] for index in indexes], values=values)
 
 
@@ -192,7 +192,7 @@ class ShardWriter(SinkPart):
         if isinstance(records, Columns) and self._has_valid_columns(records.table):
             return int(records.table.nbytes)
         try:
-            text = to_json([*records])
+            text = to_json(list(records))
         except (TypeError, ValueError, OverflowError):
             text = b""
         names = set[str]().union(*records)
@@ -279,7 +279,7 @@ class ShardWriter(SinkPart):
         await self.open_destination(name)
         names = [field.name for field in schema.fields]
         typed = all(field.type != NULL or self.db.editor.choose_column(field).native for field in schema.fields)
-        if typed and {*self._key} <= {*names} and all(map(is_column_name, names)):
+        if typed and set(self._key) <= set(names) and all(map(is_column_name, names)):
             await self._fit_batch(name, Batch("", [], None, None, schema=schema))
 
     async def prepare_writes(self, name: str, pending: PendingRecords, *, columnar: bool = True) -> list[TableWrite]:
@@ -363,9 +363,9 @@ class ShardWriter(SinkPart):
     async def _match_rows(self, name: str, values: ColumnValues) -> list[SqlCondition]:
         """Return one condition for each statement that selects the stored rows with the keys of these rows."""
         key = await self._find_columns(self._destinations[name].table, self._key)
-        rows = [*zip(*(self._encode_column(column, values[field]) for field, column in key.items()), strict=True)]
+        rows = list(zip(*(self._encode_column(column, values[field]) for field, column in key.items()), strict=True))
         return [
-            self.db.writer.match_encoded_keys([*key.values()], rows[start : start + ROWS_PER_STATEMENT])
+            self.db.writer.match_encoded_keys(list(key.values()), rows[start : start + ROWS_PER_STATEMENT])
             for start in range(0, len(rows), ROWS_PER_STATEMENT)
         ]
 
@@ -416,7 +416,7 @@ class ShardWriter(SinkPart):
             return
         quoted = self.schemas.quote_table(key_table)
         update = f"UPDATE {quoted} SET {db.quote_name(RUN_COLUMN)} = '{OVERWRITTEN}'"
-        if columns.keys() != {*map(db.fold_case, self._key)}:
+        if columns.keys() != set(map(db.fold_case, self._key)):
             await db.execute(update)
             return
         for where in await self._match_rows(write.name, write.values):
@@ -439,8 +439,8 @@ class ShardWriter(SinkPart):
             return []
         table = self._destinations[name].table
         fitted = await self._fit_batch(name, batch, columnar=columnar)
-        names = fitted.table.column_names if fitted.table is not None else [*fitted.values]
-        names = [*batch.schema.index_fields()] if fitted.passes_through else names
+        names = fitted.table.column_names if fitted.table is not None else list(fitted.values)
+        names = list(batch.schema.index_fields()) if fitted.passes_through else names
         if (
             tracks_keys := bool(self._key)
             and self.on_delete != "keep"
@@ -456,11 +456,11 @@ class ShardWriter(SinkPart):
         write = TableWrite(name, batch.records, {}, tracks_keys=tracks_keys, columns=columns)
         optional = [field for field, column in fields.items() if column.name in rules.not_null & rules.defaulted]
         if fitted.passes_through:
-            if fields.keys() == {*names} and not tracks_keys:
+            if fields.keys() == set(names) and not tracks_keys:
                 return [replace(write, encoded_fields=names)]
             return await self._prepare_rows(name, decode_batch(batch), columnar=True)
         if fitted.table is not None:
-            if {*optional} <= {*names} and (rows := self._complete_table(fitted.table, fields)) is not None:
+            if set(optional) <= set(names) and (rows := self._complete_table(fitted.table, fields)) is not None:
                 return [replace(write, table=rows)]
             return await self._prepare_rows(name, batch)
         write = replace(
@@ -475,8 +475,8 @@ class ShardWriter(SinkPart):
 
         for field in fields.keys() - table.column_names:
             table = table.append_column(field, build_array([None] * len(table), fields[field].value_type))
-        table = table.select([*fields])
-        return table if self.db.writer.can_insert_table([*fields.values()], table) else None
+        table = table.select(list(fields))
+        return table if self.db.writer.can_insert_table(list(fields.values()), table) else None
 
     async def _fit_batch(
         self, name: str, batch: Batch, *, columnar: bool = False, partial: bool = False
@@ -489,7 +489,7 @@ class ShardWriter(SinkPart):
             self.schemas.assume_missing(name)
         given = list_batch_fields(replace(batch, schema=Schema()))
         extra = [Field(DELETED_AT, Type("timestamp"))] if self.on_delete == "soft_delete" else []
-        computed = {*map(self.db.fold_case, (await self.schemas.read_write_rules(name)).generated)}
+        computed = set(map(self.db.fold_case, (await self.schemas.read_write_rules(name)).generated))
         names = {*given, *(field.name for field in (*batch.schema.fields, *extra) if is_column_name(field.name))}
         written = [field for field in names if self.db.fold_case(field) not in computed]
         await self.ownership.claim_fields(name, written, appends=not (self._key or self.replaces))
@@ -497,7 +497,7 @@ class ShardWriter(SinkPart):
             await self._check_triggers(name, names)
         constrained = self.context.mode != "append" and not self.context.mixes_streams
         key = tuple(self.context.key or batch.schema.key) if constrained else tuple(self._key)
-        key = key if {*key} <= names else ()
+        key = key if set(key) <= names else ()
         if key and not self.context.key and not isinstance(records, Columns | EncodedRows):
             _refuse_null_keys(records, key)
         if constrained and known is not None and (self.schemas.scope or not self.starts_over):
@@ -568,7 +568,7 @@ class ShardWriter(SinkPart):
 
     async def _require_same_key(self, name: str, table: TableSchema, key: Sequence[str]) -> None:
         old = table.primary_key
-        differs = old and key and {*map(self.db.fold_case, old)} != {*map(self.db.fold_case, key)}
+        differs = old and key and set(map(self.db.fold_case, old)) != set(map(self.db.fold_case, key))
         if differs and await self.ownership.is_own_table(name) and not await self.ownership.is_table_shared(name):
             if self.schemas.scope:
                 raise build_scope_key_error(name, key, self.schemas.scope.noun)
@@ -603,7 +603,7 @@ class ShardWriter(SinkPart):
         rules = await self.schemas.read_write_rules(name)
         unwritten = self._find_unwritten_columns(name, table)
         if not (rules.has_triggers and (unwritten & rules.not_null) - rules.defaulted - rules.generated):
-            corrected = [column for column in {*table.columns} - unwritten if column.lower() in rules.assigned]
+            corrected = [column for column in set(table.columns) - unwritten if column.lower() in rules.assigned]
             await self.schemas.copy_table_definition(name, self._destinations[name].table, corrected)
 
     async def _choose_staging_check(self, table: str) -> None:
@@ -695,7 +695,7 @@ class ShardWriter(SinkPart):
             if write.table is None:
                 keys = replace(write, values={field: write.values[field] for field in self._key})
             else:
-                keys = replace(write, table=write.table.select([*self._key]))
+                keys = replace(write, table=write.table.select(list(self._key)))
             await self._insert_values(
                 name_key_table(self.ownership, write.name, self._key),
                 replace(keys, expects_new_keys=False),
@@ -750,7 +750,7 @@ class ShardWriter(SinkPart):
         for field, value in constants.items():
             rows = rows.append_column(field, pa.repeat(value, count))
         await self.db.writer.insert_table(
-            self.schemas.schema, table, [*columns.values()], rows.select([*columns]), on_conflict
+            self.schemas.schema, table, list(columns.values()), rows.select(list(columns)), on_conflict
         )
         return names
 
@@ -845,7 +845,7 @@ def _sort_changes(records: Sequence[Record], key: Sequence[str]) -> tuple[list[R
         deleted.pop(identity, None)
         (deleted if record.get(CHANGE) == "delete" else rows)[identity] = record
     earlier = [rows.pop(identity) for identity in deleted if identity in rows]
-    return earlier, [*deleted.values()], [*rows.values()]
+    return earlier, list(deleted.values()), list(rows.values())
 
 
 def _split_write_by_fields(write: TableWrite, optional: Sequence[str]) -> list[TableWrite]:
@@ -871,7 +871,9 @@ def _refuse_null_keys(records: Sequence[Record], key: Sequence[str]) -> None:
 
 def _keep_last_record_per_key(write: TableWrite, key: Sequence[str]) -> TableWrite:
     """Keep the last record of each key. They are sorted, so two shards lock rows in the same order."""
-    identities = write.values[key[0]] if len(key) == 1 else [*zip(*(write.values[field] for field in key), strict=True)]
+    identities = (
+        write.values[key[0]] if len(key) == 1 else list(zip(*(write.values[field] for field in key), strict=True))
+    )
     with contextlib.suppress(TypeError, ArithmeticError):
         if all(map(operator.lt, identities, identities[1:])):  # as most sources give them
             return write

@@ -234,7 +234,7 @@ def _list_operands(node: Node) -> list[Node]:
         case "BETWEEN":
             return [node["input"], node["lower"], node["upper"]]
         case "OPERATOR" if node["type"] in ("COMPARE_IN", "COMPARE_NOT_IN", "OPERATOR_COALESCE"):
-            return [*node["children"]]
+            return list(node["children"])
         case "FUNCTION" if node["function_name"] == "list_value":
             return list_arguments(node)
         case "CASE":

@@ -99,7 +99,7 @@ class Evaluator:
         if failed:
             return None
         fields = self._build_fields(self._list_types(query), columns)
-        return Results([*map(_convert_output, outputs, fields)], fields, {})
+        return Results(list(map(_convert_output, outputs, fields)), fields, {})
 
     def evaluate_rows(self, columns: Mapping[str, InputColumn], count: int) -> Results:
         """Evaluate `count` rows of lists. The values of an inferred field are in their JSON form."""
@@ -124,10 +124,10 @@ class Evaluator:
         if expected and all(column.expected_type != types.NULL for column in columns.values()):
             kinds = self._list_types(expected)
         else:
-            kinds = [*map(_choose_type, seen, outputs)]
+            kinds = list(map(_choose_type, seen, outputs))
         fields = self._build_fields(kinds, columns)
         if fields[0].inferred:
-            outputs = [[*map(to_json_value, values)] for values in outputs]
+            outputs = [list(map(to_json_value, values)) for values in outputs]
         return Results(outputs, fields, errors)
 
     def find_json_keys(self, results: Results) -> dict[str, set[str]]:

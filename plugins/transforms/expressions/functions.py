@@ -57,7 +57,7 @@ def check_function(name: str) -> None:
     if kinds:
         remedy = "use only the row's columns, constants and now()"
         raise InvalidExpression(f"calls {name}(), whose result does not depend on the row alone", remedy)
-    nearest = find_nearest_name(name, [*catalogue])
+    nearest = find_nearest_name(name, list(catalogue))
     remedy = f"did you mean {nearest}()?" if nearest and _is_allowed(nearest) else "use a scalar function of DuckDB"
     raise InvalidExpression(f"calls {name}(), which does not exist", remedy)
 

@@ -230,7 +230,7 @@ def group_rows(
 
 def _merge_nulls(kinds: list[Type]) -> list[Type]:
     known = set(kinds) - {types.NULL}
-    return [*known] * len(kinds) if len(known) == 1 else kinds
+    return list(known) * len(kinds) if len(known) == 1 else kinds
 
 
 def _type_column(name: str, column: InputColumn, errors: dict[int, str]) -> tuple[list[Type], Sequence[Any]]:
@@ -323,7 +323,7 @@ def _build_array(name: str, values: dict[int, Any], kind: Type, errors: dict[int
         return pa.array(items, to_arrow_type(kind)) if kind == INTERVAL else arrow.build_array(items, kind)
 
     with contextlib.suppress(*_ERRORS):
-        return build_values([*values.values()])
+        return build_values(list(values.values()))
     for row, value in values.items():
         try:
             build_values([value])

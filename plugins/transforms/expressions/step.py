@@ -37,11 +37,11 @@ class ExpressionStep:
     ) -> None:
         self._cast_input = cast_input
         self._note_changed = note_changed
-        self._names = [*expressions.computed]
+        self._names = list(expressions.computed)
         self._aliases = {name for expression in expressions.list_all() for name in expression.aliases}
         self._has_conditions = bool(expressions.conditions)
         self._filter = Evaluator(expressions.conditions, now, are_conditions=True)
-        self._computation = Evaluator([*expressions.computed.values()], now, are_conditions=False)
+        self._computation = Evaluator(list(expressions.computed.values()), now, are_conditions=False)
 
     def apply_to_table(self, table: pa.Table, schema: Schema) -> tuple[pa.Table, Schema] | None:
         """Return the new table and its schema. None: the batch needs `apply_to_records`."""
@@ -94,8 +94,8 @@ class ExpressionStep:
         self, evaluator: Evaluator, records: Mapping[int, Record], schema: Schema, errors: dict[int, str]
     ) -> Results:
         declared = schema.index_fields()
-        numbers = [*records]
-        rows = [*records.values()]
+        numbers = list(records)
+        rows = list(records.values())
         columns = {name: self._cast_input(name, read_record_column(rows, declared, name)) for name in evaluator.inputs}
         results = evaluator.evaluate_rows(columns, len(rows))
         errors |= {numbers[row]: reason for row, reason in results.errors.items()}
@@ -103,7 +103,7 @@ class ExpressionStep:
             self._note_duplicate_keys(name, columns[name], keys)
         for name in evaluator.inputs:
             for outer in list_opened_columns(declared, name):
-                keys = {ANY_KEY} if _has_documents(columns[name]) else {*name.removeprefix(f"{outer}.").split(".")}
+                keys = {ANY_KEY} if _has_documents(columns[name]) else set(name.removeprefix(f"{outer}.").split("."))
                 self._note_duplicate_keys(outer, read_record_column(rows, declared, outer), keys)
         return results
 

@@ -143,7 +143,7 @@ def _check_text(text: str) -> None:
     if not text.strip() or re.search("[\0\ud800-\udfff]", text):
         raise InvalidExpression("is empty or has an invalid character", "remove it")
     tokens = list_tokens(text)
-    depths = [*itertools.accumulate((token in ("(", "[", "{")) - (token in (")", "]", "}")) for token in tokens)]
+    depths = list(itertools.accumulate((token in ("(", "[", "{")) - (token in (")", "]", "}")) for token in tokens))
     if max(depths, default=0) > MAX_DEPTH:
         raise InvalidExpression(*_TOO_LARGE)
     words = ["" if previous == "." else token for previous, token in itertools.pairwise(["", *tokens])]  # as in a.when
@@ -317,7 +317,7 @@ def _parses_json_string(node: Node) -> bool:
     parts = iter_nodes(node["type_expr"]) if node["class"] == "CAST" else [node]
     if not any(map(_list_json_keys, parts)):
         return False
-    return any(_JSON_UNQUOTERS.fullmatch(_get_operation(inner)) for inner in iter_nodes([*node.values()]))
+    return any(_JSON_UNQUOTERS.fullmatch(_get_operation(inner)) for inner in iter_nodes(list(node.values())))
 
 
 def _get_operation(node: Node) -> str:

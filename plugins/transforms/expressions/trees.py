@@ -90,7 +90,7 @@ def map_children(node: Node, change: Callable[[Node], Node]) -> Node:
 
     def map_value(value: Any) -> Any:
         if isinstance(value, list):
-            return [*map(map_value, value)]
+            return list(map(map_value, value))
         if not isinstance(value, dict):
             return value
         return change(value) if "class" in value else map_children(value, change)
