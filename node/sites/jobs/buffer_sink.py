@@ -92,11 +92,13 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
             changes=context.changes,
             version_field=context.version_field,
         )
+
         self._shard = replace(self._shard, shard=context.shard)
         continues = bool(job.past and job.past.last_run)
         created_ms = job.past.created_ms[0] if job.past else None
         call = calls.OpenBuffer(self._shard, msgspec.msgpack.encode(run), continues, bool(job.letters), created_ms)
         opened = await self._call_node(call)
+
         self._stored = stored = opened.state
         self._commit_bytes = opened.buffer_bytes // _COMMITS_IN_BUFFER
         self._facts.is_reload = opened.is_reload
@@ -105,7 +107,10 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
         return Checkpoint(self._decode_position(stored.position), stored.records, from_json(stored.max_cursor))
 
     def _decode_position(self, stored: bytes) -> Position:
-        """A plan is stored with the whole source state, which a restored site lacks, and gets this job's generation."""
+        """Decode a stored position.
+
+        A plan is stored with the whole source state, which a restored site lacks. It gets the generations of this job.
+        """
         position = from_json(stored)
         if position is None or self._shard.shard != calls.PLAN_SHARD:
             return position
@@ -118,21 +123,26 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
         return msgspec.to_builtins(plan)
 
     async def write(self, batch: Batch) -> None:
-        announces = bool(batch.schema.fields) and batch.start == batch.end
+        """Add the batch to the pending entry, and send each full chunk to the node."""
+        announces = bool(batch.schema.fields) and batch.start == batch.end  # the schema of an empty stream
         if not (batch.records or batch.change or announces):
             return
+
         step = batch.change
+        has_content = batch.records or batch.schema.fields or (step and step.action)  # otherwise only a checkpoint
         for encoded, weight in list(encode_parts(batch)):
             self._number += 1
             self._frames += encode_frame(Write(self._number, encoded))
-            has_content = batch.records or batch.schema.fields or (step and step.action)
-            self._pending = replace(self._pending, weight=self._pending.weight + weight * bool(has_content))
+            if has_content:
+                self._pending = replace(self._pending, weight=self._pending.weight + weight)
+
         has_action = self._pending.has_action or bool(step and (step.action or is_reload_record(batch)))
         self._pending = replace(
             self._pending,
             records=self._pending.records + (0 if batch.removes else len(batch.records)),
             has_action=has_action or batch.removes,
         )
+
         while len(self._frames) >= CHUNK_BYTES:
             chunk = bytes(self._frames[:CHUNK_BYTES])
             self._frames = self._frames[CHUNK_BYTES:]

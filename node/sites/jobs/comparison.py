@@ -72,7 +72,7 @@ class SiteSubject(Subject):
                 await self._ask(CloseSession(self._name))
 
     async def send_request(self, request: calls.SourceRequest) -> calls.SourceReply:
-        """Raises the error of the site, and Retryable if its link breaks."""
+        """Send a request and return the reply. Raises the error of the site, and Retryable if its link breaks."""
         self._session.send(request)
         if (reply := await self._session.receive()) is None:
             raise Retryable(f"the link to the site {self.site} has failed", code="link")
@@ -174,7 +174,7 @@ class SiteRows(StreamRows):
         self.has_duplicate_keys = reply.task.has_duplicate_keys
 
     async def read_sink(self, selection: RowSelection) -> AsyncGenerator[Batch, None]:
-        """A sink may yield the rows of other sites too."""
+        """Read the rows of this site from the sink, which may yield those of other sites too."""
         async with contextlib.aclosing(super().read_sink(selection)) as batches:
             async for batch in batches:
                 yield select_site_rows(batch, self._site.site)

@@ -51,10 +51,13 @@ class SiteMirrors:
     async def record_batch(self, head: Head, batch: Batch) -> None:
         """Note a batch before it is written, and warn if it deletes rows that somebody else has added."""
         step = batch.change
-        for name in step.dropped if step else ():
-            head.mirrors.pop(name, None)
-        if step is None or not (batch.records or step.action):
+        if step is None:
             return
+        for name in step.dropped:
+            head.mirrors.pop(name, None)
+        if not (batch.records or step.action):
+            return
+
         state = head.mirrors.setdefault(batch.stream, TableState())
         state.live = state.live or not step.load
         state.load = step.load or state.load

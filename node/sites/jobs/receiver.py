@@ -86,7 +86,10 @@ def _decode_head(position: Position) -> wire.Head | None:
 
 
 def _mask_reason(letter: DeadLetter, secrets: frozenset[str]) -> DeadLetter:
-    """Never mask what the site has sent itself: that would tell it whether it has guessed a secret."""
+    """Mask the secrets in the reason of a dead letter, unless the site has sent one of them itself.
+
+    Masking would then tell the site that it has guessed a secret.
+    """
     sent = f"{letter.stream} {letter.record}"
     return replace(letter, reason=mask_text(letter.reason, secrets)) if mask_text(sent, secrets) == sent else letter
 
@@ -216,6 +219,7 @@ class _ReceivedRun:
             await self._check_position(plugin)
 
     async def _check_history(self, plugin: Verifiable) -> None:
+        """Find the head in a sink that keeps a history, and end the session unless the run may continue there."""
         begin = self._begin
         run = self._run
         this = (self._run.generation, self._run.number)
@@ -225,20 +229,26 @@ class _ReceivedRun:
         head = await self._find_head(plugin, [identity.run, identity.head_run, published])
         earlier_run = identity.head_run[1] if identity.run == this else head.run
         self._follows_unpublished_run = bool(earlier_run) and not history.run
+
         newest = max(identity.run, published)
-        has_begun = identity.run == this != (head.generation, head.run)
-        if has_begun and (identity.after, identity.published) == (begin.after, history.run):
-            # The first commit did not arrive.
+        has_begun_without_commit = identity.run == this and this != (head.generation, head.run)
+        if has_begun_without_commit and (identity.after, identity.published) == (begin.after, history.run):
+            # An earlier session has stored the identity of this run, but its first commit did not arrive.
             self._head = wire.Head(id=begin.after, sequence=identity.sequence, stopped=identity.stopped)
             self._head.mirrors = head.mirrors
             return
+
         starts_over = begin.starts_generation and run.generation > newest[0]
         continues = head.id == begin.after and published[1] >= begin.published
         if this < newest or not (continues or starts_over or begin.accepts):
             is_published = published >= (head.generation, head.run)
             self._session.send(wire.Mismatch(head, is_published, *newest, identity.after, identity.sequence))
             raise _SessionEnded
-        self._head = head = replace(head, stopped={}) if starts_over else head
+
+        if starts_over:
+            head = replace(head, stopped={})
+        self._head = head
+        # A sink that stages a run would never show the commits that follow its publication.
         hides_commits = self._plugins.facts.get_sink_traits(0).stages_runs and run.mode != "upsert" and not run.changes
         self._is_closed_for_commits = hides_commits and published == this
         if identity.run != this:
@@ -266,9 +276,11 @@ class _ReceivedRun:
         run = self._run
         if plugin.effect is Effect.AT_LEAST_ONCE:  # it stores no position
             return
-        if head := _decode_head((await self._open_sink()).position):
+        head = _decode_head((await self._open_sink()).position)
+        if head:
             self._head = head
-        if not begin.accepts and (head.id != begin.after if head else not begin.starts_run):
+        is_expected = head.id == begin.after if head else begin.starts_run
+        if not (is_expected or begin.accepts):
             self._end_with_mismatch(head or wire.Head(), is_published=True, newest=(run.generation, run.number))
 
     def _end_with_mismatch(self, head: wire.Head, *, is_published: bool, newest: tuple[int, int]) -> None:
@@ -291,14 +303,17 @@ class _ReceivedRun:
         return self._run.changes and not has_one_table and self._plugins.facts.get_sink_traits(0).has(Verifiable)
 
     def open_gate(self) -> None:
-        """Call it after `check_head`."""
+        """Set up the filter that leaves out the changes of stopped tables. Call it after `check_head`."""
         faults = self._begin.faults if self._may_stop_tables else {}
         self._gate = TableGate(self._head.stopped, faults, self._rules.accepts_table)
         if self._head.stopped:
             self._report_stopped_tables(self._head)
 
     def _report_stopped_tables(self, head: wire.Head) -> None:
-        """A table that an edit has removed stays stopped for the rest of the buffer, but is no longer a problem."""
+        """Tell the site which tables are stopped.
+
+        A table that an edit has removed stays stopped for the rest of the buffer, but is no longer a problem.
+        """
         tables = {name: table for name, table in head.stopped.items() if self._rules.selects_table(name)}
         self._session.send(wire.StoppedTables(tables))
 
@@ -339,7 +354,7 @@ class _ReceivedRun:
             self._spool = Spool()
 
     async def _write_to_sink(self, write: wire.Write) -> bool:
-        """Returns whether the sink must be flushed before it takes more."""
+        """Check a batch of the site and write it. Return whether the sink must be flushed before it takes more."""
         self._pacer.begin_step()
         batch, weight = decode_site_batch(write.batch, write.number)
         self._rules.check_batch(self._run, batch)
@@ -350,16 +365,20 @@ class _ReceivedRun:
         continues = batch.change is not None and batch.change.continues
         batch = add_site(self._rules.name_stream(self._run, batch), self._plugins.facts.job.site)
         await self._pacer.end_step()
+
         sink = await self._open_sink()
         if self._mirrors is not None:
             await self._mirrors.record_batch(self._head, batch)
             if not continues:
                 await self._mirrors.check_copies(self._head, self._gate.tables)
+
         self._pacer.begin_step()
         if not sink.plugin.typed:
             batch = to_json_batch(batch, self._plugins.notices.count_changed_values)
         self._records += await sink.write(batch, self._letters)
         await self._pacer.end_step()
+
+        # An upsert may take a large transaction in parts. Otherwise the whole commit must fit into memory.
         if continues and self._run.mode == "upsert" and isinstance(sink.plugin, Flushable):
             return sink.plugin.needs_commit or self._weight > MAX_UNCOMMITTED_WEIGHT // 2
         if self._weight > MAX_UNCOMMITTED_WEIGHT:
@@ -384,24 +403,29 @@ class _ReceivedRun:
                 is_full = await self._write_to_sink(write)
 
     async def commit(self, commit: wire.Commit) -> None:
+        """Commit the written batches with the new head, and confirm that to the site.
+
+        A small commit that `may_wait` is left to the next one.
+        """
         sink = await self._open_sink()
         run = self._run
         before = self._head
         has_swaps = self._mirrors is not None and self._mirrors.has_swaps
         if self._spool is not None:
             await self._write_spool(self._spool, sink)
-        elif (
-            commit.may_wait
-            and not (sink.plugin.needs_commit or has_swaps)
-            and self._weight < MAX_UNCOMMITTED_WEIGHT // 4
-        ):
-            return
+        elif commit.may_wait:
+            is_due = sink.plugin.needs_commit or has_swaps or self._weight >= MAX_UNCOMMITTED_WEIGHT // 4
+            if not is_due:
+                return
+
         earlier = before if (before.generation, before.run) == (run.generation, run.number) else wire.Head()
         head = wire.Head(id=commit.id, sequence=before.sequence + 1, generation=run.generation, run=run.number)
         head.stopped = dict(self._gate.tables)
         if self._mirrors is not None:
             self._mirrors.prepare_commit(before)
             head = replace(head, mirrors=before.mirrors, checked_at=before.checked_at)
+
+        # The sink may refuse records when it commits. They become dead letters, and the commit is repeated.
         while True:
             self._report_refusals(stops=sink.plugin.effect is Effect.EXACTLY_ONCE)
             head = replace(head, records=earlier.records + self._records, state=commit.state)
@@ -409,6 +433,7 @@ class _ReceivedRun:
             if not (refused := await sink.commit(Checkpoint(msgspec.to_builtins(head)))):
                 break
             self._records -= refused
+
         self._gate.mark_committed()
         if head.stopped or before.stopped:
             self._report_stopped_tables(head)
@@ -419,6 +444,8 @@ class _ReceivedRun:
         self._letters.uncommitted = []
         self._report_notices()
         await self._session.flush()
+
+        # The counts of the mirrors that this commit has replaced are stored with a second commit.
         if self._mirrors is not None and self._mirrors.has_swaps:
             await self._mirrors.count_loaded_copies(head)
             await sink.commit(Checkpoint(msgspec.to_builtins(head)))
@@ -440,8 +467,10 @@ class _ReceivedRun:
 
     async def publish(self, publish: wire.Publish) -> None:
         assert self._sink is not None
-        if isinstance(self._sink.plugin, Verifiable) and not 0 < self._head.run == self._run.number:
+        has_commit = self._head.run > 0 and self._head.run == self._run.number
+        if isinstance(self._sink.plugin, Verifiable) and not has_commit:
             raise Permanent("a run must have a commit before it is published", code="malformed")
+
         await self.close()
         self._sink = ShardSink(await self._plugins.create_sink(0), "", 0, None)
         summary = _summarize_run(self._context, self._head.records)
@@ -452,6 +481,7 @@ class _ReceivedRun:
         is_refresh = run.replaces and run.task_mode == "incremental" and not run.changes
         if is_refresh and run.mode == "upsert" and self._follows_unpublished_run:
             self._plugins.notices.warn(describe_stale_rows(self._plugins.facts))
+
         await self._sink.plugin.publish(summary)
         self._report_notices()
         self._session.send(wire.Published(publish.id, bool(self._head.records)))

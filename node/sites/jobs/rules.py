@@ -53,6 +53,7 @@ def _check_schema(schema: Schema) -> None:
         pending += [(child.type, depth + 1) for child in declared.children]
         if len(pending) > MAX_FIELDS or depth > MAX_DEPTH:
             raise _build_refusal(f"more than {MAX_FIELDS:,} fields, or more than {MAX_DEPTH} levels of types")
+
         children = {"list": 1, "map": 2, "struct": len(declared.children)}.get(declared.kind, 0)
         is_known = declared.kind in NESTED_KINDS or _is_flat_kind(declared.kind)
         is_bounded = max(abs(declared.precision or 0), abs(declared.scale), abs(declared.length or 0) >> 20) < 1 << 13
@@ -93,6 +94,7 @@ class SiteRules:
         self._label = streams.get_stream_label(spec.source, self._source)
 
     def check_run(self, run: SiteRun) -> None:
+        """Check the stream, the modes and the key with which a site begins a run."""
         table = self._spec.sink[0]
         if run.stream:
             if not self._source.offers_streams or self._label not in ("", run.stream):
@@ -100,11 +102,15 @@ class SiteRules:
             self.check_stream(run.stream)
         if run.label not in ("", f"{run.stream}_{streams.hash_stream_name(run.stream)}"):
             raise _build_refusal(f"the name {run.label!r} for the table {run.stream!r}")
+
         if run.task_mode not in (self._spec.mode, "full") or (run.changes and not self._source.captures_changes):
-            raise _build_refusal(f"a run in mode {run.task_mode!r}" + " with changes" * run.changes)
+            suffix = " with changes" if run.changes else ""
+            raise _build_refusal(f"a run in mode {run.task_mode!r}{suffix}")
         modes = self._registry.get_sink_traits(table).modes
         if run.mode not in {*modes, "append"} or (not run.stream and table.get("mode", run.mode) != run.mode):
             raise _build_refusal(f"the sink mode {run.mode!r}")
+
+        # The key of an upsert is that of the sink for the whole task, and that of its rule in [streams] for a stream.
         if not run.stream and run.mode == "upsert" and not _matches_key(table.get("key"), run.key):
             raise _build_refusal(f"the key {', '.join(run.key)}")
         rule = streams.merge_stream_rules(self._spec, run.stream)
@@ -118,16 +124,22 @@ class SiteRules:
             raise _build_refusal("changes")
         if batch.removes and not self._may_remove_rows(run):
             raise _build_refusal("removing rows")
-        if batch.records or batch.schema.fields or (batch.change and batch.change.action):
-            if not (run.stream or self._label):
-                self.check_stream(batch.stream)
-            _check_schema(batch.schema)
-            names = {*_list_fields(batch.records), *batch.schema.index_fields()}
-            if len(names) > MAX_FIELDS:
-                raise _build_refusal(f"more than {MAX_FIELDS:,} fields")
-            names -= {SITE, *(_CHANGE_FIELDS if self._source.captures_changes or self._source.compares_runs else ())}
-            for stream in {run.stream or self._label or batch.stream, run.stream or batch.stream}:
-                self._check_fields(stream, names)
+        has_content = batch.records or batch.schema.fields or (batch.change and batch.change.action)
+        if not has_content:
+            return
+
+        if not (run.stream or self._label):  # otherwise the run or the task has fixed the stream
+            self.check_stream(batch.stream)
+        _check_schema(batch.schema)
+        names = {*_list_fields(batch.records), *batch.schema.index_fields()}
+        if len(names) > MAX_FIELDS:
+            raise _build_refusal(f"more than {MAX_FIELDS:,} fields")
+
+        names.discard(SITE)
+        if self._source.captures_changes or self._source.compares_runs:
+            names -= _CHANGE_FIELDS
+        for stream in {run.stream or self._label or batch.stream, run.stream or batch.stream}:
+            self._check_fields(stream, names)
 
     def _may_remove_rows(self, run: SiteRun) -> bool:
         table = self._spec.sink[0]

@@ -22,10 +22,12 @@ def free_site_field(batch: Batch, plugins: JobPlugins) -> Batch:
     passed = plugins.facts.job.passed
     if passed and passed[batch.end - 1] >= AFTER_ALL_TRANSFORMS - 1:  # a sink has refused it, so it was renamed before
         return batch
+
     fields = list_batch_fields(batch)
     names = {name: rename_reserved_field(name, fields) for name in fields if is_site_field(name)}
     if not names:
         return batch
+
     keys = [batch.schema.key, *(table.get("key") or () for table in plugins.facts.spec.sink)]
     is_misnamed = any(rename_reserved_field(name, key) != names[name] for key in keys for name in names.keys() & key)
     is_bound = plugins.facts.captures_changes and SITE in batch.schema.key  # each table of a mirror has its own key
@@ -36,6 +38,7 @@ def free_site_field(batch: Batch, plugins: JobPlugins) -> Batch:
             f'`fields` with rename = {{ "{name}" = "source_site" }}',
             code="column",
         )
+
     batch = rename_reserved_fields(batch, names, plugins)
     schema = Schema(batch.schema.fields, tuple(names.get(name, name) for name in batch.schema.key))
     if batch.change is not None and not {PREVIOUS_KEY, UNCHANGED}.isdisjoint(fields):

@@ -37,8 +37,9 @@ class _DeliveredSubject(Subject):
 
     async def refresh(self, *, catch_up: bool = False) -> None:
         await super().refresh(catch_up=catch_up)
-        for state in self.task.changes.tables.values() if self.task.changes else ():
-            state.reason = ""  # it may quote a record
+        if self.task.changes:
+            for state in self.task.changes.tables.values():
+                state.reason = ""  # it may quote a record
 
     async def await_delivery(self) -> None:
         """Wait until the sink has all that the task had collected at the last `refresh`."""
@@ -102,15 +103,17 @@ class SourceServer:
                 assert_never(request)
 
     async def _open_stream(self, name: str) -> calls.SourceDescription:
-        """The main mesh is not trusted, so it gets only the streams that the task has copied."""
+        """Open and describe the source of a stream. The main mesh is not trusted, so the task must have copied it."""
         if self._rows is not None:
             raise Permanent("a session reads only one table", code="malformed")
+
         self._subject = subject = _DeliveredSubject(self._plugins, name)
         await subject.refresh()
         await subject.require_copy()
         await subject.await_delivery()
         self._rows = rows = StreamRows(subject, name, 0, lambda _: None)
         await rows.open_source(self._stack)
+
         job = rows.plugins.facts.job
         rename_key = rename_site_in_key if rows.plugins.facts.captures_changes else rows.plugins.facts.name_site_key
         run = SiteRun(

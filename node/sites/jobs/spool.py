@@ -20,14 +20,14 @@ MAX_BYTES = 4 << 30
 
 
 class Spool:
-    """Its temporary file has no name, and is encrypted with a key that is never stored."""
+    """A temporary file for the writes of one transaction. It has no name, and its encryption key is never stored."""
 
     def __init__(self) -> None:
         self._file = tempfile.SpooledTemporaryFile(MAX_MEMORY_BYTES)  # noqa: SIM115 -- see `close`
         self._cipher = Cipher([secrets.token_bytes(32)])
 
     def append_write(self, write: Write) -> None:
-        """Raises Permanent if the spool is full."""
+        """Add a write at the end. Raises Permanent if the spool is full."""
         data = self._cipher.encrypt(msgspec.msgpack.encode(write))
         if self._file.tell() + len(data) > MAX_BYTES:
             raise Permanent(

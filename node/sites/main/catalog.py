@@ -118,12 +118,13 @@ class SiteTaskEntry:
 
     def is_paused_at(self, site: str) -> bool:
         """Check the last pause or resume that concerns the site. A cancelled task is paused, and keeps its state."""
+        if self._copy.cancelled:
+            return True
         actions = (command.action for command in reversed(self._list_commands(site)))
-        return (
-            self._copy.cancelled or next((action for action in actions if action in ("pause", "resume")), "") == "pause"
-        )
+        return next((action for action in actions if action in ("pause", "resume")), "") == "pause"
 
     def build_assignment(self, site: str) -> Assignment:
+        """Build the task as a site gets it. The commands for that site become counters."""
         assert self.sink is not None
         commands = self._list_commands(site)
         counts = Counter(command.action for command in commands)
@@ -199,6 +200,7 @@ class TaskCatalog:
         is_behind = known_version.isdecimal() and len(known_version) < 20 and int(known_version) > version
         if not self.is_complete(site.tenant) or self._should_wait(f"site {site.name}", is_behind=is_behind):
             return None, digest
+
         key = (site.tenant, version, site.labels_version)
         if self._hashes.get(site.name) == (key, known_hash):
             return None, f"{version}-{known_hash}"
@@ -212,8 +214,10 @@ class TaskCatalog:
 
     def find_ended_tasks(self, site: SiteRecord, task_ids: Iterable[str]) -> dict[str, str]:
         """Return why each of these tasks is over for the site. A task that this mesh does not know is left out."""
+        if not self.is_complete(site.tenant):
+            return {}
         ended = {}
-        for task_id in task_ids if self.is_complete(site.tenant) else ():
+        for task_id in task_ids:
             notice = self._notices.get(task_id.encode())
             if notice is None or notice.tenant != site.tenant or notice.revision == _LOST:
                 continue
@@ -236,14 +240,16 @@ class TaskCatalog:
             notices = self._notices.by_key
             if notices is self._summary.notices and not self._summary.incomplete:
                 return
+
             wanted = [notice for notice in notices.values() if not notice.ended]
             entries = await asyncio.gather(*map(self._fetch_task, wanted))
             self.tasks = {entry.id: entry for entry in entries if entry is not None}
-            incomplete = {
-                notice.tenant
-                for notice, entry in zip(wanted, entries, strict=True)
-                if entry is None or entry.notice != notice or entry.sink is None
-            }
+
+            incomplete = set()
+            for notice, entry in zip(wanted, entries, strict=True):
+                is_current = entry is not None and entry.notice == notice and entry.sink is not None
+                if not is_current:
+                    incomplete.add(notice.tenant)
             self._summary = _Summary(notices, Counter(), incomplete)
             self._hashes.clear()
             for notice in notices.values():
@@ -253,11 +259,12 @@ class TaskCatalog:
         """Fetch even the changes that the stewards have not announced yet."""
         answers = await self._host.ask_live_nodes(AnnounceSiteTasks())
         notices = {notice for answer in answers.values() for notice in answer or ()}
-        if news := [
-            notice
-            for notice in notices
-            if (known := self._notices.get(notice.key)) is None or known.merge(notice) != known
-        ]:
+        news = []
+        for notice in notices:
+            known = self._notices.get(notice.key)
+            if known is None or known.merge(notice) != known:
+                news.append(notice)
+        if news:
             await self._host.share_records(self._notices, *news)
         await self.refresh()
 
@@ -297,12 +304,14 @@ class TaskCatalog:
         reader = self._open_task(task_id) if (task_id := parse_task_id(call.id)) else None
         if reader is None or reader.effective.spec.sites is None:
             raise build_not_found(f"there is no task {call.id} with sites")
+
         history = []
         for command in merge.list_commands(reader.facts.commands):
             if isinstance(command, CommandSites):
                 history.append(command)
             elif isinstance(command, Pause | Resume | Delete):
                 history.append(CommandSites("pause" if isinstance(command, Pause) else "resume"))
+
         return TaskCopy(
             revision=reader.desired.revision,
             commands=len(reader.facts.commands),
@@ -349,6 +358,7 @@ class TaskCatalog:
             state = msgspec.structs.replace(known, revision=_LOST, ended=True)
         else:
             return None
+
         if known is None:
             return state
         is_behind = (state.revision, state.commands) < (known.revision, known.commands)

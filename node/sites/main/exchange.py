@@ -137,6 +137,7 @@ class SiteExchange:
             verifier = bytes.fromhex(body.verifier)
         if len(verifier) != len(hash_credential("")):
             raise build_refusal(400, "malformed", "verifier must be 64 hexadecimal digits")
+
         remedy = "get a new one at the main mesh with `collect sites add NAME`"
         if site is None or not hmac.compare_digest(site.token, hash_credential(body.secret.lower())):
             require_caught_up(self._host)
@@ -165,19 +166,24 @@ class SiteExchange:
         if wait := self._directory.usage[site.name].reports.take(min(cost, REPORT_BURST), REPORT_BURST):
             await asyncio.sleep(REFUSAL_DELAY)
             raise build_limit_error(site, "reports too often", wait)
+
         body = _decode_body(await read_body(request), SyncRequest)
-        site, _ = self._directory.identify_instance(request)
+        site, _ = self._directory.identify_instance(request)  # the record may have changed while the body was read
         if instance != site.instance:
             site = await self._register_instance(site, instance, body, request)
+
         now = time.time()
         assigned = {task.id: task for task in self._catalog.list_tasks(site)}
         seen = Sighting(name=site.name, invitation=site.invitation, seen_at=now, address=request.remote or "")
         seen = replace(seen, instance=instance)
+
+        # A report is kept only with its assigned tasks, so a node that may lack one of them ignores it.
         if self._catalog.is_complete(site.tenant) or all(task.task in assigned for task in body.report.tasks):
             for task in body.report.tasks:
                 unseal_errors(task, self._host, is_mirror=task.task in assigned and assigned[task.task].is_mirror)
             seen = replace(seen, reported_at=now, report=sanitize_report(body.report, assigned))
         self._sightings.add(seen)
+
         assignments, digest = self._catalog.choose_assignments(site, body.digest[:MAX_DIGEST_LENGTH])
         readings = self._list_readings(site.name)
         return SyncAnswer(
@@ -200,6 +206,7 @@ class SiteExchange:
             raise refusal
         if wait := self._directory.usage[site.name].starts.take(START_COST, START_BURST):
             raise build_limit_error(site, "restarts too often", wait)
+
         taken_over = int(time.time()) if is_stranger else site.taken_over
         changed = replace(
             site, starts=site.starts + 1, instance=instance, predecessor=site.instance, taken_over=taken_over,
@@ -210,6 +217,7 @@ class SiteExchange:
         current = self._records.find_site(site.name)
         if current is None or current.revoked or (current.credential, current.instance) != (site.credential, instance):
             raise build_refusal(503, "changed", f"the site {site.name} has just changed; try again", retry_after=1.0)
+
         if is_stranger:
             ended_refusal = Sighting(name=site.name, invitation=site.invitation, refused_at=time.time())
             self._sightings.add(ended_refusal)
@@ -217,14 +225,19 @@ class SiteExchange:
         return current
 
     async def _find_refusal(self, site: SiteRecord, body: SyncRequest, *, is_stranger: bool) -> Refused | None:
-        """`is_stranger`: the process was not started from the disk of the registered instance."""
+        """Return why a new instance must not replace the registered one, or None if it may.
+
+        `is_stranger`: the process was not started from the disk of the registered instance.
+        """
         if site.instance and body.computer != site.computer and (is_stranger or body.is_copy):
             return build_cloned_error(site)
         if not is_stranger:
             return None
+
         is_online = await self._is_online(site)
         seen = self._sightings.get(site.name, site.invitation)
-        if seen.instance == site.instance and 0 <= time.time() - seen.seen_at < body.uptime - MAX_CLOCK_SKEW:
+        has_run_concurrently = 0 <= time.time() - seen.seen_at < body.uptime - MAX_CLOCK_SKEW
+        if seen.instance == site.instance and has_run_concurrently:
             return build_cloned_error(site)
         return build_fenced_error(site) if is_online else None
 

@@ -138,7 +138,9 @@ def _list_site_hosts(sites: Iterable[SiteRecord]) -> list[str]:
     """List as many hosts as fit into a certificate. The tenants take turns, so that none can crowd out the others."""
     urls = defaultdict[str, list[str]](list)
     for site in sorted(sites, key=lambda site: site.created):
-        urls[site.tenant] += () if site.revoked else site.urls
+        tenant_urls = urls[site.tenant]  # even a revoked site fixes the place of its tenant in the order
+        if not site.revoked:
+            tenant_urls += site.urls
     hosts = [host for turn in zip_longest(*map(_extract_hosts, urls.values())) for host in turn if host]
     sizes = accumulate(max(len(host), 16) + 4 for host in hosts)  # an IPv6 address has 16 bytes, and a header 4
     return [host for host, size in zip(hosts, sizes, strict=True) if size <= MAX_HOST_BYTES]

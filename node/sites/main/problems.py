@@ -63,17 +63,19 @@ def _check_task(task: SiteTask, report: TaskReport, *, is_full: bool) -> Iterato
         yield "blocked", f"the delivery of {name} is blocked: {backlog.error}"
     elif backlog.error:
         yield "not delivering", f"the delivery of {name} fails, and the site keeps trying: {backlog.error}"
+
     if report.state == "refused":
         yield "refused", f"the site refuses {name}: {report.error}"
     elif (report.error or report.state == "failed") and not task.paused and report.code != "buffer-full":
         yield "failing", f"{name} is failing: {report.error or 'the site gives no reason'}"
     for text in report.stopped:
         yield "failing", f"{name}: {text}"
+
     if task.dead_letters:
         remedy = f"remove the cause, then run `collect task retry {name} --dead-letters {options}`"
         yield "dead letters", f"{name} has {format_count(task.dead_letters, 'dead letter')} at the site; {remedy}"
     for text in task.warnings:
-        if not (is_full and text == _find_log_risk(report)):
+        if not (is_full and text == _find_log_risk(report)):  # `_check_buffer` has named that one
             yield "warning", f"{name}: {text}"
 
 
@@ -85,6 +87,7 @@ def group_task_problems(sites: Iterable[Site], entries: Iterable[SiteTaskEntry])
             statuses = [problem.status for problem in site.problems if problem.task in (None, task.task)]
             for status in statuses or ["paused" if task.paused else site.state]:
                 names[task.task][status][site.name] = None
+
     for entry in entries:
         by_status = names.get(entry.id, {})
         texts = {

@@ -114,7 +114,11 @@ class SiteRoutes:
         pairs = [pair for text in request.query.getall("label", [label]) for pair in text.split(",") if pair]
         if wrong := [pair for pair in pairs if "=" not in pair]:
             raise build_parameter_error("label", "must be KEY=VALUE", value=wrong[0][:64])
-        await (self._views.refresh() if self._records.by_key or task is None else self._catalog.catch_up())
+
+        if self._records.by_key or task is None:
+            await self._views.refresh()
+        else:  # without sites, the views fetch nothing, but the task must be found
+            await self._catalog.catch_up()
         ids = None if task is None else self._find_task_ids(task, tenant)
         sites = self._views.describe_sites(tenant, ids)
         return [site for site in sites if {f"{key}={value}" for key, value in site.labels.items()}.issuperset(pairs)]
@@ -123,8 +127,11 @@ class SiteRoutes:
         """Find a task with `sites`, or the tasks of its `sinks`. Raises Refused 404."""
         tasks = [task for task in self._catalog.tasks.values() if tenant in (None, task.spec.tenant)]
         named = [task for task in tasks if ref in (task.name, task.name.partition(".")[0])]
-        matches = [task for task in named if task.spec.tenant == (tenant or "default")] or named
-        if not (matches := matches or [task for task in tasks if "-" in ref and task.id.startswith(ref)]):
+        in_tenant = [task for task in named if task.spec.tenant == (tenant or "default")]
+        matches = in_tenant or named
+        if not matches and "-" in ref:  # the beginning of an id
+            matches = [task for task in tasks if task.id.startswith(ref)]
+        if not matches:
             raise build_not_found(f"there is no task {ref[:64]!r} with `sites` in its task file")
         return {task.id for task in matches}
 
@@ -164,17 +171,20 @@ class SiteRoutes:
             authority = derive_authority(self._host.ring.current, time.time())
             await self._host.share_records(self._authorities, authority)
         await self._sightings.refresh()
-        before = self._check_addition(body, caller)
+
+        before = self._check_addition(body, caller)  # again, because the records may have changed meanwhile
         secret = secrets.token_bytes(SECRET_LENGTH)
         site = _build_record(body, caller, before, secret)
         require_confirmation([*self._list_replacement_losses(before), *self._list_leaks(before)], confirmed=confirmed)
         site = replace(site, tenant_epoch=self._host.settings.get_tenant_epoch(site.tenant))
         if not (urls := choose_urls(site, self._host, self._sightings)[:MAX_TOKEN_URLS]):
             raise build_refusal(409, "no-port", "no node can listen for sites; `collect cluster` shows why")
+
         await self._host.share_records(self._records, site)
         if (self._records.find_site(site.name) or site).token != site.token:
             raise build_refusal(409, "name-taken", f"another request has just added the site {site.name}")
         record_change(request, before and _select_audited_fields(before), _select_audited_fields(site))
+
         public_key = authority.private_key.public_key().public_bytes_raw()
         invitation = SiteInvitation(
             site=self._views.describe_site(site),
@@ -185,6 +195,7 @@ class SiteRoutes:
             urls=urls,
         )
         invitation.command = f"collect-node --upstream {invitation.token}"
+
         if not site.urls and all(is_loopback(urlsplit(url).hostname or "") for url in urls):
             invitation.warnings.append("only a site on this host can reach this address; for others, set sites.bind")
         if body.replace and before is None:
@@ -194,15 +205,20 @@ class SiteRoutes:
         return Reply(invitation, {"Location": f"/v1/sites/{site.name}"})
 
     def _list_mask_key_warnings(self, before: SiteRecord) -> list[str]:
-        """A webhook or a queue cannot tell a new computer that it has records from the old one."""
-        return [
-            f"with an empty data directory, the site cannot check that the mask_key {secret} of {task.name} is "
-            "unchanged; give it the same value as before, or equal values get different hashes"
-            for report in self._sightings.get(before.name, before.invitation).report.tasks
-            if (task := self._catalog.tasks.get(report.task))
-            for secret in task.mask_secrets
-            if secret in report.backlog.mask_keys
-        ]
+        """Warn of each mask key that the new computer of a site cannot check.
+
+        A webhook or a queue cannot tell it that it has records from the old one.
+        """
+        warnings = []
+        for report in self._sightings.get(before.name, before.invitation).report.tasks:
+            if task := self._catalog.tasks.get(report.task):
+                warnings += [
+                    f"with an empty data directory, the site cannot check that the mask_key {secret} of {task.name} is "
+                    "unchanged; give it the same value as before, or equal values get different hashes"
+                    for secret in task.mask_secrets
+                    if secret in report.backlog.mask_keys
+                ]
+        return warnings
 
     def _list_replacement_losses(self, before: SiteRecord | None) -> list[Loss]:
         """Describe the backlog that a site's old computer has reported. That it is silent is why it is replaced."""
@@ -234,15 +250,17 @@ class SiteRoutes:
             count = sum(caller.tenant in (None, other.tenant) for other in self._records.by_key.values())
             if len(self._records.by_key) >= MAX_SITES or (caller.tenant and count >= MAX_SITES_PER_TENANT):
                 raise build_refusal(409, "too-many-sites", "there are too many sites: reuse the name of a revoked one")
-        elif caller.tenant not in (None, site.tenant):
+            return None
+
+        if caller.tenant not in (None, site.tenant):
             raise build_refusal(409, "name-taken", f"the name {site.name!r} is taken: choose another")
-        elif site.tenant.endswith(DELETED_SUFFIX) and body.tenant is None:
+        if site.tenant.endswith(DELETED_SUFFIX) and body.tenant is None:
             raise build_refusal(
                 409,
                 "name-taken",
                 f"the tenant of the site {site.name} was deleted; name its new tenant, as in --tenant default",
             )
-        elif site.is_active and not body.replace:
+        if site.is_active and not body.replace:
             raise build_refusal(
                 409,
                 "name-taken",
@@ -306,9 +324,10 @@ def _check_site_body(body: SiteBody, caller: Caller) -> None:
 def _build_record(body: SiteBody, caller: Caller, before: SiteRecord | None, secret: bytes) -> SiteRecord:
     now = int(time.time())
     before = before or SiteRecord(name=body.name, tenant="default", created=now, invitation=0, token=b"", expires=0)
+    tenant = caller.tenant or body.tenant or before.tenant
     return SiteRecord(
         name=body.name,
-        tenant=caller.tenant or body.tenant or before.tenant,
+        tenant=tenant,
         created=before.created,
         invitation=before.invitation + 1,
         token=hash_credential(secret.hex()),

@@ -100,7 +100,8 @@ def _sanitize_fields(struct: S) -> S:
 
 
 def _sanitize_text(text: str, limit: int) -> str:
-    text = text if len(text) <= limit else text[: limit - 1] + "…"
+    if len(text) > limit:
+        text = text[: limit - 1] + "…"
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() else " " for char in text)
@@ -170,7 +171,9 @@ class Sightings:
         if (known := self._entries.get(sighting.name)) is not None:
             # A time in the future is from a clock that was ahead. It must not hide what happens now.
             is_ahead = is_own and known.sighting.seen_at > time.time()
-            if (sighting := sighting if is_ahead else known.sighting.merge(sighting)) == known.sighting:
+            if not is_ahead:
+                sighting = known.sighting.merge(sighting)
+            if sighting == known.sighting:
                 return
             is_own = is_own or known.is_own
             del self._entries[sighting.name]
@@ -190,12 +193,14 @@ class Sightings:
     @handles
     async def _read_sightings(self, call: ReadSightings) -> SightingPage:
         page = SightingPage(await self._open_port(), self._process, self._number, [], more=False)
-        call = call if call.process == self._process else ReadSightings()
+        if call.process != self._process:  # the caller's numbers are from before a restart
+            call = ReadSightings()
         size = 0
         for number, is_own, sighting in self._entries.values():
             if number > call.after and (is_own or not call.own):
                 page.sightings.append(sighting)
-                if (size := size + len(msgspec.msgpack.encode(sighting))) > PAGE_BYTES:
+                size += len(msgspec.msgpack.encode(sighting))
+                if size > PAGE_BYTES:
                     page.last = number
                     page.more = True
                     break

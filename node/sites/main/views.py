@@ -60,6 +60,7 @@ class SiteViews:
         seen = self.sightings.get(site.name, site.invitation)
         now = time.time()
         report = seen.report
+
         entries = [] if site.revoked else self.catalog.list_tasks(site)
         reports = {task.task: task for task in report.tasks}
         tasks = [
@@ -69,7 +70,10 @@ class SiteViews:
         ]
         for task in tasks:
             task.warnings += keys.list_warnings(task)
+
         last_seen = max(seen.seen_at, site.enrolled)
+        ages = [task.data_age for task in tasks if task.data_age is not None]
+        is_buffer_full = report.buffer_full_at is not None and report.at - report.buffer_full_at < FULL_WINDOW
         described = Site(
             name=site.name,
             tenant=site.tenant,
@@ -81,10 +85,10 @@ class SiteViews:
             version=report.version or None,
             backlog_records=sum(task.backlog_records for task in tasks),
             backlog_bytes=sum(task.backlog_bytes for task in tasks),
-            data_age=max((task.data_age for task in tasks if task.data_age is not None), default=None),
+            data_age=max(ages, default=None),
             buffer_bytes=report.buffer_bytes,
             buffer_limit=report.buffer_limit,
-            buffer_full=report.buffer_full_at is not None and report.at - report.buffer_full_at < FULL_WINDOW,
+            buffer_full=is_buffer_full,
             warnings=list(_list_warnings(site, seen, now)),
             tasks=tasks,
         )
@@ -108,6 +112,7 @@ def _list_warnings(site: SiteRecord, seen: Sighting, now: float) -> Iterator[str
             remedy = f"to deliver them, admit it again with `collect sites add {site.name}`"
             yield f"it keeps {format_count(records, 'undelivered row')}, as of its last report; {remedy}"
         return
+
     yield from seen.report.warnings
     if not site.credential and site.expires <= now:
         yield f"its token has expired; `collect sites add {site.name}` gives a new one"
@@ -135,7 +140,8 @@ def _describe_task(
     if report is None:
         return task
     backlog = report.backlog
-    site_now = seen.report.at + max(0.0, now - seen.reported_at)
+
+    site_now = seen.report.at + max(0.0, now - seen.reported_at)  # by the clock of the site
     task.state = report.state
     task.last_run = report.last_run or None
     task.backlog_records = backlog.records

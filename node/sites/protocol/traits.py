@@ -11,7 +11,7 @@ from plugins.registry import PluginRegistry
 
 
 def describe_sink(table: PluginTable, registry: PluginRegistry) -> AssignedSink:
-    """Raises Permanent if this node lacks the plugin."""
+    """Describe a sink for the sites of its task. Raises Permanent if this node lacks the plugin."""
     return AssignedSink(
         traits=registry.get_sink_traits(table),
         deletes_rows=deletes_rows(table),

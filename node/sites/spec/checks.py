@@ -52,6 +52,7 @@ def check_site_rules(spec: TaskSpec, problems: SpecProblems) -> None:
             problems.add(f"/{key}", "cannot be used with 'sites'", remedy=remedy)
     if spec.on_partition == "pause":
         problems.add("/on_partition", "cannot be used with 'sites', which collect without a link", remedy="remove it")
+
     policies = [table for table in list_all_transforms(spec) if get_traits(table).limits_fields]
     if any(table.get("new_fields") != "evolve" and not table.get("fields") for table in policies):
         problems.add(
@@ -88,11 +89,10 @@ def _check_queue(
     """Refuse a name with which a site could reach any queue of the server. Unlike a table, a queue has no owner."""
     wanted = list_stream_filters(spec.source, source)[0] if source else []
     is_listed = wanted and not any(pattern.startswith(("*", "?", "[")) for pattern in wanted)
-    fixed = (
-        ("{_site}", STREAM_PLACEHOLDER)
-        if is_listed or (source and get_stream_label(spec.source, source))
-        else "{_site}"
-    )
+    fixed: tuple[str, ...] = ("{_site}",)  # the placeholders whose values a site cannot choose freely
+    if is_listed or (source and get_stream_label(spec.source, source)):
+        fixed += (STREAM_PLACEHOLDER,)
+
     for option, name in _list_queue_names(table).items():
         if name == "" or (name.startswith("{") and not name.startswith(fixed)):
             problems.add(

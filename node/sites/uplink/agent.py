@@ -98,15 +98,18 @@ class UpstreamAgent:
         self._state = state
         self._tasks = AssignedTasks(host, state, self._save_state, self.announce_assignments)
         self._readings = SourceReadings(host, link, self._tasks.find_local_task)
+
         self._report = SiteReport()
         self._sync_due = asyncio.Event()
         self._round_due = asyncio.Event()
         self._has_report = asyncio.Event()
         self._sync_lock = asyncio.Lock()
+
         self._instance = ""
         self._began_at = read_boottime()
         self._previous = list[str]()
         self._announced: object = None
+
         self._outage = ""
         self._answered_at = read_boottime()
         self._token_error = self._round_error = ""
@@ -234,20 +237,7 @@ class UpstreamAgent:
         self._log_risks = {}
         for report in reports:
             report.backlog = backlogs.get(report.task) or Backlog()
-            local = self._state.tasks.get(report.task)
-            task = self._tasks.tasks.get(local.id) if local else None
-            is_stopped = report.state == "refused" or report.task in self._state.orphans
-            is_idle = report.state not in ("pending", "scheduled", "running")
-            is_forgotten = is_idle and (report.lag or 0) > self._host.settings.get(SLOT_LAG)
-            is_held = self.is_buffer_full or self._state.halted or is_stopped or is_forgotten
-            if (
-                task
-                and is_held
-                and (risk := explain_log_risk(task, self._tasks.find_source(task.id), self._retentions))
-            ):
-                report.warnings.append(risk)
-                report.log_risk = risk
-                self._log_risks[task.id] = risk
+            self._add_log_risk(report)
         self._report = SiteReport(
             version=self._host.version,
             buffer_bytes=self.forwarder.used_bytes,
@@ -255,9 +245,26 @@ class UpstreamAgent:
             buffer_full_at=self.forwarder.full_at,
             tasks=reports,
         )
+
         is_newly_full = self._report.buffer_full_at is not None and before.buffer_full_at is None
         if is_newly_full or list(map(_summarize_report, reports)) != list(map(_summarize_report, before.tasks)):
             self._sync_due.set()
+
+    def _add_log_risk(self, report: TaskReport) -> None:
+        """If a task does not collect, warn of what that does to the log of its source."""
+        local = self._state.tasks.get(report.task)
+        task = self._tasks.tasks.get(local.id) if local else None
+        is_stopped = report.state == "refused" or report.task in self._state.orphans
+        is_idle = report.state not in ("pending", "scheduled", "running")
+        is_forgotten = is_idle and (report.lag or 0) > self._host.settings.get(SLOT_LAG)
+        is_held = self.is_buffer_full or self._state.halted or is_stopped or is_forgotten
+        if not (task and is_held):
+            return
+
+        if risk := explain_log_risk(task, self._tasks.find_source(task.id), self._retentions):
+            report.warnings.append(risk)
+            report.log_risk = risk
+            self._log_risks[task.id] = risk
 
     async def _ask_sources_forever(self) -> None:
         """Do what needs a source, which may be slow to answer."""
@@ -269,7 +276,8 @@ class UpstreamAgent:
                 await self._tasks.release_sources()
                 for task_id in list(self._log_risks):
                     is_due = read_boottime() - measured_at.get(task_id, -math.inf) > RETENTION_INTERVAL
-                    if is_due and (task := self._tasks.tasks.get(task_id)) and task.changes and not task.changes.slot:
+                    task = self._tasks.tasks.get(task_id)
+                    if is_due and task and task.changes and not task.changes.slot:  # a slot keeps the log anyway
                         measured_at[task_id] = read_boottime()
                         self._retentions[task_id] = await SourceReleases(self._host).measure_retention(task)
 
@@ -310,6 +318,7 @@ class UpstreamAgent:
             self._link.urls = self._host.config.upstream.urls or (*state.urls, *state.token_urls)
             if state.invitation is not None:
                 await self._enroll(state.invitation)
+
             headers = build_site_headers(state.credential, self._instance)
             report = msgspec.structs.replace(self._report, at=time.time(), warnings=list(self._list_shared_warnings()))
             tasks = [assignment.task for assignment in state.assignments]
@@ -331,12 +340,15 @@ class UpstreamAgent:
                 if refused.problem.type.endswith(_HALTS):
                     self._halt_site(str(refused))
                 raise
+
             answer = decode_answer(body)
             self._clock_error = 0.0 if answer.at is None else time.time() - answer.at
             self._store_answer(answer)
-            for local in (local for local in state.tasks.values() if local.has_new_alert):
-                local.has_new_alert = False
-                local.alert_until = time.time() + ALERT_SECONDS
+            for local in state.tasks.values():
+                if local.has_new_alert:  # see ALERT_SECONDS
+                    local.has_new_alert = False
+                    local.alert_until = time.time() + ALERT_SECONDS
+
             if self._outage or self._link.headers is None:
                 log.info("connected to the main mesh", site=state.name, url=self._link.url)
                 self._link.headers = headers
@@ -366,6 +378,7 @@ class UpstreamAgent:
                 state.invitation = None
                 return
             raise
+
         state.urls = answer.urls[:MAX_URLS]
         state.credential = invitation.credential
         state.invitation = None
@@ -390,15 +403,17 @@ class UpstreamAgent:
             self._save_state()
 
     def _store_answer(self, answer: SyncAnswer) -> None:
+        """Save the assignments of the answer. A task that it no longer lists stays paused while it is an orphan."""
         state = self._state
         listed = answer.assignments
         urls = answer.urls[:MAX_URLS] or state.urls
         changes: dict[str, object] = {"instances": [self._instance], "halted": "", "urls": urls}
         changes |= {"is_copy": False, "is_restored": False}
-        if listed is None:
+        if listed is None:  # the site keeps the assignments that it has
             listed = [assignment for assignment in state.assignments if assignment.task not in state.orphans]
         else:
             changes["digest"] = answer.digest
+
         ids = {assignment.task for assignment in listed}
         missing = [
             msgspec.structs.replace(assignment, paused=True)
@@ -414,6 +429,7 @@ class UpstreamAgent:
             "assignments": [*listed, *(assignment for assignment in missing if assignment.task in orphans)],
             "orphans": orphans,
         }
+
         if any(getattr(state, name) != value for name, value in changes.items()):
             save_state(self._host.data, self._host.secrets.cipher, msgspec.structs.replace(state, **changes))
             for name, value in changes.items():
@@ -426,9 +442,11 @@ class UpstreamAgent:
         name = derive_local_name(assignment)
         if local is None:
             return ""
+
         discard = f"To discard the task instead, run `collect task delete {name} --tenant upstream` at the site"
         if ending not in _ENDED:
             return f"{_UNKNOWN.format(name=name)}. {discard}"
+
         task = self._tasks.tasks.get(local.id)
         records = self.forwarder.count_undelivered(assignment.task)
         if records or (task and task.dead_letters):
@@ -437,8 +455,11 @@ class UpstreamAgent:
             has_slot = task and task.changes and task.changes.slot
             risk = ". Until then, its replication slot makes the log of the source grow" if has_slot else ""
             return f"{_ENDED[ending].format(name=name, kept=kept)}. {discard}{risk}"
+
+        # The task goes only after it has stopped as an orphan, and the open buffer shows that nothing is left.
         is_stopped = task is not None and local.paused and task.state not in ("pending", "scheduled", "running")
-        return "" if is_stopped and records is not None and assignment.task in self._state.orphans else _STOPPING
+        can_remove = is_stopped and records is not None and assignment.task in self._state.orphans
+        return "" if can_remove else _STOPPING
 
     # ---- what the site's owner sees
 
@@ -467,6 +488,7 @@ class UpstreamAgent:
             remedy = "restore the delivery to the main mesh, or raise upstream.buffer_size"
             yield f"the buffer of this site is full, so collection waits and nothing is dropped; {remedy}"
         yield from self._list_shared_warnings()
+
         for task in self._tasks.tasks.values():
             if risk := self._log_risks.get(task.id):
                 yield f"the task {task.name} does not collect, and {risk}"
@@ -482,7 +504,7 @@ class UpstreamAgent:
 
 
 def decode_answer(body: bytes) -> SyncAnswer:
-    """Raises DecodeError, also for an answer that the site could not store and read again."""
+    """Decode the answer to a report. Raises DecodeError, also if the site could not store it and read it again."""
     try:
         answer = msgspec.json.decode(body, type=SyncAnswer)
         msgspec.msgpack.encode(answer)

@@ -12,6 +12,7 @@ from urllib.parse import unquote
 
 import msgspec
 
+from collect_node.plugin import Source
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.sites import Assignment
 from collect_node.schema.spec import TASK_NAME, PlacementSpec, PluginTable, TaskSpec
@@ -62,6 +63,8 @@ def check_assignment(
         source.pop("connection_url", None)
         _raise_problems(_check_grants(source, policy, context))
     table |= {"name": derive_local_name(assignment), "sink": [sink], "placement": msgspec.to_builtins(placement)}
+
+    # The checker sees only the connections and the programs that the site allows.
     allowed = {key: info for key, info in context.connections.items() if key in policy.secrets}
     offers = frozenset(
         offer
@@ -69,6 +72,7 @@ def check_assignment(
         if DIGEST_MARK not in offer or may_run_program(policy, offer.rpartition(DIGEST_MARK)[0])
     )
     context = msgspec.structs.replace(context, connections=allowed, nodes=frozenset(placement.nodes), programs=offers)
+
     checker = SpecChecker(registry, context, tenants={UPSTREAM: policy}, assigned=True)
     checked = limit_effort(lambda: checker.check_task_object(table))
     _raise_problems(_check_source(checked.spec, policy, registry, context))
@@ -112,20 +116,11 @@ def _check_source(
     if get_traits(source).saves_downloads and source.get("download"):
         yield ProblemItem(pointer="/source/download", message="the files of a site are read-only", remedy="remove it")
     if "connection" not in source:
-        options = decode_options(plugin.Options, extract_options(source))
-        roots = {split_path(path)[0] for path in plugin.list_paths(options)}
-        yield from (_build_denial("/source/path", "root", root) for root in sorted(roots - set(policy.roots)))
-        for root in sorted(roots.intersection(policy.roots) - context.roots.keys()):
-            yield ProblemItem(
-                pointer="/source/path",
-                message=f"the site has no root {root!r}",
-                remedy=f"declare [roots.{root}] in its node.toml",
-            )
-        is_local = roots or get_program_name(source) or get_function_name(source) or get_traits(source).is_synthetic
-        if not (is_local or policy.networks):
-            remedy = "name a connection of the site instead, or have its owner list the network in [upstream] networks"
-            yield ProblemItem(pointer="/source", message="the site allows no addresses in a task", remedy=remedy)
-    elif (url := source["connection_url"]).startswith(("duckdb:", "sqlite:")) and not get_traits(source).has_dialect:
+        yield from _check_direct_source(source, plugin, policy, context)
+        return
+
+    url = source["connection_url"]
+    if url.startswith(("duckdb:", "sqlite:")) and not get_traits(source).has_dialect:
         yield ProblemItem(pointer="/source/plugin", message="cannot read this connection", allowed=["sql"])
     elif url.startswith(("http://", "https://")):
         methods = {request.get("method", "GET") for request in list_requests(source)}
@@ -133,3 +128,23 @@ def _check_source(
             yield ProblemItem(
                 pointer="/source/method", message="the connections of a site are read-only, so only GET is allowed"
             )
+
+
+def _check_direct_source(
+    source: PluginTable, plugin: type[Source], policy: TenantPolicy, context: SpecContext
+) -> Iterator[ProblemItem]:
+    """Check a source without a connection: the site must allow its roots, or else addresses in a task."""
+    options = decode_options(plugin.Options, extract_options(source))
+    roots = {split_path(path)[0] for path in plugin.list_paths(options)}
+    yield from (_build_denial("/source/path", "root", root) for root in sorted(roots - set(policy.roots)))
+    for root in sorted(roots.intersection(policy.roots) - context.roots.keys()):
+        yield ProblemItem(
+            pointer="/source/path",
+            message=f"the site has no root {root!r}",
+            remedy=f"declare [roots.{root}] in its node.toml",
+        )
+
+    is_local = roots or get_program_name(source) or get_function_name(source) or get_traits(source).is_synthetic
+    if not (is_local or policy.networks):
+        remedy = "name a connection of the site instead, or have its owner list the network in [upstream] networks"
+        yield ProblemItem(pointer="/source", message="the site allows no addresses in a task", remedy=remedy)

@@ -231,15 +231,18 @@ class Buffer:
         with self.change_log(key, new) as log:
             if log.local_generation is None and run.changes and shard.generation:
                 log.is_reload_due = True  # the buffer was lost during a run, which may never end
-            if log.local_generation is None and call.continues:
+            if log.local_generation is None and call.continues:  # the task has run before, but the log is new
                 log.local_generation = log.stale_generation = shard.generation
                 log.is_reload_due = True
                 log.notice = "the buffer was lost; what it had not delivered is read from the source again"
                 log.notice_at = time.time()
-            if call.created_ms not in (None, log.local_created_ms or call.created_ms):  # it has lost its cursor
+
+            if call.created_ms not in (None, log.local_created_ms or call.created_ms):
+                # The local task was created again and has lost its cursor, so it takes over the last run of the log.
                 log.is_adopting = log.run is not None and log.run.run.task_mode != "range"
                 log.local_generation = log.stale_generation = None
             log.local_created_ms = call.created_ms or log.local_created_ms
+
             if shard.generation not in (log.stale_generation, log.local_generation):
                 self._begin_generation(key, log, shard.generation, definition)
                 log.refreshes = refreshes
@@ -262,9 +265,12 @@ class Buffer:
         log.stale_generation = None
         log.definition = definition
         log.replay = None
+
         if log.is_adopting and log.run is not None:
             self._rename_run(key, log, "")  # a new generation may use the same run ids
             return
+
+        # A reload stays in the generation of the log, so that the sink replaces nothing.
         if not log.is_reload or log.generation < 0:
             log.generation = max(log.generation, log.sink_generation - log.offsets[0]) + 1
             log.has_begun = False
@@ -274,28 +280,26 @@ class Buffer:
         self._db.execute("DELETE FROM positions WHERE task = ? AND stream = ?", key)
 
     def _begin_run(self, key: LogKey, log: Log, new: LocalRun, *, is_replay: bool) -> None:
+        """Make `new` the run of the log, or its replay. Raises Refused if a replay would discard unpublished rows."""
         before = log.replay if is_replay else log.run
-        if is_replay and log.run is not None and log.run.run.number and not log.run.is_published:
-            run = log.run.run
-            if not run.changes and (run.replaces or run.mode != "upsert"):
-                raise build_refusal(
-                    409,
-                    "unpublished",
-                    "a replay would discard the rows of the last run, which is not published; "
-                    "retry that run or start another one first",
-                )
-        if not is_replay and log.is_adopting and before is not None and new.run.task_mode == "incremental":
+        if is_replay:
+            _check_replay(log)
+        elif log.is_adopting and before is not None and new.run.task_mode == "incremental":
+            # The new run takes over the positions of the one before, and continues it unless that is published.
             fresh = replace(new.run, replaces=False)
             log.run = LocalRun(before.name, fresh if before.is_published else before.run)
             self._rename_run(key, log, new.name)
             return
+
         if before is not None:
             self._db.execute("DELETE FROM positions WHERE task = ? AND stream = ? AND run = ?", (*key, before.name))
         for log_key, shard in list(self._uncommitted):
             if log_key == key:
                 self._discard_uncommitted(key, shard)
-        log.run, log.replay = (log.run, new) if is_replay else (new, log.replay)
-        if not is_replay:
+        if is_replay:
+            log.replay = new
+        else:
+            log.run = new
             log.staged_keys = []
 
     def _rename_run(self, key: LogKey, log: Log, name: str) -> None:
@@ -306,8 +310,10 @@ class Buffer:
 
     @staticmethod
     def _find_run(log: Log, shard: BufferedShard) -> LocalRun | None:
-        is_current = shard.generation == log.local_generation != log.stale_generation
-        return next((run for run in (log.run, log.replay) if is_current and run and run.name == shard.run), None)
+        """Find the run or the replay to which a shard belongs. None if the task has started over, or is about to."""
+        if shard.generation != log.local_generation or log.local_generation == log.stale_generation:
+            return None
+        return next((run for run in (log.run, log.replay) if run and run.name == shard.run), None)
 
     def _require_run(self, log: Log, shard: BufferedShard) -> LocalRun:
         if (run := self._find_run(log, shard)) is None:
@@ -348,8 +354,10 @@ class Buffer:
             if commit and stored != commit.expected:
                 self._discard_uncommitted(key, shard.shard)
                 return stored
-            is_needed = not (commit and commit.only_announces and log.has_published and not run.run.replaces)
-            if call.data and is_needed:
+
+            # The schema of an empty stream tells the sink nothing new after a publication, unless the run replaces.
+            is_redundant = commit and commit.only_announces and log.has_published and not run.run.replaces
+            if call.data and not is_redundant:
                 self._db.execute("INSERT INTO chunks VALUES (NULL, ?, ?)", (entry, self._cipher.encrypt(call.data)))
                 size += len(call.data)
             if commit:
@@ -358,6 +366,7 @@ class Buffer:
             if commit and size:
                 fields = {name: getattr(commit, name) for name in ("records", "weight", "has_action")}
                 self._add_commit(key, log, run, replace(_build_entry(run, "commit"), id=entry, size=size, **fields))
+
         self._uncommitted[key, shard.shard] = entry, size
         if commit:
             del self._uncommitted[key, shard.shard]
@@ -378,19 +387,26 @@ class Buffer:
                 log.is_adopting = False
                 log.collected_at = time.time()
             log.has_published = True
-            log.current_at = log.current_at if log.entries else log.collected_at
+            if not log.entries:
+                log.current_at = log.collected_at
 
     def _add_commit(self, key: LogKey, log: Log, run: LocalRun, entry: Entry) -> LocalRun:
-        """A run gets its number with its first commit, and another one if a replay has come between."""
+        """Add a commit to the log, and return its run.
+
+        A run gets its number with its first commit, and another one if a replay has come between.
+        """
         starts_run = run.run.number != log.last_run or not run.run.number
         if starts_run:
             log.last_run += 1
             replaces = run.run.replaces and not run.run.number
-            _replace_run(log, run := replace(run, run=replace(run.run, number=log.last_run, replaces=replaces)))
+            run = replace(run, run=replace(run.run, number=log.last_run, replaces=replaces))
+            _replace_run(log, run)
+
         entry = replace(entry, run=run.run, starts_run=starts_run, starts_generation=not log.has_begun)
         self._add_entry(key, log, replace(entry, state=self._seal_state(key, log, run)))
         log.has_begun = True
-        log.collected_at = entry.at if run.run.changes else log.collected_at
+        if run.run.changes:
+            log.collected_at = entry.at
         return run
 
     def _add_entry(self, key: LogKey, log: Log, entry: Entry) -> None:
@@ -452,6 +468,7 @@ class Buffer:
             return True
         if not self.has_entry(key, answer.id):
             return False
+
         with self.change_log(key) as log:
             for entry in self._iter_deleted_entries(key, log):
                 log.delivered_records += entry.records
@@ -465,13 +482,15 @@ class Buffer:
                     log.published = 0
                 if entry.id == answer.id:
                     break
+
             if isinstance(answer, Committed):
                 log.refused = log.refused + answer.refused
                 log.sequence = answer.sequence
                 log.delivered_records -= answer.refused
             elif answer.has_records:
                 log.published = entry.run.number
-            log.current_at = log.current_at if log.entries else log.collected_at
+            if not log.entries:
+                log.current_at = log.collected_at
             log.delivered_at = time.time()
         return True
 
@@ -511,11 +530,14 @@ class Buffer:
             self._db.execute("DELETE FROM positions WHERE task = ? AND stream = ?", key)
             for name in _REBASED_FIELDS:
                 setattr(log, name, getattr(onto, name))
-            for shard, position in (state.shards or {} if state else {}).items():
-                self._write_position(key, "", shard, position)
+            if state and state.shards:
+                for shard, position in state.shards.items():
+                    self._write_position(key, "", shard, position)
+
             log.is_adopting = state is not None
             log.is_reload_due = state is None
-            log.seen_reloads -= log.may_accept  # it is repeated
+            if log.may_accept:  # the reload that the user has asked for is repeated
+                log.seen_reloads -= 1
             log.may_accept = False
             log.stale_generation = log.local_generation
             log.replay = None
@@ -549,6 +571,20 @@ _REBASED_FIELDS = (
 )  # fmt: skip
 
 
+def _check_replay(log: Log) -> None:
+    """Raise Refused if a replay of dead letters would discard the commits of a run that is not published."""
+    if log.run is None or not log.run.run.number or log.run.is_published:
+        return
+    run = log.run.run
+    if not run.changes and (run.replaces or run.mode != "upsert"):
+        raise build_refusal(
+            409,
+            "unpublished",
+            "a replay would discard the rows of the last run, which is not published; "
+            "retry that run or start another one first",
+        )
+
+
 def _build_entry(run: LocalRun, kind: Literal["commit", "publish"]) -> Entry:
     return Entry(id=secrets.token_hex(16), kind=kind, run=run.run, local_run=run.name, at=time.time())
 
@@ -564,5 +600,8 @@ def _add_mask_keys(log: Log, shard: BufferedShard, keys: list[UsedKey]) -> None:
 def _replace_run(log: Log, run: LocalRun) -> bool:
     """Store a changed run in its log. Returns False if it is a replay."""
     is_replay = log.replay is not None and log.replay.name == run.name
-    log.run, log.replay = (log.run, run) if is_replay else (run, log.replay)
+    if is_replay:
+        log.replay = run
+    else:
+        log.run = run
     return not is_replay

@@ -140,7 +140,10 @@ class Forwarder:
         return self._buffer.used_bytes if self._buffer else 0
 
     def set_assignments(self, assignments: Mapping[str, tuple[Assignment, str]]) -> None:
-        """`assignments`: the id in the main mesh -> the assignment, and the id of the local task."""
+        """Replace the assignments, and wake the deliveries if they have changed.
+
+        `assignments`: the id in the main mesh -> the assignment, and the id of the local task.
+        """
         if assignments != self._assignments:
             self._assignments = dict(assignments)
             for delivery in self._deliveries.values():
@@ -155,10 +158,13 @@ class Forwarder:
         """Sum the logs of each task."""
         if self._error:
             return {task: Backlog(error=self._error, code="buffer", blocked=True) for task in self._assignments}
+
         by_task: dict[str, list[tuple[str, Log, DeliveryFailed | None]]] = {}
-        for key, log in list(self._buffer.logs.items()) if self._buffer else ():
-            delivery = self._deliveries.get(key)
-            by_task.setdefault(key[0], []).append((key[1], log, delivery.failure if delivery else None))
+        if self._buffer:
+            for key, log in list(self._buffer.logs.items()):
+                delivery = self._deliveries.get(key)
+                by_task.setdefault(key[0], []).append((key[1], log, delivery.failure if delivery else None))
+
         backlogs = {task: _sum_logs(logs) for task, logs in by_task.items()}
         for (task, _), delivery in self._deliveries.items():
             if task in backlogs:
@@ -183,6 +189,8 @@ class Forwarder:
             logger.error(self._error)
             return
         self._buffer = buffer
+
+        # Each log has its own task, which is started when the log appears.
         try:
             async with asyncio.TaskGroup() as group:
                 while True:
@@ -219,6 +227,8 @@ class Forwarder:
         buffer, assignment = self._authorize_shard(shard)
         if self._agent.is_halted:  # a clone would take the changes of its original
             raise build_refusal(503, "buffer", "the site waits until the main mesh accepts it")
+
+        # A log of an earlier task with this id is removed. Its undelivered rows go only after a full refresh.
         discarded = 0
         if key in buffer.logs and buffer.logs[key].created_ms != assignment.created_ms:
             discarded = buffer.logs[key].records
@@ -231,6 +241,7 @@ class Forwarder:
                     f"it waits for them. To discard them, run `{command}`",
                 )
             await self._remove_log(buffer, key)
+
         refreshes = _count_stream_refreshes(assignment, key[1])
         definition = (assignment.created_ms, *shard.definition, refreshes)
         before = buffer.logs.get(key)
@@ -278,7 +289,10 @@ class Forwarder:
         return [name for name, table in delivery.stopped.items() if not table.is_loading]
 
     async def _wait_for_room(self) -> None:
-        """A commit that has begun may finish, or shards could fill the buffer with data that none of them commits."""
+        """Wait until a new commit may begin. Raises Refused after ROOM_TIMEOUT.
+
+        A commit that has begun does not wait, or shards could fill the buffer with data that none of them commits.
+        """
         try:
             async with asyncio.timeout(ROOM_TIMEOUT):
                 while self.used_bytes >= self._limit:
@@ -305,9 +319,14 @@ class Forwarder:
 
     @handles
     async def _report_log_gap(self, call: calls.ReportLogGap) -> None:
-        """The site reloads once the sink has confirmed its head. A restored site may find a later position there."""
+        """Note that the log of the source has a gap.
+
+        The site reloads only once the sink has confirmed its head, because a restored site may find a later position
+        there.
+        """
         key = (call.task, "")
-        if self._buffer is not None and (delivery := self._deliveries.get(key)):
+        delivery = self._deliveries.get(key)
+        if self._buffer is not None and delivery:
             await self._call_buffer(self._buffer.update_log, key, gap_generation=call.generation)
             delivery.is_checked = False
             delivery.wake.set()
@@ -330,7 +349,8 @@ class Forwarder:
             await asyncio.sleep(DELIVERY_POLL)
 
     def _wake_delivery(self, shard: calls.BufferedShard) -> None:
-        if (delivery := self._deliveries.get((shard.task, shard.stream))) and delivery.failure is None:
+        delivery = self._deliveries.get((shard.task, shard.stream))
+        if delivery and delivery.failure is None:  # after a failure, it waits for its retry
             delivery.wake.set()
 
     # ---- delivery
@@ -345,7 +365,8 @@ class Forwarder:
                 delay = FIRST_DELAY
             except Exception as error:  # noqa: BLE001 -- the node also runs the tasks of its owner
                 failure = _describe_failure(error)
-                if str(failure) != str(delivery.failure) and (failure.code != "link" or delivery.failure is None):
+                is_new = str(failure) != str(delivery.failure)
+                if is_new and (failure.code != "link" or delivery.failure is None):
                     logger.warning("a delivery failed", task=delivery.key[0], stream=delivery.key[1], error=str(error))
                 delivery.failure = failure
                 delay = MAX_DELAY if failure.blocked else min(MAX_DELAY, delay * 2)
@@ -358,24 +379,33 @@ class Forwarder:
         """Do the next step for a log. Returns the seconds until another is due; None: when the log changes."""
         key = delivery.key
         entries = await self._call_buffer(buffer.list_entries, key, MAX_ENTRIES)
-        if (log := buffer.logs.get(key)) is None or not (entries or key[0] in self._assignments):
+        log = buffer.logs.get(key)
+        is_needed = entries or key[0] in self._assignments
+        if log is None or not is_needed:
             await self._remove_log(buffer, key)
             return 0
-        if log.stale_generation is not None:
+
+        if log.stale_generation is not None:  # the local task must start over
             wait = await self._refresh_task(buffer, delivery, log.stale_generation)
             if not entries:  # otherwise they are from before a reload
                 return wait
         if await self._begin_reload(buffer, delivery, log):
             return 0
-        if not entries and (delivery.is_checked or log.delivered is None):
+
+        needs_head_check = not delivery.is_checked and log.delivered is not None
+        if not (entries or needs_head_check):
             return None
         is_idle = entries and all(map(_is_checkpoint, entries))
-        if is_idle and delivery.is_checked and 0 < (wait := entries[0].at + IDLE_DELAY - time.time()) <= IDLE_DELAY:
-            return wait
+        if is_idle and delivery.is_checked:  # see IDLE_DELAY
+            wait = entries[0].at + IDLE_DELAY - time.time()
+            if 0 < wait <= IDLE_DELAY:
+                return wait
+
         try:
             await self._send_entries(buffer, delivery, log, entries)
         except Refused as refused:
-            if refused.problem.status != 404 or key[0] in self._assignments:
+            is_task_gone = refused.problem.status == 404 and key[0] not in self._assignments
+            if not is_task_gone:
                 raise
             await self._remove_log(buffer, key)
         except DeliveryFailed as failure:
@@ -386,8 +416,12 @@ class Forwarder:
     async def _begin_reload(self, buffer: Buffer, delivery: _Delivery, log: Log) -> bool:
         """Reload if the user has asked for it, or if the log of the source has a gap. Returns whether to look again."""
         key = delivery.key
-        if key[0] not in self._assignments or (assignment := self._assignments[key[0]][0]).paused:
+        if key[0] not in self._assignments:
             return False
+        assignment = self._assignments[key[0]][0]
+        if assignment.paused:
+            return False
+
         if assignment.reloads != log.seen_reloads:
             seen: dict[str, Any] = {"seen_reloads": assignment.reloads}
             if assignment.reloads < log.seen_reloads:  # the main mesh was restored
@@ -399,6 +433,7 @@ class Forwarder:
                     buffer.update_log, key, **seen, notice=recovery.NOT_RELOADED, notice_at=time.time()
                 )
             return True
+
         if delivery.is_checked and log.gap_generation is not None and log.gap_generation == log.local_generation:
             await self._call_buffer(buffer.reload_log, key, notice=recovery.RELOADED, notice_at=time.time())
             logger.warning(recovery.RELOADED, task=key[0])
@@ -421,7 +456,10 @@ class Forwarder:
         return REFRESH_INTERVAL
 
     async def _send_entries(self, buffer: Buffer, delivery: _Delivery, log: Log, entries: list[Entry]) -> None:
-        """Without entries, only check the head: a restored site may be unable to collect until it knows."""
+        """Deliver the entries in one session, and act on the answers. Raises DeliveryFailed, Refused, ConnectionError.
+
+        Without entries, only check the head of the sink: a restored site may be unable to collect until it knows that.
+        """
         key = delivery.key
         letters = list[DeadLetter]()
         mismatches = list[wire.Mismatch]()
@@ -438,7 +476,7 @@ class Forwarder:
                 refused_tables.append(message)
             elif isinstance(message, wire.StoppedTables):
                 stopped = delivery.stopped = message.tables
-            else:
+            else:  # a commit, a publication or a notice of the sink
                 if isinstance(message, wire.Committed):
                     delivery.stopped = stopped
                     delivery.faults = {}
@@ -447,27 +485,39 @@ class Forwarder:
                 self._has_room.set()
 
         read_chunk = functools.partial(self._call_buffer, buffer.read_chunk)
-        frames = (
-            iter_frames(log, entries, delivery.excused, read_chunk, delivery.faults)
-            if entries
-            else _iter_check_frames(log)
-        )
+        if entries:
+            frames = iter_frames(log, entries, delivery.excused, read_chunk, delivery.faults)
+        else:
+            frames = _iter_check_frames(log)
         async with self._sessions:
             output = await self._sender.send_session(key[0], frames, on_message)
+
         if output.error and refused_tables and refused_tables[0].table not in delivery.faults:
             await self._stop_table(buffer, delivery, refused_tables[0], output)
             return
         if output.error:
             raise DeliveryFailed(output.error, output.code, blocked=not output.retryable, sealed=output.sealed_error)
+
         await self._store_letters(delivery, letters, entries)
-        if mismatches and await self._record_lost_answers(buffer, key, mismatches[0]):
+        if mismatches:
+            await self._handle_mismatch(buffer, delivery, mismatches[0])
+        else:
+            await self._finish_session(buffer, delivery, has_used_acceptance=log.may_accept and bool(entries))
+
+    async def _handle_mismatch(self, buffer: Buffer, delivery: _Delivery, mismatch: wire.Mismatch) -> None:
+        """Act on a sink that is not where the log expects it. The cause may be only an answer that was lost."""
+        if await self._record_lost_answers(buffer, delivery.key, mismatch):
             self._has_room.set()
             return
-        if mismatches:
-            await self._resolve_mismatch(buffer, delivery, mismatches[0])
-        elif key in buffer.logs and not buffer.logs[key].entries:
+        await self._resolve_mismatch(buffer, delivery, mismatch)
+        delivery.is_checked = True
+
+    async def _finish_session(self, buffer: Buffer, delivery: _Delivery, *, has_used_acceptance: bool) -> None:
+        """Note that the sink was where the log expected it. `has_used_acceptance`: `Log.may_accept` ends here."""
+        key = delivery.key
+        if key in buffer.logs and not buffer.logs[key].entries:
             delivery.excused = []
-        if log.may_accept and entries and not mismatches and key in buffer.logs:
+        if has_used_acceptance and key in buffer.logs:
             await self._call_buffer(buffer.update_log, key, may_accept=False)
         delivery.is_checked = True
 
@@ -476,7 +526,8 @@ class Forwarder:
     ) -> None:
         """Let the next session leave out a table. Raises DeliveryFailed if the user must agree to that first."""
         task = delivery.key[0]
-        if refused.is_lossy and (obstacle := await self._explain_stop_obstacle(buffer, delivery, refused.table)):
+        obstacle = await self._explain_stop_obstacle(buffer, delivery, refused.table) if refused.is_lossy else ""
+        if obstacle:
             if not self._has_accepted_sink(task, buffer.logs[delivery.key]):
                 command = f"{_format_run_command(self._assignments.get(task))} --accept-sink"
                 raise DeliveryFailed(
@@ -515,10 +566,15 @@ class Forwarder:
     async def _record_lost_answers(self, buffer: Buffer, key: LogKey, mismatch: wire.Mismatch) -> bool:
         """Delete the entries that the sink has, although the site has not heard so. Returns whether there were any."""
         head = mismatch.head
-        answers = [wire.Committed(head.id, head.sequence, 0), wire.Committed(mismatch.after, mismatch.sequence, 0)]
+        answers: list[wire.Committed | wire.Published] = [
+            wire.Committed(head.id, head.sequence, 0),
+            wire.Committed(mismatch.after, mismatch.sequence, 0),
+        ]
         entries = await self._call_buffer(buffer.list_entries, key, 1)
-        published = entries and recovery.infer_publication(buffer.logs[key], entries[0], mismatch)
-        for answer in [*answers, published] if published else answers:
+        published = recovery.infer_publication(buffer.logs[key], entries[0], mismatch) if entries else None
+        if published:
+            answers.append(published)
+        for answer in answers:
             if await self._call_buffer(buffer.record_answer, key, answer):
                 return True
         return False
@@ -531,6 +587,7 @@ class Forwarder:
         log = buffer.logs[key]
         state = buffer.unseal_state(head.state)
         verdict = recovery.judge_mismatch(log, mismatch, state, replayable=self._is_replayable(key[0]))
+
         if verdict in (Verdict.REBASE, Verdict.RESTART):
             notice = recovery.REBASED if state else recovery.RESTARTED
             await self._agent.renew_instance()
@@ -569,21 +626,14 @@ class Forwarder:
         oldest = await self._call_buffer(buffer.list_entries, key, 1)
         replayable = self._is_replayable(key[0])
         if oldest and oldest[0].run.generation < log.generation and (replayable or failure.code == "forbidden"):
-            if replayable and not await self._may_discard_old_generations(buffer, key):
-                if failure.code.startswith("sink-") and self._has_accepted_sink(key[0], log):
-                    await self._accept_sink(buffer, key)
-                    return True
-                raise _add_refresh_remedy(failure, self._assignments.get(key[0]))
-            if not (replayable or self._has_accepted_sink(key[0], log)):
-                raise _add_discard_remedy(failure, self._assignments.get(key[0]))
-            await self._call_buffer(buffer.drop_old_generations, key, recovery.DISCARDED)
-            if not replayable:
-                await self._accept_sink(buffer, key)
-            self._has_room.set()
+            await self._unblock_old_generations(buffer, key, log, failure, replayable=replayable)
             return True
+
+        # Only the check of the head has failed, and it concerns a generation that the task has left.
         if not log.entries and log.delivered is not None and log.delivered.generation < log.generation:
             delivery.is_checked = True
             return True
+
         if failure.code == "schema-changed" and replayable:
             command = _format_run_command(self._assignments.get(key[0]))
             raise DeliveryFailed(
@@ -595,6 +645,8 @@ class Forwarder:
             )
         if not failure.code.startswith("sink-"):
             return False
+
+        # The sink is not where the log expects it. The user can accept that, also by asking for a reload.
         if log.may_accept and not log.entries:  # its first commit is still to come
             delivery.is_checked = True
             return True
@@ -603,6 +655,26 @@ class Forwarder:
             return True
         raise _add_remedy(failure, self._assignments.get(key[0]), key[1], log, replayable=replayable)
 
+    async def _unblock_old_generations(
+        self, buffer: Buffer, key: LogKey, log: Log, failure: DeliveryFailed, *, replayable: bool
+    ) -> None:
+        """Discard or deliver the refused entries from before the task started over, as the user has decided.
+
+        Raises DeliveryFailed with the choices if the user has not decided yet.
+        """
+        if replayable and not await self._may_discard_old_generations(buffer, key):
+            if failure.code.startswith("sink-") and self._has_accepted_sink(key[0], log):
+                await self._accept_sink(buffer, key)
+                return
+            raise _add_refresh_remedy(failure, self._assignments.get(key[0]))
+        if not replayable and not self._has_accepted_sink(key[0], log):  # the source cannot give the rows again
+            raise _add_discard_remedy(failure, self._assignments.get(key[0]))
+
+        await self._call_buffer(buffer.drop_old_generations, key, recovery.DISCARDED)
+        if not replayable:
+            await self._accept_sink(buffer, key)
+        self._has_room.set()
+
     async def _may_discard_old_generations(self, buffer: Buffer, key: LogKey) -> bool:
         """Check that the user has asked for a full refresh since, or that the next run would replace the records."""
         if key[0] not in self._assignments:
@@ -610,13 +682,14 @@ class Forwarder:
         assignment = self._assignments[key[0]][0]
         refreshes = assignment.refreshes + _count_stream_refreshes(assignment, key[1])
         log = buffer.logs[key]
-        return all(
-            not entry.records
-            or entry.refreshes < refreshes
-            or (entry.run.task_mode == "full" and entry.run.mode == "replace")
-            for entry in await self._call_buffer(buffer.list_entries, key, log.entries)
-            if entry.run.generation < log.generation
-        )
+        for entry in await self._call_buffer(buffer.list_entries, key, log.entries):
+            if entry.run.generation >= log.generation or not entry.records:
+                continue
+            is_refreshed = entry.refreshes < refreshes
+            is_replaced = entry.run.task_mode == "full" and entry.run.mode == "replace"
+            if not (is_refreshed or is_replaced):
+                return False
+        return True
 
     async def _remove_log(self, buffer: Buffer, key: LogKey) -> None:
         if (log := buffer.logs.get(key)) is not None:
@@ -681,9 +754,8 @@ def _add_remedy(
     accept = f" To deliver the buffer and accept a gap or duplicates, run `{command} --accept-sink`"
     if failure.code == "sink-foreign" and assigned and _has_mask_keys(assigned[0]):
         accept += f". {recovery.UNKNOWN_MASK_KEY}"
-    return DeliveryFailed(
-        f"{failure}.{refresh * replayable}{accept}", failure.code, blocked=True, sealed=failure.sealed
-    )
+    remedies = refresh + accept if replayable else accept
+    return DeliveryFailed(f"{failure}.{remedies}", failure.code, blocked=True, sealed=failure.sealed)
 
 
 def _add_refresh_remedy(failure: DeliveryFailed, assigned: tuple[Assignment, str] | None) -> DeliveryFailed:
@@ -704,7 +776,7 @@ def _add_discard_remedy(failure: DeliveryFailed, assigned: tuple[Assignment, str
 
 
 def _merge_mask_keys(logs: list[Log]) -> dict[str, str]:
-    """Leave out the streams that the task had only before it started over.
+    """Map each secret to the check values that the logs have used, without streams from before a start-over.
 
     A secret has several values while the tables are refreshed one by one.
     """
@@ -717,28 +789,39 @@ def _merge_mask_keys(logs: list[Log]) -> dict[str, str]:
     return {secret: " ".join(sorted(check_values)) for secret, check_values in values.items()}
 
 
+def _find_current_time(logs: list[Log]) -> float | None:
+    """Return the time up to which the sink has the data of a task: that of its oldest log with entries, if any."""
+    waiting = [log.current_at for log in logs if log.entries and log.current_at]
+    if waiting:
+        return min(waiting)
+    return max(log.current_at or 0 for log in logs) or None
+
+
 def _sum_logs(logs: list[tuple[str, Log, DeliveryFailed | None]]) -> Backlog:
-    """The data of a task is as old as that of its oldest log with entries."""
+    """Add up the logs of a task, each given with its stream and its failure. A blocked delivery is shown first."""
 
     def name_stream(stream: str, text: object) -> str:
         return f"table {stream}: {text}" if stream else str(text)
 
-    waiting = [log.current_at for _, log, _ in logs if log.entries and log.current_at]
+    states = [log for _, log, _ in logs]
+    delivered_at = max(log.delivered_at or 0 for log in states) or None
     backlog = Backlog(
-        records=sum(log.records for _, log, _ in logs),
-        bytes=sum(log.size for _, log, _ in logs),
-        current_at=min(waiting) if waiting else max(log.current_at or 0 for _, log, _ in logs) or None,
-        delivered_records=sum(log.delivered_records for _, log, _ in logs),
-        delivered_at=max(log.delivered_at or 0 for _, log, _ in logs) or None,
-        refused=sum(log.refused for _, log, _ in logs),
-        mask_keys=_merge_mask_keys([log for _, log, _ in logs]),
+        records=sum(log.records for log in states),
+        bytes=sum(log.size for log in states),
+        current_at=_find_current_time(states),
+        delivered_records=sum(log.delivered_records for log in states),
+        delivered_at=delivered_at,
+        refused=sum(log.refused for log in states),
+        mask_keys=_merge_mask_keys(states),
     )
+
     if failures := [(stream, failure) for stream, _, failure in logs if failure]:
         stream, failure = max(failures, key=lambda item: item[1].blocked)
         backlog.error = name_stream(stream, failure)
         backlog.code = failure.code
         backlog.blocked = failure.blocked
         backlog.sealed_error = failure.sealed
+
     stream, log, _ = max(logs, key=lambda item: item[1].notice_at or 0)
     if log.notice:
         backlog.notice = name_stream(stream, log.notice)

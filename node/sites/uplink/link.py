@@ -143,6 +143,7 @@ class HttpsLink:
                 answer = await _read_answer(response)
         except (aiohttp.ClientError, OSError, ValueError) as error:
             raise ConnectionError(f"{url}: {_explain_failure(error)}") from None
+
         if response.status < 300:
             self.url = url
             self._failures.pop(url, None)
@@ -178,7 +179,7 @@ async def _read_answer(response: aiohttp.ClientResponse) -> bytes:
 
 
 def _decode_refusal(url: str, response: aiohttp.ClientResponse, answer: bytes) -> Refused | ConnectionError:
-    """An answer that is not a problem comes from something in between, such as a load balancer."""
+    """Turn a failed answer into an error. If it is not a problem document, it is from a load balancer or the like."""
     header = response.headers.get("Retry-After", "")
     wait = min(float(header), MAX_RETRY_AFTER) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", header) else None
     with contextlib.suppress(ValueError, RecursionError, msgspec.DecodeError):
@@ -214,9 +215,7 @@ def _explain_failure(error: Exception) -> str:
             return "no answer in time"
         case OSError():
             return describe_os_error(error) or str(error)
+        case ValueError():
+            return "the address or the proxy is not a valid URL"
         case _:
-            return (
-                "the address or the proxy is not a valid URL"
-                if isinstance(error, ValueError)
-                else "the connection broke"
-            )
+            return "the connection broke"

@@ -106,7 +106,10 @@ class SourceReadings:
             self._running.cancel()
 
     def join_sessions(self, sessions: Mapping[str, str]) -> None:
-        """`sessions`: each with the id of its task. Those that find no room are named again in the next answer."""
+        """Start to serve the new sessions, each given with the id of its task.
+
+        Those that find no room are named again in the next answer.
+        """
         for name, task in sessions.items():
             if len(self._running) < MAX_READINGS and name not in self._joined:
                 self._joined.append(name)

@@ -56,20 +56,25 @@ def infer_publication(log: Log, first: Entry, mismatch: Mismatch) -> Published |
 
 
 def judge_mismatch(log: Log, mismatch: Mismatch, state: ResumeState | None, *, replayable: bool) -> Verdict:
-    """`state`: that of the sink's head, if the site can read it."""
+    """Decide what the site does about a mismatch. `state`: that of the sink's head, if the site can read it."""
     head = mismatch.head
     run = log.run
     is_newest = (mismatch.generation, mismatch.run) <= (log.generation + log.offsets[0], log.last_run + log.offsets[1])
     if head.sequence < log.sequence or (head.id == log.head and is_newest):
         return Verdict.BEHIND
-    if state is not None and state.definition[0] != log.created_ms:
+
+    # From here on, the sink has commits that the site does not know of.
+    if state is not None and state.definition[0] != log.created_ms:  # they are from another task
         return Verdict.FOREIGN
     if not replayable:
         return Verdict.ACCEPT
-    if state is None:
-        return Verdict.RESTART if run and run.run.task_mode == "full" and run.run.replaces else Verdict.FOREIGN
+    if state is None:  # they are from another installation of the site
+        replaces_all_rows = run and run.run.task_mode == "full" and run.run.replaces
+        return Verdict.RESTART if replaces_all_rows else Verdict.FOREIGN
+
     is_last = mismatch.generation == head.generation and (mismatch.is_published or mismatch.run == head.run)
-    return Verdict.REBASE if is_last and state.shards is not None and state.run.task_mode != "range" else Verdict.AHEAD
+    can_take_over = state.shards is not None and state.run.task_mode != "range"
+    return Verdict.REBASE if is_last and can_take_over else Verdict.AHEAD
 
 
 def can_reload(log: Log) -> bool:

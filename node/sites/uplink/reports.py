@@ -71,23 +71,21 @@ def redact_error(task: Task, code: str, text: str, fault: Fault | None, *, place
     """
     spec = msgspec.json.encode(task.spec).decode()
     if code in _SETUP_CODES or (code == "server" and get_traits(task.spec["source"]).has_safe_errors):
-        if code == "source-missing" and task.spec["source"].get("query"):
-            known = f"{spec} {task.spec['source']['query']}".lower()
-            text = _QUOTED.sub(lambda quoted: quoted[0] if quoted[0][1:-1].lower() in known else "…", text)
-        return _URL_PATH.sub(lambda url: url[0] if url[0].rstrip(":;,") in spec else f"{url[1]}/…", text)
+        return _redact_setup_error(task, code, text, spec)
+
     fault = fault or convert_old_error(text)
     details = list(dict.fromkeys(filter(None, [fault.cause, *_DATABASE_PHRASES.findall(text)])))
     column = fault.column or next(iter(_DATABASE_COLUMN.findall(text)), "")
-    if column and re.search(rf"\b{re.escape(column)}\b", spec):
+    if column and re.search(rf"\b{re.escape(column)}\b", spec):  # the main mesh knows the names in the spec
         if table:
             return f"it has no column {column}, which the task names; restore the column, or change the task"
         details.append(f"there is no column {column}")
     if re.fullmatch(r"http-[0-9]{3}", code):
         details.append(f"the server answers with the status {code[5:]}")
-    code = fault.code or code
-    if code in ("failed", "nothing-usable") and task.run:
-        code = "records" if task.run.records.written < (task.spec.get("expect", {}).get("records") or 0) else code
-    cause = _CAUSES.get(code, "collection has failed") + (f" ({', '.join(details)})" if details else "")
+
+    cause = _name_cause(task, fault.code or code)
+    if details:
+        cause += f" ({', '.join(details)})"
     if FULL_REFRESH in fault.remedies:
         cause += f"; `{Rerun(task=str(task.name)).narrow(table, at_site=True).command}` collects everything again"
     if fault.cause == CHANGES_LOST:
@@ -95,9 +93,28 @@ def redact_error(task: Task, code: str, text: str, fault: Fault | None, *, place
     return f"{cause}; the message may quote rows, so it stays at the site: {place or _format_command('why', task)}"
 
 
+def _redact_setup_error(task: Task, code: str, text: str, spec: str) -> str:
+    """Hide the quoted names and the paths of URLs that do not occur in `spec`, the task as JSON."""
+    if code == "source-missing" and task.spec["source"].get("query"):
+        known = f"{spec} {task.spec['source']['query']}".lower()
+        text = _QUOTED.sub(lambda quoted: quoted[0] if quoted[0][1:-1].lower() in known else "…", text)
+    return _URL_PATH.sub(lambda url: url[0] if url[0].rstrip(":;,") in spec else f"{url[1]}/…", text)
+
+
+def _name_cause(task: Task, code: str) -> str:
+    """Return the fixed phrase for an error code. A vague code gives way to an unmet `expect.records`."""
+    if code in ("failed", "nothing-usable") and task.run:
+        expected = task.spec.get("expect", {}).get("records") or 0
+        if task.run.records.written < expected:
+            return _CAUSES["records"]
+    return _CAUSES.get(code, "collection has failed")
+
+
 def _describe_stopped_tables(task: Task) -> Iterator[str]:
-    """Leave out the tables that the main mesh has stopped itself."""
-    for table in task.changes.tables if task.changes else ():
+    """Describe the stopped tables of a change stream, except for those that the main mesh has stopped itself."""
+    if not task.changes:
+        return
+    for table in task.changes.tables:
         if table.state == "stopped" and table.code != DELIVERY_CODE:
             yield f"table {table.name} is stopped: {_redact_stop(task, table)}"
 
@@ -111,7 +128,7 @@ def _redact_stop(task: Task, table: ChangeTable) -> str:
 
 
 def _describe_held_names(task: Task) -> list[str]:
-    """The names stay at the site, because the keys of a document may be data."""
+    """Warn of held back tables and columns. Their names stay at the site, because keys of a document may be data."""
     if task.run is None or not task.run.held_back:
         return []
     text = (
@@ -138,6 +155,7 @@ def describe_task(main_id: str, task: Task, error: ErrorEntry | None) -> TaskRep
         dead_letters=task.dead_letters,
         lag=task.changes.lag_s if task.changes else None,
     )
+
     if task.state == "running" and not task.reason and task.spec["source"].get("idle_timeout") == "never":
         report.last_run = ""  # this run can never succeed, so the fact that it reads must end an earlier failure
     elif error is not None:
@@ -189,7 +207,9 @@ def explain_log_risk(task: Task, source: type[Source], retentions: Mapping[str, 
     if changes is not None and changes.slot:
         size = "" if changes.retained_bytes is None else f" (now {changes.retained_bytes >> 20:,} MiB)"
         return f"the log of the source is growing{size} and can fill its disk, because the slot {changes.slot} keeps it"
-    if source.captures_changes and (retention := retentions.get(task.id)) and changes is not None:
+
+    retention = retentions.get(task.id)
+    if source.captures_changes and retention and changes is not None:
         left = retention - (changes.lag_s or 0)
         when = f"may expire in about {format_duration(left)}" if left > 0 else "may have expired"
         return f"the log of the source covers {format_duration(retention)}, so the oldest uncollected changes {when}"

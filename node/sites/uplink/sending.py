@@ -60,17 +60,20 @@ async def iter_frames(
             yield encode_frame(wire.Publish(entry.id, entry.holds_back_deletes))
             run = None
             continue
+
         number = 0
         while chunk := await read_chunk(entry.id, number):
             number = chunk[0]
             yield chunk[1]
+
         after = entry.id
         run = entry.run
         weight = weight + entry.weight
         may_wait = following is not None and _can_merge(entry, following) and weight + following.weight <= COMMIT_WEIGHT
         if entry.weight or not may_wait:
             yield encode_frame(wire.Commit(entry.id, entry.state, may_wait))
-        weight *= may_wait
+        if not may_wait:
+            weight = 0
     yield encode_frame(wire.End())
 
 
@@ -99,10 +102,12 @@ class Sender:
         output = SessionOutput()
         while not output.has_ended:
             while has_more and len(unsent) < self.request_bytes:
-                unsent += (frame := await anext(frames, b""))
+                frame = await anext(frames, b"")
+                unsent += frame
                 has_more = bool(frame)
             body = b"" if output.is_full else bytes(unsent[: self.request_bytes])
             del unsent[: len(body)]
+
             reply = await self.post_body(body, query if has_more or unsent else {**query, "wait": "true"})
             query |= {"session": reply.session, "number": str(int(query.get("number", 0)) + 1)}
             output = reply.output

@@ -31,7 +31,8 @@ def prepare_site(config: Config, *, joins: bool) -> Config:
         read_token(config.upstream.token)
     mesh = config.mesh
     is_bind_given = mesh.bind is not KEYS["mesh.bind"].default
-    if not is_site(config) or joins or mesh.seeds or mesh.key_file or mesh.advertise:
+    expects_members = joins or mesh.seeds or mesh.key_file or mesh.advertise
+    if not is_site(config) or expects_members:
         return config
     if len(Roster.load(config.node.data_dir / ROSTER_FILE).list_entries()) > 1:
         return config
