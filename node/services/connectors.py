@@ -173,7 +173,8 @@ class ConnectorService(Service):
             ) from None
         before = self._releases.get(name)
         record_change(request, before, release)
-        release = release if release.pins else await self._resolve_release(name, release)
+        if not release.pins:
+            release = await self._resolve_release(name, release)
         await self.host.settings.update({CONNECTORS.prefix + name: release}, who=caller.name)
         record_change(request, before, release)
         await self._collect_statuses(retry=name)
@@ -243,7 +244,9 @@ class ConnectorService(Service):
     async def _check_configs(self, _tenant: str, specs: Sequence[bytes]) -> None:
         known: dict[str, ConnectorDetails | None] = {}
         for data in specs:
-            for pointer, table in list_connector_tables(decode_spec(data)) if b'"program"' in data else ():
+            if b'"program"' not in data:  # saves decoding most specs
+                continue
+            for pointer, table in list_connector_tables(decode_spec(data)):
                 if (name := table["program"]) not in known:
                     known[name] = await self._fetch_details(name)
                 if problems := await asyncio.to_thread(check_connector_config, table, known[name], pointer):

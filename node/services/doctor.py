@@ -205,6 +205,10 @@ class DoctorService(Service):
     async def _examine_node(self, _: ExamineNode) -> Examination:
         host = self.host
         facts = self.host.health.build_node_facts()
+
+        # A secret that is limited to some nodes is meant to be missing on the others.
+        unlimited_secrets = frozenset(name for name in facts.secrets if not self._is_limited_secret(name))
+        shared_roots = {name: root_id for name, (shared, root_id) in facts.roots.items() if shared and root_id}
         examination = Examination(
             name=facts.name,
             version=host.version,
@@ -213,17 +217,18 @@ class DoctorService(Service):
             certificate_days=_count_days_left(host.config.http.tls_cert),
             finds_others=host.config.mesh.mdns or bool(host.config.mesh.seeds),
             plugins=frozenset(facts.plugins),
-            secrets=frozenset(
-                name
-                for name in facts.secrets
-                if not ((known := self.host.health.secret_catalog.get(name.encode())) and known.nodes)
-            ),
-            shared_roots={name: root_id for name, (shared, root_id) in facts.roots.items() if shared and root_id},
+            secrets=unlimited_secrets,
+            shared_roots=shared_roots,
             root_errors=facts.root_errors,
         )
+
         peers = host.core.ownership.get_live_nodes() - {host.core.me}
         await asyncio.gather(*(self._probe_peer(node, examination) for node in peers))
         return examination
+
+    def _is_limited_secret(self, name: str) -> bool:
+        version = self.host.health.secret_catalog.get(name.encode())
+        return bool(version and version.nodes)
 
     async def _probe_peer(self, node: NodeId, examination: Examination) -> None:
         """Compare clocks. The other node reads its clock first, so a slow answer never looks like a wrong clock."""

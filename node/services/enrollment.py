@@ -152,11 +152,10 @@ class EnrollmentService(Service):
 
 def _find_roster_entry(ref: str, entries: list[RosterEntry], kind: str = "") -> RosterEntry:
     """Find a node by id, name or id prefix. Raises Refused 404, 409."""
-    matches = (
-        [entry for entry in entries if entry.id == ref]
-        or [entry for entry in entries if entry.name == ref]
-        or [entry for entry in entries if ref and entry.id.startswith(ref)]
-    )
+    by_id = [entry for entry in entries if entry.id == ref]
+    by_name = [entry for entry in entries if entry.name == ref]
+    by_prefix = [entry for entry in entries if ref and entry.id.startswith(ref)]
+    matches = by_id or by_name or by_prefix
     if not matches:
         raise build_not_found(f"there is no {kind}node {ref!r} on the roster of the mesh")
     if len(matches) > 1:

@@ -112,12 +112,9 @@ class MeshEvents:
             await asyncio.wait_for(self.own.wait_for_event(call.after), LONG_POLL_TIMEOUT)
         events = self.own.list_events_after(call.after)
         page = events[:MAX_EVENTS]
-        return EventPage(
-            self.epoch,
-            page[-1][0] if page else self.own.last_number,
-            [(kind, data) for _, kind, data in page if kind not in LOCAL_EVENT_KINDS],
-            gap=any(kind == "reset" for _, kind, _ in events),
-        )
+        last = page[-1][0] if page else self.own.last_number
+        shared = [(kind, data) for _, kind, data in page if kind not in LOCAL_EVENT_KINDS]
+        return EventPage(self.epoch, last, shared, gap=any(kind == "reset" for _, kind, _ in events))
 
     async def close(self) -> None:
         if self._supervisor is not None:
@@ -229,10 +226,12 @@ class EventService(Service):
         """
         if request.method == "HEAD":
             return web.Response(content_type=EVENTS)
+
         whole_mesh = scope == "cluster" if scope else bool(task)
         epoch = f"{self._events.epoch}c" if whole_mesh else self._events.epoch
         last_id = last_event or after
         last_number = _parse_event_id(epoch, last_id or "")
+
         response = web.StreamResponse(headers={"Content-Type": EVENTS, "X-Accel-Buffering": "no"})
         await response.prepare(request)
         source = self._events.listen(after=last_number, task=task, mesh=whole_mesh)

@@ -145,6 +145,7 @@ def _measure_task(task: Task) -> Iterator[Metric]:
     labels = {"tenant": task.tenant, "task": task.name or task.id}
     run = task.run
     yield Metric("collect_task_state", "gauge", "Always 1.", 1, {**labels, "state": task.state})
+
     values: dict[str, tuple[str, float | None]] = {
         "lag_seconds": ("Time since the last good run of a scheduled task began.", task.lag_s),
         "lag_records": ("Messages of the source that are not in the sinks yet.", task.lag_records),
@@ -166,6 +167,7 @@ def _measure_task(task: Task) -> Iterator[Metric]:
         if run.started_at:
             took = datetime.fromisoformat(run.finished_at or task.as_of) - datetime.fromisoformat(run.started_at)
             values["run_duration_seconds"] = "How long the latest run has taken.", took.total_seconds()
+
     for name, (about, value) in values.items():
         if value is not None:
             yield Metric(f"collect_task_{name}", "gauge", about, value, labels)
@@ -175,6 +177,7 @@ def _measure_site(site: Site) -> Iterator[Metric]:
     labels = {"tenant": site.tenant, "site": site.name}
     statuses = [problem.status for problem in site.problems]
     seen = datetime.fromisoformat(site.last_seen).timestamp() if site.last_seen else None
+    failures = sum(status in CRITICAL - {"buffer full"} or status == "not delivering" for status in statuses)
     values: dict[str, tuple[str, float | None]] = {
         "online": ("1 if the site reports, 0 if it is offline.", site.state == "online" if seen else None),
         "last_seen_timestamp_seconds": ("Unix time at which the site was last seen.", seen),
@@ -187,13 +190,11 @@ def _measure_site(site: Site) -> Iterator[Metric]:
         "buffer_used_bytes": ("Bytes in the buffer of the site.", site.buffer_bytes),
         "buffer_limit_bytes": ("Size of the buffer of the site.", site.buffer_limit or None),
         "buffer_full": ("1 if collection waits for room in the buffer.", site.buffer_full),
-        "errors": (
-            "Collections and deliveries of the site that fail, are refused or are blocked.",
-            sum(status in CRITICAL - {"buffer full"} or status == "not delivering" for status in statuses),
-        ),
+        "errors": ("Collections and deliveries of the site that fail, are refused or are blocked.", failures),
         "warnings": ("Warnings about the site, such as a refused clone.", statuses.count("warning")),
         "dead_letters": ("Dead letters that wait at the site.", sum(task.dead_letters for task in site.tasks)),
     }
+
     for name, (about, value) in values.items():
         if value is not None:
             yield Metric(f"collect_site_{name}", "gauge", about, value, labels)

@@ -140,7 +140,8 @@ class SessionService(Service):
         session.used_at = time.monotonic()
         if not session.next_number:
             await self.host.ask_live_nodes(InviteSite(call.site, call.task, name))
-        return "" if call.session and await self._wait_until(session, lambda: session.next_number > 0) else name
+        has_joined = bool(call.session) and await self._wait_until(session, lambda: session.next_number > 0)
+        return "" if has_joined else name
 
     async def _forget_reading(self, name: str) -> None:
         session = self._sessions[name]
@@ -150,25 +151,29 @@ class SessionService(Service):
         del self._sessions[name]
 
     async def _wait_for_room(self, owner: str) -> None:
-        """An owner who opens too many sessions has lost some, so the one that was used least recently is closed."""
+        """Wait until a site may start another session. Raises Refused if that takes too long.
+
+        An owner who opens too many sessions has lost some, so the one that was used least recently is closed.
+        """
 
         def list_running(only: str = "") -> list[_Session]:
-            return [
-                session
-                for session in self._sessions.values()
-                if session.owner and only in ("", session.owner) and not (session.report or session.is_reading)
-            ]
+            deliveries = (session for session in self._sessions.values() if session.owner and not session.is_reading)
+            return [session for session in deliveries if only in ("", session.owner) and not session.report]
 
         def has_room() -> bool:
             return len(list_running(owner)) < MAX_PER_OWNER and len(list_running()) < MAX_OWNED
 
-        if len(own := [session for session in list_running(owner) if not session.is_closed]) >= MAX_PER_OWNER:
+        own = [session for session in list_running(owner) if not session.is_closed]
+        if len(own) >= MAX_PER_OWNER:
             self._close(min(own, key=lambda session: session.used_at))
         if not await self._wait_until(None, has_room):
             raise build_refusal(503, "busy", "too many deliveries are in progress; try again", retry_after=2)
 
     async def _run_job(self, name: str, session: _Session, job: Job) -> None:
-        """A remote sink is stopped when its caller is gone, as it would be on one node, even if it waits for a lock."""
+        """Run the job of a session in a worker, and keep its report until the caller has fetched it.
+
+        A remote sink is stopped when its caller is gone, as it would be on one node, even if it waits for a lock.
+        """
         running = asyncio.ensure_future(
             self.host.run_in_worker(replace(job, key=replace(job.key, run=name)), MAX_DURATION)
         )
@@ -192,20 +197,10 @@ class SessionService(Service):
 
     @handles
     async def _exchange_data(self, call: ExchangeSession) -> SessionOutput:
+        """Pass the caller's data to the job, wait until there is something to say, and return the job's output."""
         if (node := self._locate_session(call.session)) != self.host.core.me:
             return await self._call_node(node, call)
-        session = self._sessions.get(call.session)
-        if session is None or session.owner != call.owner or call.task not in ("", session.task) or session.is_closed:
-            raise build_refusal(410, "session-ended", "the session has ended; open a new one")
-        if call.number not in (None, session.next_number):
-            self._close(session)
-            raise build_refusal(410, "session-ended", "a request of the session was lost or repeated; open a new one")
-        if len(call.data) > MAX_SESSION_BYTES or (call.data and len(session.input) > 1 and not session.report):
-            raise build_refusal(429, "busy", "the sink has not read the earlier data yet")
-        session.next_number += call.number is not None
-        session.input += [call.data] if call.data else []
-        session.used_at = time.monotonic()
-        self._notify(session)
+        session = self._accept_input(call)
 
         def is_ready() -> bool:
             is_over = session.report or (session.is_reading and session.is_closed)
@@ -216,14 +211,37 @@ class SessionService(Service):
         session.output = session.output[MAX_SESSION_BYTES:]
         if session.is_reading and session.is_closed:
             return SessionOutput(has_ended=True)
-        if (report := session.report) is None or session.output:
+        report = session.report
+        if report is None or session.output:
             return SessionOutput(data, is_full=len(session.input) > 1, is_paused=self.host.core.executor.paused)
+
+        # The job has ended, and this is the last of its output.
         self._close(session)
         error = report.error or ("" if report.state == "done" else "the job that writes to the sink was stopped")
         fault = None if session.owner else report.fault  # a site learns nothing about the sinks of the main mesh
         return SessionOutput(
             data, has_ended=True, error=error, code=report.code, retryable=report.retryable, fault=fault
         )
+
+    def _accept_input(self, call: ExchangeSession) -> _Session:
+        """Queue the data of a call for the job, and return its session. Raises Refused."""
+        session = self._sessions.get(call.session)
+        if session is None or session.owner != call.owner or call.task not in ("", session.task) or session.is_closed:
+            raise build_refusal(410, "session-ended", "the session has ended; open a new one")
+        if call.number not in (None, session.next_number):
+            self._close(session)
+            raise build_refusal(410, "session-ended", "a request of the session was lost or repeated; open a new one")
+        is_full = len(session.input) > 1 and not session.report
+        if len(call.data) > MAX_SESSION_BYTES or (call.data and is_full):
+            raise build_refusal(429, "busy", "the sink has not read the earlier data yet")
+
+        if call.number is not None:
+            session.next_number += 1
+        if call.data:
+            session.input.append(call.data)
+        session.used_at = time.monotonic()
+        self._notify(session)
+        return session
 
     @handles
     async def _close_session(self, call: CloseSession) -> None:

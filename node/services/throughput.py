@@ -77,7 +77,8 @@ class ThroughputService(Service):
         self._unsaved = False
         with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):  # the charts start empty
             version, rings = msgspec.json.decode(self._path.read_bytes(), type=tuple[int, dict[str, RingBuffer]])
-            self._rings |= rings if version == VERSION else {}
+            if version == VERSION:
+                self._rings |= rings
 
     async def run(self) -> None:
         saved = time.monotonic()
@@ -134,11 +135,14 @@ class ThroughputService(Service):
         (step, length) = SPANS[span]
         metas = {node: ownership.members[node].meta for node in ownership.get_live_nodes()}
         parts = await self.host.rpc.call_all(metas, ReadRing(span))
+
         end = int(now - 1) // STEP * STEP
         first = (end - 1) // step - length + 1
         regions = {meta.region: {name: [0.0] * length for name in SERIES} for meta in metas.values()}
         for node, part in parts.items():
-            for number, sums in (pair for pair in part or () if 0 <= pair[0] - first < length):
+            for number, sums in part or ():
+                if not 0 <= number - first < length:
+                    continue
                 for values, amount in zip(regions[metas[node].region].values(), sums, strict=False):
                     values[number - first] += round(amount / min(step, end - number * step), 6)
         return History(

@@ -41,10 +41,11 @@ class AccessService(Service):
         return {"access tokens": [record.name for record in valid]}
 
     async def purge_tenants(self, epochs: Mapping[str, int]) -> None:
+        active = (record for record in self.host.access.list_records(time.time()) if not record.withdrawn)
         revoked = [
             replace(record, withdrawn=True)
-            for record in self.host.access.list_records(time.time())
-            if not record.withdrawn and record.tenant_epoch < epochs.get(record.tenant or "", 0)
+            for record in active
+            if record.tenant_epoch < epochs.get(record.tenant or "", 0)
         ]
         if revoked:
             await self.host.share_records(self.host.access, *revoked)

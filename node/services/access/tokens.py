@@ -117,6 +117,7 @@ class TokenManager:
             )
         if tenant is not None and tenant not in self._host.quotas.tenants:
             raise build_not_found(f"there is no tenant {tenant!r}: run `collect tenant create {tenant}` first")
+
         now = time.time()
         text = generate_token()
         same_name = [
@@ -128,6 +129,7 @@ class TokenManager:
         if not login and any(record.is_valid(now) for record in same_name):
             remedy = f"choose another name, or revoke it with `collect access revoke {name}`"
             raise build_refusal(409, "name-taken", f"there is an access token {name!r} already: {remedy}")
+
         record = AccessTokenRecord(
             verifier=hash_access_token(text),
             name=name,
@@ -160,17 +162,17 @@ class TokenManager:
             for record in self._list_token_records(caller.tenant)
             if name in (record.name, record.id) and record.is_valid(time.time())
         ]
+
         # A tenant must not block a revocation by giving its token the name or id of another.
-        revoked = (
-            [record for record in matches if record.id == name]
-            or [record for record in matches if record.tenant == caller.tenant]
-            or matches
-        )
+        by_id = [record for record in matches if record.id == name]
+        own = [record for record in matches if record.tenant == caller.tenant]
+        revoked = by_id or own or matches
         if len({record.tenant for record in revoked}) > 1:
             ids = ", ".join(f"{record.id} of {record.tenant}" for record in revoked)
             raise build_refusal(409, "ambiguous", f"several tenants have a token {name!r}; give its id: {ids}")
         if not revoked:
             raise build_not_found(f"there is no valid access token {name!r}; `collect access list` names them")
+
         await self._host.share_records(self._store, *revoked)
         log.info("an access token was revoked", name=name, ids=[record.id for record in revoked])
         return list(map(self._describe_token, revoked))

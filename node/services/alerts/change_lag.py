@@ -136,16 +136,20 @@ def _find_target_lag(task: LiveTask, slots: list[TargetSlot], *, now_ms: int, li
         yield Symptom(
             task.tenant, "replication_slot", cause, AlertExample(name, text[:MAX_TEXT_LENGTH], str(task.id)), "critical"
         )
+
     if problem := next((slot.problem for slot in slots if slot.is_missing and slot.problem), ""):
         cause = "a target has left the list, and its replication slot cannot be checked"
         yield Symptom(
             task.tenant, "replication_slot", cause, AlertExample(name, problem[:MAX_TEXT_LENGTH], str(task.id))
         )
+
     totals = task.find_target_totals()
-    changes = ChangeStatus(lag_s=(now_ms - ((totals and totals.oldest_success_ms) or now_ms)) / 1000)
-    if sizes := [
+    oldest_success_ms = (totals and totals.oldest_success_ms) or now_ms
+    changes = ChangeStatus(lag_s=(now_ms - oldest_success_ms) / 1000)
+    sizes = [
         (slot.size.retained, f"of the target {slot.target}") for slot in slots if slot.size and not slot.is_missing
-    ]:
+    ]
+    if sizes:
         changes.retained_bytes, changes.slot = max(sizes)
     yield from find_change_lag(task, changes, now_ms=now_ms, limit=limit)
 
@@ -165,8 +169,11 @@ def find_change_lag(task: LiveTask, changes: ChangeStatus, *, now_ms: int, limit
     lag = changes.lag_s or 0
     size = max(changes.lag_bytes or 0, changes.retained_bytes or 0)
     since_ms = now_ms - int(lag * 1000)
-    is_late = now_ms - (task.find_next_start_time(since_ms) if task.scheduled else since_ms) > limit * 1000
-    if (changes.slot or changes.retained_bytes is not None) and (is_late or size > MAX_SLOT_BYTES):
+    due_ms = task.find_next_start_time(since_ms) if task.scheduled else since_ms
+    is_late = now_ms - due_ms > limit * 1000
+    has_slot = changes.slot or changes.retained_bytes is not None
+
+    if has_slot and (is_late or size > MAX_SLOT_BYTES):
         rule = "replication_slot"
         cause = "a replication slot keeps the log of the source, which can fill its disk"
         text = (

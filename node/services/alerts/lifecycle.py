@@ -50,10 +50,12 @@ def update_active_alert(alert: Alert | None, group: AlertGroup, *, now: datetime
     after = Alert(**asdict(group), state="firing" if fires else "pending", since=since, updated_at=now)
     if alert is None or (now - alert.updated_at).total_seconds() >= REFRESH_INTERVAL:
         return after
+
     # Most examples contain a time that changes in every round. Dead letters, targets and sites must be current.
-    is_current = group.rule in ("dead_letters", "targets") or _list_sites(alert) != _list_sites(group)
-    examples = alert.examples if is_current else group.examples
-    return alert if replace(alert, updated_at=now, examples=examples) == after else after
+    compares_examples = group.rule in ("dead_letters", "targets") or _list_sites(alert) != _list_sites(group)
+    examples = alert.examples if compares_examples else group.examples
+    is_unchanged = replace(alert, updated_at=now, examples=examples) == after
+    return alert if is_unchanged else after
 
 
 def _list_sites(group: AlertGroup) -> list[str]:

@@ -19,18 +19,22 @@ def summarize_alert(alert: AlertGroup) -> str:
     if not alert.examples:
         return alert.cause
     first = alert.examples[0]
-    count = alert.count - alert.muted or alert.count
-    if not first.name:
+    count = alert.count - alert.muted or alert.count  # if all are muted, all count
+    if not first.name:  # it concerns the whole mesh
         return split_remedy(first.text, first.fault)[0]
     noun = "tasks" if first.task else "nodes"
     who = first.name if count == 1 else f"{count:,} {noun}"
     if first.site:
         return f"site {who}: {alert.cause}" if count == 1 else f"{count:,} sites: {alert.cause}"
+
+    # The text of an example says more than the cause, but it stands for all only if they are alike.
     alike = alert.cause != OTHER_CAUSES and len({example.text for example in alert.examples}) == 1
     quotable = alert.rule in ("failed", "blocked", "stalled", "dead_letters", "health", "plugin")
     what = split_remedy(first.text, first.fault)[0] if alike and quotable else alert.cause
-    failed = " partly failed" if sum(example.partial for example in alert.examples) == count else " failed"
-    return f"{who}{failed if alert.rule == 'failed' else ''}: {what}"
+    if alert.rule != "failed":
+        return f"{who}: {what}"
+    is_partial = sum(example.partial for example in alert.examples) == count
+    return f"{who} {'partly failed' if is_partial else 'failed'}: {what}"
 
 
 def to_concern(alert: Alert, *, name_tenant: bool) -> Concern:
@@ -39,10 +43,12 @@ def to_concern(alert: Alert, *, name_tenant: bool) -> Concern:
     several = (alert.count - alert.muted or alert.count) > 1
     first = alert.examples[0]
     is_site = first.site is not None
-    remedy = "" if several or is_site else split_remedy(first.text, first.fault)[1]
+    is_one_task = not (several or is_site)
+    remedy = split_remedy(first.text, first.fault)[1] if is_one_task else ""
+    prefix = f"{tenant}task " if is_one_task else tenant
     return Concern(
         id=f"alert {alert.id}",
-        what=tenant + ("" if several or is_site else "task ") + summarize_alert(alert),
+        what=prefix + summarize_alert(alert),
         remedy=remedy or f"see `collect alert show {alert.id}`",
         since=format_timestamp(int(alert.since.timestamp() * 1000)),
         failing=alert.severity == "critical" and not is_site,

@@ -48,6 +48,7 @@ class AlertRoutes:
             raise build_refusal(
                 409, "too-many", f"there are {MAX_PER_TENANT} manual alerts; each is forgotten a day after it expires"
             )
+
         alert = Alert(
             id=name,
             tenant=tenant,
@@ -107,8 +108,10 @@ class AlertRoutes:
         tenant = caller.tenant or body.tenant
         if sum(silence.tenant == tenant for silence in self.store.silences.get_all_values().values()) >= MAX_PER_TENANT:
             raise build_refusal(409, "too-many", f"there are {MAX_PER_TENANT} silences; wait until one expires")
-        if body.rule not in (None, *(rules := self.store.list_rules())):
+        rules = self.store.list_rules()
+        if body.rule is not None and body.rule not in rules:
             raise build_not_found(f"there is no rule {body.rule!r}; there are: {', '.join(rules)}")
+
         silence = Silence(
             id=hash_to_id(tenant, key),
             ends_at=datetime.now(UTC) + timedelta(seconds=body.expires),

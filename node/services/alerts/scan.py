@@ -34,6 +34,7 @@ from node.services.alerts.symptoms import (
 from node.spec.companions import DIFFERENT, REQUESTED, SCHEDULED, is_companion_name, locate_companion
 from sharding.ids import TaskId, parse_task_id
 from state import merge
+from state.entries import TaskFacts
 from state.ledger import Ledger
 
 MAX_TIME_SHARE = 0.02
@@ -75,6 +76,7 @@ class SymptomScanner:
         if boots != self._live_boots:
             self._live_boots = boots
             self._settled_ms = read_wall_ms() + SETTLE_MS
+
         all_symptoms = [*self._scan_node(), *self.raised.list_symptoms()]
         spent = 0.0
         began = time.thread_time()
@@ -87,6 +89,7 @@ class SymptomScanner:
                 await asyncio.sleep(0)
                 spent = spent + took
                 began = time.thread_time()
+
         all_symptoms += self.changes.list_symptoms()
         checked.fresh |= {task.id: task.tenant for task in self.changes.list_fresh_tasks()}
         checked.drop_deleted(self._find_task)
@@ -141,6 +144,7 @@ class SymptomScanner:
             if not ledger.heads or self._core.find_steward(slot) != self._core.me:
                 self._ended.pop(slot, None)
                 continue
+
             live = {key[1:]: scheduler.tasks[key] for key in scheduler.tasks.list_slot_keys(slot)}
             for task in live.values():
                 _record_lag(task, behind.setdefault(task.tenant, []))
@@ -152,6 +156,7 @@ class SymptomScanner:
                 checked.note_task(task, read_wall_ms())
             yield from self._scan_ended_tasks(ledger, frozenset(live))
             checked.compared |= self._ended[slot][2].compared
+
         for group in [group for groups in scheduler.bulk.values() for group in groups]:
             if group in scheduler.bulk.get((group.slot, group.batch), ()):  # it may have ended or moved meanwhile
                 yield list(self.stalls.check_group(group))
@@ -184,35 +189,50 @@ class SymptomScanner:
         for batch, holder in self._list_batches(ledger, since if ledger.slot in self._ended else 0):
             entry = holder.batches[batch]
             for index, task in list(entry.tasks.items()):
-                facts = (fact for run in task.runs.values() for fact in run.facts.values())
                 has_ended = (batch, index) not in live and index in entry.present and batch in holder.batches
-                is_recent = has_ended and any(f.finished_ms > since and (entry.name or f.error) for f in facts)
-                symptoms: list[Symptom] = []
-                shards = (shard for run in task.runs.values() for shard in run.ended.values())
-                has_log = any(isinstance(shard.position, dict) and "log" in shard.position for shard in shards)
-                if is_recent or (has_ended and (has_log or merge.collect_letter_ids(task))):
-                    task_id = TaskId(ledger.slot, batch, index)
-                    live_task = TaskReader(self._core, task_id, read_wall_ms(), holder).live_task
-                    symptoms += find_dead_letters(live_task)
-                    self.changes.watch_task(live_task)
-                    self.backlogs.watch_task(live_task)
-                    symptoms += self._list_symptoms(live_task, {}, linger=0) if is_recent else ()
-                    if is_recent:
-                        checked.note_task(live_task, read_wall_ms())
+                if not has_ended:
+                    yield []
+                    continue
+                is_recent = _has_recent_run(task, since, is_named=bool(entry.name))
+                if not (is_recent or _has_log_position(task) or merge.collect_letter_ids(task)):
+                    yield []
+                    continue
+
+                live_task = TaskReader(self._core, TaskId(ledger.slot, batch, index), read_wall_ms(), holder).live_task
+                symptoms = list(find_dead_letters(live_task))
+                self.changes.watch_task(live_task)
+                self.backlogs.watch_task(live_task)
+                if is_recent:
+                    symptoms += self._list_symptoms(live_task, {}, linger=0)
+                    checked.note_task(live_task, read_wall_ms())
                 yield symptoms
 
     def _list_batches(self, ledger: Ledger, since_ms: int) -> Iterator[tuple[str, Ledger]]:
+        """Yield the batches of a slot, each with its ledger. Of the archive, only those that may have symptoms."""
         compactor = self._host.driver.compactor
-        archived = [
-            row.batch
-            for row in compactor.batches.list_row_headers(ledger.slot)
-            if "partial" in row.states or (row.ended_ms > since_ms and (row.name or "failed" in row.states))
-        ]
+        archived = []
+        for row in compactor.batches.list_row_headers(ledger.slot):
+            is_recent = row.ended_ms > since_ms and (row.name or "failed" in row.states)
+            if is_recent or "partial" in row.states:  # a task with dead letters counts as partial
+                archived.append(row.batch)
+
         for batch in {*ledger.batches, *archived}:
             with contextlib.suppress(Refused):  # a damaged row; `collect cluster verify` reports it
                 holder = compactor.read_archived(ledger.slot, batch) or ledger
                 if batch in holder.batches:
                     yield batch, holder
+
+
+def _has_recent_run(task: TaskFacts, since_ms: int, *, is_named: bool) -> bool:
+    """Check whether a run has ended after `since_ms`. Without a name, only a run with an error counts."""
+    facts = (fact for run in task.runs.values() for fact in run.facts.values())
+    return any(fact.finished_ms > since_ms and (is_named or fact.error) for fact in facts)
+
+
+def _has_log_position(task: TaskFacts) -> bool:
+    """Check whether the task has captured changes: a shard has ended at a position in the log of its source."""
+    shards = (shard for run in task.runs.values() for shard in run.ended.values())
+    return any(isinstance(shard.position, dict) and "log" in shard.position for shard in shards)
 
 
 def _record_lag(live_task: LiveTask, heap: list[TaskLag]) -> None:

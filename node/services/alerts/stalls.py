@@ -106,6 +106,7 @@ class StallDetector:
             yield self._build_stall_symptom(group.tenant, example, len(overdue))
         elif group.leased:
             self._busy_at = now
+
         if not group.pending:
             return
         ledger = self._core.replicator.ensure_ledger(group.slot)
@@ -125,25 +126,35 @@ class StallDetector:
         """Say where the task is stuck, or return None if it is not."""
         run = task.run
         if run is None and task.recurring and not task.due_times:
-            return None
+            return None  # its next run is not due yet
         if run is not None and run.loaded and run.list_leased_shards() and not run.step.error:
             return None  # each step has its own timeout
-        if (waits := explain_waiting_task(self._core, task)) or run is None:
-            return (waits or "its run cannot begin") if self._track_progress(task.id, (), 0) > self._limit else None
+
+        waits = explain_waiting_task(self._core, task)
+        if waits or run is None:
+            has_waited_too_long = self._track_progress(task.id, (), 0) > self._limit
+            return (waits or "its run cannot begin") if has_waited_too_long else None
+        return self._explain_run_stall(task, run)
+
+    def _explain_run_stall(self, task: LiveTask, run: LiveRun) -> str | None:
+        """Say why an open run has not advanced for too long, or return None if it has."""
         leased = run.list_leased_shards()
         begun = [*run.shards.list_begun_shards(), run.step]
         error = next((shard.error for shard in begun if shard.error), None)
         if leased and _follows_stream(run) and all(map(_is_shard_caught_up, leased)):
             return None
+
+        is_queued = not (leased or error)
         positions = hash(repr([shard.position for shard in begun if shard.position is not None]))
-        step = (run.name, run.phase, run.shards.open_count, positions, bool(leased or error))
+        step = (run.name, run.phase, run.shards.open_count, positions, not is_queued)
         seconds = self._track_progress(task.id, step, run.shards.sum_totals().read)
-        if not (leased or error):
+        if is_queued:
             return self._explain_queue_wait(task.tenant, seconds)
+
         between_records = max((1 / shard.rate for shard in leased if shard.rate), default=0)
         if seconds > self._limit + between_records:
             return error or _describe_activity(run)
-        if not _follows_stream(run):
+        if not _follows_stream(run):  # it is on its way to an end, and will free a place
             self._busy_at = read_boottime()
         return None
 

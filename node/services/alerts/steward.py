@@ -106,16 +106,19 @@ class AlertSteward:
         return merge_symptom_groups(group for part in parts for group in part), complete
 
     async def _update_alerts(self) -> None:
+        """Move each alert to its next state by the groups that the nodes report, and share those that change."""
         groups, complete = await self._gather_symptom_groups()
         before = self._store.alerts.get_all_values()
         now = datetime.now(UTC)
         groups = lifecycle.limit_causes(groups.values(), self._store.list_open_ids())
+
         # While tasks move to another node, no node reports them. So an alert shrinks as slowly as it resolves.
         smaller = [name for name, alert in before.items() if lifecycle.is_alert_shrinking(alert, groups.get(name))]
         known = self._smaller_since if complete else {}
         self._smaller_since = {name: known.get(name, read_boottime()) for name in smaller}
         limit = read_boottime() - self._settings.get(RESOLVE_AFTER) if complete else -math.inf
         lingering = {name for name, since in self._smaller_since.items() if since > limit}
+
         after: dict[str, Alert | None] = {
             name: lifecycle.update_active_alert(before.get(name), group, now=now, wait=self._get_wait_seconds(group))
             for name, group in groups.items()
@@ -125,9 +128,11 @@ class AlertSteward:
             after[name] = lifecycle.update_absent_alert(
                 before[name], now=now, settled=name not in lingering, complete=complete
             )
+
         changes = {name: alert for name, alert in after.items() if alert != before.get(name)}
         for name, alert in changes.items():
-            if alert and alert.state not in ("pending", before[name].state if name in before else ""):
+            earlier_state = before[name].state if name in before else ""
+            if alert and alert.state not in ("pending", earlier_state):
                 log.info("alert", id=name, state=alert.state, summary=summarize_alert(alert))
         with contextlib.suppress(Refused):  # a full disk must not stop alerts; the members have them
             await self._store.alerts.put(changes)
@@ -141,11 +146,10 @@ class AlertSteward:
     async def _notify_receiver(self, name: str, receiver: Receiver) -> None:
         for listed in [alert for alert in self._store.list_statuses() if self._is_message_due(name, receiver, alert)]:
             alert = self._store.alerts.get(listed.id)  # it may have changed during the last message
-            if (
-                alert
-                and self._rounds
-                and self._is_message_due(name, receiver, status := self._store.build_status(alert))
-            ):
+            if not (alert and self._rounds):  # it is gone, or this node is no longer the steward
+                continue
+            status = self._store.build_status(alert)
+            if self._is_message_due(name, receiver, status):
                 await self._send_and_record_alert(name, receiver, status)
 
     def _is_message_due(self, receiver_name: str, receiver: Receiver, alert: AlertStatus) -> bool:

@@ -174,16 +174,20 @@ class AlertStore:
         return alerts
 
     def build_status(self, alert: Alert, silences: list[Silence] | None = None) -> AlertStatus:
-        silences = self.list_active_silences() if silences is None else silences
+        """Describe an alert with its silences, acknowledgement and deliveries. `silences`: by default the active."""
+        if silences is None:
+            silences = self.list_active_silences()
+        matching = (silence for silence in silences if silence_matches(silence, alert))
+        is_silenced = any(not silence.tasks or alert.muted == alert.count for silence in matching)
+
+        # An acknowledgement or a delivery with another `since` is of an earlier time that the alert fired.
         acknowledgement = self.acknowledgements.get(alert.id)
+        acknowledged_by = acknowledgement.by if acknowledgement and acknowledgement.since == alert.since else None
         sent = {name: self.deliveries.get(f"{alert.id} {name}") for name in self._settings.get_all_values(RECEIVERS)}
         return AlertStatus(
             **msgspec.structs.asdict(alert),
             summary=summarize_alert(alert),
-            silenced=any(
-                silence_matches(silence, alert) and (not silence.tasks or alert.muted == alert.count)
-                for silence in silences
-            ),
-            acknowledged_by=acknowledgement.by if acknowledgement and acknowledgement.since == alert.since else None,
+            silenced=is_silenced,
+            acknowledged_by=acknowledged_by,
             deliveries={name: last for name, last in sent.items() if last and last.since == alert.since},
         )

@@ -73,57 +73,92 @@ def find_symptoms(
 
     `settled_ms`: a run that began before this time may be slow, because nodes have stopped or started.
     """
-    name = task.group.name or str(task.id)
-    if is_companion_name(name):
+    if is_companion_name(task.group.name or str(task.id)):
         yield from _find_differences(task)
         return
 
-    def build_symptom(
-        rule: str, cause: str, text: str, weight: float = 0, severity: Severity = "warning", fault: Fault | None = None
-    ) -> Symptom:
-        example = AlertExample(name, text[:MAX_TEXT_LENGTH], str(task.id), fault=fault)
-        return Symptom(task.tenant, rule, cause[:MAX_TEXT_LENGTH], example, severity, weight)
-
-    if (reason := task.desired.quarantine) and (task.recurring or task.find_next_request()):
+    reason = task.desired.quarantine
+    if reason and (task.recurring or task.find_next_request()):
         remedy = f"remove the cause, then run `collect task resume {task.id}`"
         cause = "quarantined after repeated hangs or crashes of its worker"
-        yield build_symptom("quarantined", cause, f"{reason}; {remedy}", severity="critical")
-    if not task.desired.deleted:
-        yield from (
-            build_symptom("warning", normalize_error(text), text)._replace(alerts=False)
-            for text in _list_run_warnings(task)
-        )
-    if task.desired.deleted or task.desired.paused or (task.effective.starts_itself and not task.recurring):
+        yield _build_symptom(task, "quarantined", cause, f"{reason}; {remedy}", severity="critical")
+    if task.desired.deleted:
         return
+    for text in _list_run_warnings(task):
+        yield _build_symptom(task, "warning", normalize_error(text), text)._replace(alerts=False)
+
+    is_cancelled = task.effective.starts_itself and not task.recurring
+    if task.desired.paused or is_cancelled:
+        return
+    yield from _find_failures(task)
+    yield from _find_unusual_runs(task, now_ms=now_ms, linger=linger, settled_ms=settled_ms)
+    yield from _apply_rules(task, rules, now_ms)
+
+
+def _build_symptom(
+    task: LiveTask,
+    rule: str,
+    cause: str,
+    text: str,
+    weight: float = 0,
+    severity: Severity = "warning",
+    fault: Fault | None = None,
+) -> Symptom:
+    example = AlertExample(task.group.name or str(task.id), text[:MAX_TEXT_LENGTH], str(task.id), fault=fault)
+    return Symptom(task.tenant, rule, cause[:MAX_TEXT_LENGTH], example, severity, weight)
+
+
+def _find_failures(task: LiveTask) -> Iterator[Symptom]:
+    """Report the failed targets, and the error of the last run. A run that is streaming again ends that error."""
     runs = list(task.past.recent.values())
     has_failed = bool(runs) and runs[-1].fact.state == "failed"
     last = runs[-1].fact if has_failed else task.find_last_load()
-    if targets := task.find_target_totals() if task.effective.spec.targets else None:
-        yield from (build_symptom("targets", *problem) for problem in _list_target_problems(targets))
+
+    targets = task.find_target_totals() if task.effective.spec.targets else None
+    if targets:
+        yield from (_build_symptom(task, "targets", *problem) for problem in _list_target_problems(targets))
         if last and targets.failed and last.totals.targets is targets and not last.loaded:
-            last = None  # its error changes with the targets that fail, and each change would be another alert
-    if last and (has_failed or (last.error and last.state in ("failed", "partial"))) and not task.is_streaming:
-        failed = build_symptom("failed", normalize_error(last.error), last.error, severity="critical", fault=last.fault)
+            return  # its error changes with the targets that fail, and each change would be another alert
+    if not last:
+        return
+
+    has_error = has_failed or (last.error and last.state in ("failed", "partial"))
+    if has_error and not task.is_streaming:
+        cause = normalize_error(last.error)
+        failed = _build_symptom(task, "failed", cause, last.error, severity="critical", fault=last.fault)
         yield failed._replace(example=replace(failed.example, partial=last.state == "partial"))
+
+
+def _find_unusual_runs(task: LiveTask, *, now_ms: int, linger: float, settled_ms: int) -> Iterator[Symptom]:
+    """Report a run that is late, and the anomalies of the recent runs. See `find_symptoms` for the arguments."""
+    runs = list(task.past.recent.values())
     fresh = [run for run in runs if run is runs[-1] or now_ms - run.fact.finished_ms < linger * 1000]
-    unusual = {
-        anomaly.cause: anomaly.text
-        for run in fresh
-        for anomaly in run.anomalies
-        if anomaly.cause != _SLOW_RUN or run.fact.started_ms >= settled_ms
-    }
+    unusual = {}
+    for run in fresh:
+        for anomaly in run.anomalies:
+            if anomaly.cause != _SLOW_RUN or run.fact.started_ms >= settled_ms:
+                unusual[anomaly.cause] = anomaly.text
+
     if late := task.measure_lateness(now_ms):
         unusual.pop(DEADLINE_MISSED, None)
         cause = DEADLINE_MISSED if task.effective.spec.expect.deadline else "later than usual"
-        yield build_symptom("late", cause, f"should have ended {format_duration(late)} ago", late)
+        yield _build_symptom(task, "late", cause, f"should have ended {format_duration(late)} ago", late)
     for cause, text in unusual.items():
-        yield build_symptom("late" if cause == DEADLINE_MISSED else "anomaly", cause, text)
+        yield _build_symptom(task, "late" if cause == DEADLINE_MISSED else "anomaly", cause, text)
+
+
+def _apply_rules(task: LiveTask, rules: Mapping[str, AlertRule], now_ms: int) -> Iterator[Symptom]:
+    """Report each of the user's rules whose limit a recurring task exceeds."""
+    name = task.group.name or str(task.id)
     for title, rule in rules.items():
         applies = task.recurring and rule.tenant in (None, task.tenant) and fnmatchcase(name, rule.tasks)
         value = _measure_metric(task, rule.metric, now_ms) if applies else None
-        if value is not None and (excess := rule.compute_excess(value)) > 0:
+        if value is None:
+            continue
+        excess = rule.compute_excess(value)
+        if excess > 0:
             text = format_duration(value) if rule.metric in ("lag", "duration") else f"{round(value, 2):,}"
-            yield build_symptom(title, rule.condition, f"{rule.metric} is {text}", excess, rule.severity)
+            yield _build_symptom(task, title, rule.condition, f"{rule.metric} is {text}", excess, rule.severity)
 
 
 def _list_target_problems(totals: TargetTotals) -> Iterator[tuple[str, str, float, Severity]]:
@@ -144,6 +179,7 @@ def _find_differences(companion: LiveTask) -> Iterator[Symptom]:
     runs = [run.fact for run in companion.past.recent.values() if run.fact.state != "cancelled"]
     if not runs or companion.desired.deleted:
         return
+
     comparison = read_comparison(companion.effective.spec)
     last = runs[-1]
     findings: dict[str, list[str]] = {NOT_COMPARED: [last.error]} if last.state == "failed" else {}
@@ -151,6 +187,7 @@ def _find_differences(companion: LiveTask) -> Iterator[Symptom]:
         stream, cause = parse_notice("comparison", finding).values()
         text = f"{count:,} in {stream or 'the sink'}" if cause != NOT_COMPARED else stream or "the only table"
         findings.setdefault(cause, []).append(text)
+
     for cause, texts in findings.items():
         text = f"{', '.join(texts):.300}; see `collect diff {comparison.task} --last`"
         example = AlertExample(comparison.name or comparison.task, text, comparison.task)
@@ -163,6 +200,7 @@ def refutes_differences(later: LiveTask, earlier: LiveTask) -> bool:
     """Check whether one companion has compared at least as much as the other since, and has left no differences."""
     if later.desired.deleted or later.find_next_request() or not (later.past.recent and earlier.past.recent):
         return False
+
     new, old = (next(reversed(companion.past.recent.values())).fact for companion in (later, earlier))
     scope, needed = (read_comparison(companion.effective.spec) for companion in (later, earlier))
     is_equal = new.state == "succeeded" and all(
@@ -217,17 +255,21 @@ def _build_symptom_group(name: str, members: list[Symptom], silences: Sequence[S
     group = AlertGroup(
         id=name, tenant=leading.tenant, rule=leading.rule, cause=leading.cause, severity=leading.severity
     )
+
     is_named = leading.example.task or leading.example.site
-    patterns = [s.tasks for s in silences if s.tasks and is_named and silence_matches(s, group)]
-    unmuted = [
-        symptom
-        for symptom in members
-        if not any(fnmatchcase(text, pattern) for pattern in patterns for text in (symptom.example.name, symptom.alias))
-    ]
+    patterns = []
+    if is_named:  # only then can a silence select some of the members
+        patterns = [silence.tasks for silence in silences if silence.tasks and silence_matches(silence, group)]
+    unmuted = [symptom for symptom in members if not _is_muted(symptom, patterns)]
+
     worst = sorted(unmuted or members, key=lambda symptom: (-symptom.weight, symptom.example.name))[:MAX_EXAMPLES]
     examples = [symptom.example for symptom in worst]
     count = sum(symptom.tasks for symptom in members)
     return replace(group, count=count, muted=count - sum(symptom.tasks for symptom in unmuted), examples=examples)
+
+
+def _is_muted(symptom: Symptom, patterns: Sequence[str]) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns for name in (symptom.example.name, symptom.alias))
 
 
 def merge_symptom_groups(groups: Iterable[AlertGroup]) -> dict[str, AlertGroup]:

@@ -126,7 +126,8 @@ class AuditChain:
         count = 0
         number = int(files[0].stem) - 1 if files else 0
         self._check_oldest_entries(files, heads)
-        last = heads.get(number) if number else ""
+        last = heads.get(number) if number else ""  # None: the hash before the oldest kept entry is unknown
+
         for path in files:
             if int(path.stem) != number + 1:
                 raise LogTampered(f"entries {number + 1} to {int(path.stem) - 1} are missing")
@@ -138,6 +139,7 @@ class AuditChain:
                 last = _hash_line(line)
                 if heads.get(number, last) != last:
                     raise LogTampered(f"entry {number} or an earlier one was changed: other nodes remember another")
+
         if max([self.number, *heads]) > number:
             raise LogTampered(f"the entries after {number} are missing")
         if number > self.number:

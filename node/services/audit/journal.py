@@ -68,13 +68,15 @@ class ReadAuditEntries(Call[list[AuditEntry]], name="audit-read", kw_only=True):
     limit: int = 100
 
     def matches(self, entry: AuditEntry) -> bool:
+        if self.until and entry.at > self.until:
+            return False
+        if self.refused and entry.status not in REFUSED_STATUSES:
+            return False
         return (
             self.who in (None, entry.who)
             and self.operation in (None, entry.operation)
             and self.tenant in (None, entry.tenant)
-            and (not self.until or entry.at <= self.until)
             and self.on in entry.on
-            and (not self.refused or entry.status in REFUSED_STATUSES)
         )
 
 
@@ -113,18 +115,24 @@ class AuditJournal:
             return
         if request.path.startswith(SITE_PATH):  # sites report all the time; their enrollment has an entry of its own
             return
+
         caller = request.get(CALLER)
         route = get_route(request)
+        operation = route.name if route else request.method[:20]
+        target = response.headers.get("Location") or _describe_path(request)
+        changes = diff_for_audit(*request[CHANGE]) if CHANGE in request else {}
         entry = AuditEntry(
             at=format_timestamp(read_wall_ms()),
             who=caller.name if caller else None,
             address=request.remote or "",
-            operation=route.name if route else request.method[:20],
-            on=(response.headers.get("Location") or _describe_path(request))[:MAX_PATH_LENGTH],
+            operation=operation,
+            on=target[:MAX_PATH_LENGTH],
             status=response.status,
             tenant=caller.tenant if caller else None,
-            changes=diff_for_audit(*request[CHANGE]) if CHANGE in request else {},
+            changes=changes,
         )
+
+        # A request that changes nothing is recorded only within the allowance of its token, and counted beyond it.
         if caller is None or caller.role == "viewer" or 400 <= response.status < 500:
             allowance = self._allowances[entry.tenant, entry.who]
             entry.skipped = 0 if allowance.latest is None else allowance.latest.skipped + 1

@@ -255,8 +255,11 @@ class BackupShipper:
 
 def _is_same_fact(local: StoredFact, restored: StoredFact | None) -> bool:
     """Compare facts. Two versions of the program may encode one differently, and the backup keeps erased letters."""
-    return restored is not None and (
-        local.value == restored.value
-        or (local.key[0] in "lw" and len(local.value) < len(restored.value))
-        or model.decode_fact(local.key, local.value) == model.decode_fact(local.key, restored.value)
+    if restored is None:
+        return False
+    if local.value == restored.value:
+        return True
+    has_erased_letters = local.key[0] in "lw" and len(local.value) < len(restored.value)
+    return has_erased_letters or model.decode_fact(local.key, local.value) == model.decode_fact(
+        local.key, restored.value
     )

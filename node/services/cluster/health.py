@@ -82,12 +82,16 @@ class HealthReport:
         yield from (Concern(id=warning, what=warning) for warning in own)
         seen = set(map(normalize_error, own))
         for node, answer in answers.items():
-            for warning in answer.warnings if answer else ():
-                if (cause := normalize_error(warning)) not in seen and node in members:
+            if not answer or node not in members:
+                continue
+            for warning in answer.warnings:
+                cause = normalize_error(warning)
+                if cause not in seen:
                     seen.add(cause)
                     yield Concern(id=cause, what=f"node {members[node].meta.name}: {warning}")
 
     def _check_members(self, answers: Mapping[NodeId, NodeStatus | None]) -> Iterator[Concern]:
+        """Report each member that is dead, does not answer, or is not ready."""
         for node, member in sorted(self._core.ownership.members.items()):
             name = member.meta.name
             if member.state is MemberState.DEAD:
@@ -99,7 +103,7 @@ class HealthReport:
                     f"`collect cluster drain {format_node_ref(self._core, node)} --forget`",
                 )
             elif node not in self._core.ownership.get_live_nodes():
-                continue
+                continue  # it has left; see `list_absence_concerns`
             elif node in answers and answers[node] is None:
                 yield Concern(
                     id=f"silent {node}",
@@ -112,6 +116,7 @@ class HealthReport:
                 yield Concern(id=f"unready {node}", what=f"node {name} is not ready{reason}", effect="it takes no work")
 
     def _check_mesh(self) -> Iterator[Concern]:
+        """Report slots without a steward, mixed protocols, and nodes that share a name."""
         stewards = self._core.list_region_stewards(self._core.config.region)
         if None in stewards:
             yield Concern(
@@ -121,6 +126,7 @@ class HealthReport:
                 remedy="start the nodes that are missing",
                 failing=True,
             )
+
         live = sorted(self._core.ownership.get_live_nodes())
         metas = [self._core.ownership.members[node].meta for node in live]
         if len({meta.protocol for meta in metas}) > 1:
@@ -130,6 +136,7 @@ class HealthReport:
                 what=f"nodes of several protocols: {listing}",
                 effect=f"the mesh speaks {negotiate_protocol(metas)} until all are upgraded",
             )
+
         names = Counter(meta.name for meta in metas)
         for name in sorted(name for name, count in names.items() if count > 1):
             ids = ", ".join(node for node, meta in zip(live, metas, strict=True) if meta.name == name)

@@ -100,7 +100,8 @@ class DrainControl:
             waits_for=self._list_awaited_nodes(unsafe),
             problem=ONLY_NODE_MESSAGE if self._is_only_node() else None,
         )
-        progress.done = left and not (progress.slots or progress.copies or progress.running or progress.voting)
+        has_duties = progress.slots or progress.copies or progress.running or progress.voting
+        progress.done = left and not has_duties
         return progress
 
     def _list_awaited_nodes(self, unsafe: list[int]) -> list[str]:
@@ -234,10 +235,12 @@ class NodeControl:
         try:
             target = self.overview.find_node(node, also=resigned.union(list_absent_nodes(self._core)))
         except Refused as refused:
-            if refused.problem.status != 404 or (voter := self._find_voter(node)) is None:
+            voter = self._find_voter(node) if refused.problem.status == 404 else None
+            if voter is None:
                 raise
             self._retire_node(voter)
             return _build_placeholder_node(voter)
+
         member = self._core.ownership.members[target]
         if member.state in LIVE:
             raise build_refusal(
@@ -246,6 +249,7 @@ class NodeControl:
                 f"node {member.meta.name} is {member.state}: only a node that is dead or has left can be forgotten; "
                 f"stop it first, or empty it with `collect cluster drain {format_node_ref(self._core, target)}`",
             )
+
         self._retire_node(target)
         end = read_boottime() + FORGET_TIMEOUT
         while self._core.ownership.members[target].state is MemberState.DEAD and read_boottime() < end:

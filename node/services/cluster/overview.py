@@ -88,12 +88,13 @@ class ClusterOverview:
 
     def measure_load(self) -> dict[str, float]:
         rates = self._measure_rates()
+        queued = sum(len(group.pending) for groups in self.core.scheduler.bulk.values() for group in groups)
         return {
             **{name: round(rate, 1) for name, rate in rates.items()},
             "cpu": round(min(1.0, rates["cpu"] / (os.cpu_count() or 1)), 3),
             "rss": float(self._process.memory_info().rss + self._host.memory.total),
             "running": float(self.core.executor.running_count),
-            "queued": float(sum(len(g.pending) for gs in self.core.scheduler.bulk.values() for g in gs)),
+            "queued": float(queued),
             "refused": float(self._host.count_refused()),
             "replica_lag_p99": round(self.core.replicator.ack_latency.compute_p99(), 4),
         }
@@ -150,6 +151,7 @@ class ClusterOverview:
         nodes = [self._build_node(node, answers.get(node), slot_counts) for node in sorted(self.core.ownership.members)]
         nodes = [node for node in nodes if node.state != MemberState.LEFT]
         health = self.report.assess_health(answers)
+
         return Cluster(
             id=self._host.mesh_id,
             node=self.core.me,
@@ -184,6 +186,10 @@ class ClusterOverview:
         facts = self._host.node_facts.get(node)
         roles = member.meta.roles or NODE_ROLES
         drain = answer.drain if answer else None
+
+        # A node that stores data drains by announcing the weight 0. Any other can only report its drain.
+        is_draining = member.meta.weight == 0 if "store" in roles else drain is not None
+        reason = member.meta.reason or None
         return Node(
             id=node,
             name=member.meta.name,
@@ -199,8 +205,8 @@ class ClusterOverview:
             weight=member.meta.weight,
             ready=member.meta.ready,
             paused=facts.paused if facts else False,
-            reason=member.meta.reason or None,
-            draining=member.meta.weight == 0 if "store" in roles else drain is not None,
+            reason=reason,
+            draining=is_draining,
             roles=list(roles),
             drain=drain,
         )
@@ -210,11 +216,12 @@ class ClusterOverview:
         Raises Refused 404, 409.
         """
         members = self.core.ownership.members
-        exact = [
-            n
-            for n, m in members.items()
-            if ref == n or (ref == m.meta.name and (n in also or m.state is not MemberState.LEFT))
-        ]
+        exact = []
+        for node, member in members.items():
+            may_match_by_name = node in also or member.state is not MemberState.LEFT
+            if ref == node or (ref == member.meta.name and may_match_by_name):
+                exact.append(node)
+
         matches = exact or [node for node in members if node.startswith(ref)]
         if not matches:
             raise build_not_found(f"there is no node {ref!r}")

@@ -50,6 +50,8 @@ class PlacementReport:
             for group in groups
             if call.tenant in (None, group.tenant)
         )
+
+        # Each slot counts as our work, as the work of its heir, and as taken from a dead node if it was.
         for count, slot in enumerate(self._list_own_slots(), 1):
             names = self._list_task_names(slot, call.tenant)
             heir = self._find_heir(slot)
@@ -75,11 +77,12 @@ class PlacementReport:
 
     def _list_task_names(self, slot: int, tenant: str | None) -> list[str]:
         tasks = self._core.scheduler.tasks
-        return [
-            task.group.name or str(task.id)
-            for task in map(tasks.__getitem__, tasks.list_slot_keys(slot))
-            if tenant in (None, task.tenant) and not task.desired.deleted and not is_companion_name(task.group.name)
-        ]
+        names = []
+        for key in tasks.list_slot_keys(slot):
+            task = tasks[key]
+            if tenant in (None, task.tenant) and not task.desired.deleted and not is_companion_name(task.group.name):
+                names.append(task.group.name or str(task.id))
+        return names
 
     def _find_heir(self, slot: int) -> NodeId | None:
         """Find the node that would steward the slot without this one. Another region helps only a dead region."""

@@ -86,10 +86,13 @@ class TenantView:
         tasks = sum((Counter(part.tasks) for part in parts.values()), Counter[str]())
         loads = {node: part.load for node, part in parts.items()}
         health = self._assess_health(tenant, mesh.health)
+
+        nodes = [replace(node, load=loads.get(node.id, {}), reason=None, drain=None) for node in mesh.nodes]
+        history = sum_histories(part.history for part in parts.values())
         return MeshOverview(
             id=mesh.id,
             node=mesh.node,
-            nodes=[replace(node, load=loads.get(node.id, {}), reason=None, drain=None) for node in mesh.nodes],
+            nodes=nodes,
             slots=mesh.slots,
             tasks=dict(tasks),
             tasks_per_s=sum(part.load["tasks_per_s"] for part in parts.values()),
@@ -98,7 +101,7 @@ class TenantView:
             as_of=mesh.as_of,
             warnings=[concern.what for concern in health.concerns],
             health=health,
-            history=sum_histories(part.history for part in parts.values()),
+            history=history,
             history_step=HISTORY_STEP,
             tenant=tenant,
         )

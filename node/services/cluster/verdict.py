@@ -156,6 +156,7 @@ def _judge_healthy_tasks(tasks: Mapping[str, int], scan: TaskScan) -> DataVerdic
         headline = "Your data is being collected"
     else:
         headline = "No problem is known"
+
     sentences = ["Nothing has failed, is late, or was set aside."]
     if is_complete:
         sentences.append("Each copy equalled its source in its last comparison.")

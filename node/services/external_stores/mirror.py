@@ -200,9 +200,11 @@ class Mirror:
         for rows in self._chunk_rows(tasks, store):
             for table in store.tables:
                 compared = await _compare_rows(store, table, rows)
-                stale = [
-                    entry for entry in compared if entry.how or (changed and entry.row and may_row_change(entry.row))
-                ]
+                stale = []
+                for entry in compared:
+                    may_differ_elsewhere = changed and entry.row and may_row_change(entry.row)
+                    if entry.how or may_differ_elsewhere:
+                        stale.append(entry)
                 await _apply_differences(store, table, stale)
 
     def _chunk_rows(self, tasks: TaskSelection, store: MirrorStore) -> Iterator[list[MirrorRow]]:
@@ -266,11 +268,12 @@ async def _compare_rows(store: MirrorStore, table: str, rows: Sequence[MirrorRow
         if row.table == table:
             how = describe_row_difference(row, stored.pop(row.values["id"], None))
             compared.append(RowDifference(row.values["id"], row.values["task"], row, how))
-    return compared + [
-        RowDifference(name, values["task"], None, "is not in the mesh")
-        for name, values in stored.items()
-        if table == LETTERS and (values["version"] or 0) <= versions[values["task"]]
-    ]
+
+    if table == LETTERS:
+        for name, values in stored.items():
+            if (values["version"] or 0) <= versions[values["task"]]:  # otherwise a later steward has written it
+                compared.append(RowDifference(name, values["task"], None, "is not in the mesh"))
+    return compared
 
 
 async def _apply_differences(

@@ -100,9 +100,10 @@ def build_rows(reader: TaskReader, version: int, tables: Sequence[str]) -> Itera
         counts["records_dropped"] = sum(run.records.dropped.values())
         details = partial(_build_run_details, reader, run)
         yield build_row(RUNS, run, details, id=f"{task.id}/{run.id}", run=run.id, **counts)
-    for letter in reader.list_dead_letters() if LETTERS in tables else ():
-        details = partial(dict, position=letter.position, record=letter.record)
-        yield build_row(LETTERS, letter, details, id=f"{task.id}/{letter.run}/{letter.id}")
+    if LETTERS in tables:
+        for letter in reader.list_dead_letters():
+            details = partial(dict, position=letter.position, record=letter.record)
+            yield build_row(LETTERS, letter, details, id=f"{task.id}/{letter.run}/{letter.id}")
 
 
 def _build_run_details(reader: TaskReader, run: Run) -> Values:

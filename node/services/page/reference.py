@@ -76,6 +76,7 @@ def _render_details(operation: dict[str, Any], types: dict[str, Schema]) -> Iter
             (f"{each['name']} ({each['in']})", _render_shape(each["schema"]), each.get("description", ""))
             for each in parameters
         )
+
     bodies = {"Request body": operation.get("requestBody", {})} | {
         f"Response {status}": response for status, response in operation["responses"].items() if status < "400"
     }
@@ -84,6 +85,7 @@ def _render_details(operation: dict[str, Any], types: dict[str, Schema]) -> Iter
             schema = next(iter(content.values()))["schema"]
             yield f'<h3>{name}: {_render_shape(schema)} <small class="quiet">{", ".join(content)}</small></h3>'
             yield _render_type(types.get(_get_type_name(schema.get("items") or schema), {}))
+
     if errors := [status for status in operation["responses"] if status >= "400"]:
         yield f'<h3>Errors: <a href="#Problem">Problem</a></h3><p>With the status {", ".join(errors)}.</p>'
 
@@ -92,9 +94,14 @@ def _render_curl(method: str, path: str, operation: dict[str, Any], types: dict[
     """Render a command with the required parameters and fields. Words in capitals are to be replaced."""
     required = [each["name"] for each in operation["parameters"] if each["in"] == "query" and each.get("required")]
     query = "&".join(f"{name}={name.upper()}" for name in required)
-    address = re.sub(r"\{(\w+)\}", lambda match: match[1].upper(), path) + f"?{query}" * bool(query)
-    lines = [f'curl {f"-X {method.upper()} " * (method != "get")}"{ORIGIN}{escape(address)}"']
-    lines += [AUTHORIZATION] * bool(operation["security"])
+    address = re.sub(r"\{(\w+)\}", lambda match: match[1].upper(), path)
+    if query:
+        address += f"?{query}"
+
+    command = "curl" if method == "get" else f"curl -X {method.upper()}"
+    lines = [f'{command} "{ORIGIN}{escape(address)}"']
+    if operation["security"]:
+        lines.append(AUTHORIZATION)
     if content := operation.get("requestBody", {}).get("content"):
         media, body = next(iter(content.items()))
         example = json.dumps(_build_example(body["schema"], types, "value"))
@@ -111,7 +118,9 @@ def _build_example(schema: Schema, types: dict[str, Schema], name: str) -> objec
     if "anyOf" in schema:
         return _build_example(schema["anyOf"][0], types, name)
     if fields := schema.get("properties"):
-        needed = [*schema.get("required", ()), *["sink"] * ("source" in fields and "sink" in fields)]
+        needed = list(schema.get("required", ()))
+        if "source" in fields and "sink" in fields:  # a task
+            needed.append("sink")
         return {field: _build_example(fields[field], types, field) for field in needed}
     samples = {"integer": 1, "number": 1, "boolean": True, "array": [], "object": {}}
     return samples.get(str(schema.get("type")), name.upper())
@@ -119,8 +128,9 @@ def _build_example(schema: Schema, types: dict[str, Schema], name: str) -> objec
 
 def _render_type(schema: Schema) -> str:
     description = f"<p>{_render_text(schema['description'])}</p>" if "description" in schema else ""
+    required = schema.get("required", ())
     return description + _render_table(
-        (field + " (required)" * (field in schema.get("required", ())), _render_shape(each), _find_description(each))
+        (f"{field} (required)" if field in required else field, _render_shape(each), _find_description(each))
         for field, each in schema.get("properties", {}).items()
     )
 

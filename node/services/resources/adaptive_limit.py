@@ -147,7 +147,8 @@ class AdaptiveLimit:
         self._begin_round(int(self.value * (1 + self._step)))
 
     def _end_round(self, ceiling: int) -> None:
-        if self._phase in ("restart", "drain"):
+        """Choose the phase and the limit of the next round from the latencies of this one."""
+        if self._phase in ("restart", "drain"):  # this round has measured the base
             self._phase = "climb"
             self._base = self._current
             self._late = 0
@@ -156,6 +157,7 @@ class AdaptiveLimit:
         self._measure_jitter()
         self._step = max(MIN_STEP, self._step)
         self._rounds_to_wait = max(0, self._rounds_to_wait - 1)
+
         limit = self.value
         slack = self._slack
         served = limit * min(1.0, slack * self._base.mean / self._current.mean)

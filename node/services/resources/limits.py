@@ -66,9 +66,10 @@ def apply_resource_limits(host: ServiceHost) -> None:
     host.core.executor.concurrency = min(mesh_limit or node_limit, node_limit)
     memory = host.config.resources.worker_memory
     host.memory.worker_limit = min(settings.get(MEMORY) or memory, memory)
-    host.memory.limits = {
-        MemoryScope(kind, name.removeprefix("default:")): limit
-        for kind, setting in SHARED_MEMORY.items()
-        for name, limit in settings.get_all_values(setting).items()
-        if kind != "node" or name == node.name
-    }
+
+    limits = {}
+    for kind, setting in SHARED_MEMORY.items():
+        for name, limit in settings.get_all_values(setting).items():
+            if kind != "node" or name == node.name:
+                limits[MemoryScope(kind, name.removeprefix("default:"))] = limit
+    host.memory.limits = limits

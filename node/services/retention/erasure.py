@@ -111,22 +111,29 @@ class SinkErasures:
         candidates = core.steward.leasing.list_sink_nodes(task.needs)
         if not all(candidates):
             return 0, "no node has the roots, secrets and plugins of the task"
+
         node = core.me if core.me in candidates[0] else candidates[0][0]
         sink_nodes = tuple("" if node in nodes else nodes[0] for nodes in candidates)
+
+        # If the last plan is unrecorded, a stream that shows no sinks may have been copied all the same.
         states = collect_stream_states(task.facts).values() if has_separate_streams(task.facts) else ()
         unrecorded = _find_unrecorded_plan(task, self._host.registry) if erasure.values else ""
-        streams = [
-            StreamPlan(state.plan.name, state.plan.label)
-            for state in states
-            if state.plan.name and (state.plan.sinks or (unrecorded and state.plan.status != "missing"))
-        ]
+        streams = []
+        for state in states:
+            may_have_rows = state.plan.sinks or (unrecorded and state.plan.status != "missing")
+            if state.plan.name and may_have_rows:
+                streams.append(StreamPlan(state.plan.name, state.plan.label))
         is_incomplete = unrecorded > max((state.run for state in states), default="")
+
         call = EraseRecords(task.tenant, task.effective.raw, erasure, streams, sink_nodes)
         try:
             count, problem = await call_node_while_alive(self._host, node, call)
         except (NoAnswer, Refused) as error:
             return 0, str(error)
-        return count, "; ".join(filter(None, [problem, IN_UNKNOWN_TABLES * is_incomplete])) or None
+        problems = [problem] if problem else []
+        if is_incomplete:
+            problems.append(IN_UNKNOWN_TABLES)
+        return count, "; ".join(problems) or None
 
     @handles
     async def _erase_records(self, call: EraseRecords) -> tuple[int, str | None]:
@@ -139,6 +146,7 @@ class SinkErasures:
         unerasable = list_unerasable_sinks(spec, self._host.registry)
         if unerasable:
             problems.append(f"{explain_unerasable(spec, self._host.registry)}; {ERASE_REMEDY}")
+
         for index, table, stream in _list_destinations(call, self._host.registry):
             if index in unerasable:
                 continue
@@ -198,6 +206,7 @@ def list_definition_problems(task: TaskReader, erasure: Erasure) -> Iterator[str
     specs = [decode_spec(raw) for raw in dict.fromkeys([task.effective.submitted, *edits])]
     if any(_occurs_in_definition(spec, erasure) for spec in specs):
         yield IN_DEFINITION
+
     current = {_describe_sink(table) for table in task.effective.spec.sink}
     known = {_describe_sink(table) for spec in specs for table in spec.sink if not get_traits(table).is_synthetic}
     has_run = task.facts.runs or task.id.group_index in task.group.done
@@ -206,7 +215,10 @@ def list_definition_problems(task: TaskReader, erasure: Erasure) -> Iterator[str
 
 
 def _occurs_in_definition(spec: TaskSpec, erasure: Erasure) -> bool:
-    """A number counts only after the name of the field, because options such as sizes are numbers too."""
+    """Check whether a spec contains one of the values.
+
+    A number counts only after the name of the field, because options such as sizes are numbers too.
+    """
     parts = msgspec.to_builtins([spec.source, spec.transform, spec.streams, spec.steps])
     values = "|".join(map(re.escape, erasure.values))
     condition = rf"\b{re.escape(erasure.field)}\W+(?:(?:not|in|\d+)\W+)*(?:{values})\b"
@@ -242,6 +254,7 @@ def _find_remains_in_streams(streams: Sequence[StreamPlan], erasure: Erasure) ->
 
 
 def _find_remains_in_run(run: RunFacts, erasure: Erasure) -> Iterator[str]:
+    """Name the parts of one run that contain one of the values: its positions, its cursors or its errors."""
     live = [shard for progress in run.live.values() for shard in progress.shards.values()]
     shards: list[ShardProgress | EndedShard] = [*live, *run.ended.values()]
     positions = [shard.position for shard in shards] + [letter.position for letter in run.letters.values()]
@@ -249,10 +262,12 @@ def _find_remains_in_run(run: RunFacts, erasure: Erasure) -> Iterator[str]:
     ranges = [shard.covers for plan in run.plans.values() for shard in plan.shards]
     if erasure.occurs_in_checkpoint(positions, ranges):
         yield _SHARDS
+
     cursors = [shard.max_cursor for shard in shards] + [fact.cursor for fact in run.facts.values()]
     if erasure.occurs_in_checkpoint([plan.notes for plan in run.plans.values()], cursors):
         yield _CURSOR
     yield from _find_remains_in_streams([stream for plan in run.plans.values() for stream in plan.streams], erasure)
+
     outcomes = [*shards, *run.facts.values()]
     examples = [text for outcome in outcomes for _, text, _ in outcome.totals.drops.values()]
     if erasure.occurs_in([examples, [outcome.error for outcome in outcomes]]):

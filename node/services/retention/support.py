@@ -63,8 +63,10 @@ def refuse_unenforceable_rules(tasks: Sequence[TaskSupport], before: Rules, afte
     errors = []
     for task in tasks:
         rule = find_retention_rule(after, task.tenant, task.name)
+        if rule is None or not rule.records or task.is_deleted:
+            continue
         is_new = rule != find_retention_rule(before, task.tenant, task.name)
-        if rule is not None and rule.records and is_new and task.obstacle and not task.is_deleted:
+        if is_new and task.obstacle:
             pointer = f"/{escape_pointer(_find_key(after, rule))}/records"
             message = f"does not work for the task {task.name or task.task}: {task.obstacle}"
             remedy = _explain_exemption(task.tenant, task.name) if rule is after.get(task.tenant) else ""

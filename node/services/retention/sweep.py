@@ -158,8 +158,11 @@ class Sweeper:
 
     async def expire_audit_logs(self, nodes: list[NodeId], request: SweepRequest) -> list[DeletionReport]:
         """Have these nodes delete the old entries of tenants from their audit logs."""
+        if request.field or request.task:  # only a sweep by the rules of all tasks concerns the audit log
+            return []
+
         results = []
-        for key, rule in () if request.field or request.task else self._host.settings.get_all_values(RULES).items():
+        for key, rule in self._host.settings.get_all_values(RULES).items():
             tenant, _, name = key.partition(":")
             if rule.audit is None or request.tenant not in (None, tenant):
                 continue
@@ -202,36 +205,56 @@ class Sweeper:
     async def sweep_slots(self, slots: list[int], request: SweepRequest) -> AsyncIterator[DeletionReport]:
         """Yield a result for each batch with findings. If the request names tasks, every matching batch has one."""
         rules = self._host.settings.get_all_values(RULES)
+        if not (rules or request.field):
+            return
+
         only = parse_task_id(request.task or "")
-        for first, tenant, name in self._list_batches(slots, request) if rules or request.field else ():
+        for first, tenant, name in self._list_batches(slots, request):
             await asyncio.sleep(0)
-            if request.field and (compared := parse_companion_name(name)):
+            compared = parse_companion_name(name) if request.field else None
+            if compared:
                 if report := await self._erase_comparisons(first, compared, request):
                     yield report
                 continue
+
             task = first._replace(group_index=only.group_index) if only else first
             rule = RetentionRule() if request.field else find_retention_rule(rules, tenant, name)
-            if (
-                rule is None
-                or not request.selects_task(task, tenant, name)
-                or (only and not self._open_task_readers(task, request))
-            ):
+            if rule is None or not request.selects_task(task, tenant, name):
                 continue
+            if only and not self._open_task_readers(task, request):  # the batch has no task with that id
+                continue
+
             result = DeletionReport(task=str(task), name=name, tenant=tenant, plan=request.plan or rule.plan)
-            try:
-                await self._sweep_batch(task, rule, request, result)
-                if rule.tasks and not (name and rule is rules.get(tenant) and self._accumulates_records(task, request)):
-                    await self._delete_tasks(task, request, _compute_cutoff(rule.tasks), result)
-            except Refused as refused:
-                result.problem = refused.problem.detail
-            except (CorruptData, OSError) as error:
-                result.problem = f"the archive cannot be read ({error}); run `collect cluster verify --repair`"
-            counts = {kind: getattr(result, kind) for kind in self.deleted}
-            if any(counts.values()) and not result.plan:
-                self.deleted.update(counts)
-                log.info("erased" if request.field else "deleted by a rule", task=result.task, tenant=tenant, **counts)
-            if any(counts.values()) or result.problem or request.task:
+            await self._apply_rule(task, rule, request, result, is_tenant_rule=rule is rules.get(tenant))
+            has_findings = self._count_deletions(result, request)
+            if has_findings or result.problem or request.task:
                 yield result
+
+    async def _apply_rule(
+        self, first: TaskId, rule: RetentionRule, request: SweepRequest, result: DeletionReport, *, is_tenant_rule: bool
+    ) -> None:
+        """Delete what a rule or an erasure selects in one batch. Counts and problems go into `result`."""
+        try:
+            await self._sweep_batch(first, rule, request, result)
+            if rule.tasks:
+                # A named task that accumulates records is deleted only by a rule of its own.
+                is_spared = result.name and is_tenant_rule and self._accumulates_records(first, request)
+                if not is_spared:
+                    await self._delete_tasks(first, request, _compute_cutoff(rule.tasks), result)
+        except Refused as refused:
+            result.problem = refused.problem.detail
+        except (CorruptData, OSError) as error:
+            result.problem = f"the archive cannot be read ({error}); run `collect cluster verify --repair`"
+
+    def _count_deletions(self, result: DeletionReport, request: SweepRequest) -> bool:
+        """Add a result to `deleted` and log it, unless it is a plan. Return whether it has found anything."""
+        counts = {kind: getattr(result, kind) for kind in self.deleted}
+        has_findings = any(counts.values())
+        if has_findings and not result.plan:
+            self.deleted.update(counts)
+            event = "erased" if request.field else "deleted by a rule"
+            log.info(event, task=result.task, tenant=result.tenant, **counts)
+        return has_findings
 
     def _list_batches(self, slots: list[int], request: SweepRequest) -> Iterator[tuple[TaskId, str, str | None]]:
         """Yield the first task of each batch, its tenant and its name."""
@@ -258,7 +281,9 @@ class Sweeper:
         slot, batch, _ = first
         ledger = self._compactor.read_archived(slot, batch) or self._core.replicator.ensure_ledger(slot)
         entry = ledger.batches.get(batch)
-        indexes = [] if entry is None else [index for index in entry.present if plain or index in entry.tasks]
+        if entry is None:
+            return []
+        indexes = [index for index in entry.present if plain or index in entry.tasks]
         if only := parse_task_id(request.task or ""):
             indexes = [index for index in indexes if index == only.group_index]
         return [TaskReader(self._core, first._replace(group_index=index), read_wall_ms(), ledger) for index in indexes]
@@ -266,6 +291,7 @@ class Sweeper:
     async def _sweep_batch(
         self, first: TaskId, rule: RetentionRule, request: SweepRequest, result: DeletionReport
     ) -> None:
+        """Erase the dead letters and the records of a batch's tasks, and then prune their old runs."""
         erasure = Erasure(
             task="", field=request.field or rule.field, values=request.values, plan=result.plan,
             before=format_timestamp(_compute_cutoff(rule.records)) if rule.records else "",
@@ -281,9 +307,11 @@ class Sweeper:
                     await self._erase_records(reader, erasure, result)
                 if erasure.values:
                     self._report_remains(reader, erasure, result)
-        for reader in self._open_task_readers(first, request, plain=False) if rule.runs else ():
-            if len(reader.facts.runs) > 1:
-                await self._prune_runs(reader.id, _compute_cutoff(rule.runs), result)
+
+        if rule.runs:
+            for reader in self._open_task_readers(first, request, plain=False):
+                if len(reader.facts.runs) > 1:
+                    await self._prune_runs(reader.id, _compute_cutoff(rule.runs), result)
 
     def _report_remains(self, reader: TaskReader, erasure: Erasure, result: DeletionReport) -> None:
         """Name the places outside the current sinks in which a value may remain."""
@@ -360,12 +388,14 @@ class Sweeper:
         }
         ids -= facts.erased
         erasures = user_facts.build_erase_facts(task, facts, ids, writer=self._core.writer, key=uuid.uuid4().hex)
-        for fact in () if result.plan else erasures:
-            self._compactor.restore_batch(task.slot, task.batch)
-            await self._write_facts(task.slot, fact)
+        if not result.plan:
+            for fact in erasures:
+                self._compactor.restore_batch(task.slot, task.batch)
+                await self._write_facts(task.slot, fact)
         result.dead_letters += len(ids)
 
     async def _delete_tasks(self, first: TaskId, request: SweepRequest, since_ms: int, result: DeletionReport) -> None:
+        """Delete the tasks of a batch if all of them have ended before `since_ms`."""
         slot, batch, _ = first
         ledger = self._core.replicator.ensure_ledger(slot)
         end = (
@@ -375,12 +405,14 @@ class Sweeper:
         )
         if end is None or not end.states or end.ended_ms >= since_ms:
             return
+
         readers = [reader for reader in self._open_task_readers(first, request) if not reader.desired.deleted]
         indexes = [reader.id.group_index for reader in readers if not self._may_have_slot(reader)]
         if len(indexes) < len(readers):
             _add_problem(result, "it is kept because of its replication slot; `collect task delete` drops both")
             if not indexes:
                 return
+
         if not result.plan:
             self._compactor.restore_batch(slot, batch)
             fact = user_facts.build_command_fact(

@@ -204,6 +204,7 @@ class ConnectionRoutes:
                 "tenant",
                 "an admin of the whole mesh has added this connection; ask them to change it, or add your own",
             )
+
         try:
             stored = self._host.secrets.read_connection(owner, name)
         except Retryable:
@@ -212,6 +213,7 @@ class ConnectionRoutes:
                 "no-node",
                 f"this node does not store the connection; ask one that does: {', '.join(info.nodes) or 'none'}",
             ) from None
+
         with _hide_input():
             changes = replace(changes, nodes=self._distribution.choose_nodes(key, changes.nodes))
             connection = patch_connection(stored, changes, given, self._host.registry)
@@ -228,6 +230,7 @@ class ConnectionRoutes:
         info, warnings = await self._compare_with_last_version(
             connection.info, same_database=same_database, confirmed=confirmed
         )
+
         if before is not None and before.granted and not info.granted:
             warnings.append("an admin of the whole mesh had added it; now it reaches only the networks of the tenant")
         if any(len(value) < MIN_LENGTH_IN_DATA for value in list_api_credentials(connection)):
@@ -238,6 +241,7 @@ class ConnectionRoutes:
         known_nodes = {facts.name for facts in self._host.node_facts.values()}.union(self._host.list_dead_nodes())
         if unknown := ", ".join(sorted(set(info.limited_to) - known_nodes)):
             warnings.append(f"the mesh has no node named {unknown}; one that joins with that name gets the connection")
+
         record_change(request, before, {**msgspec.to_builtins(info), "credentials": MASK})
         value = SecretValue(msgspec.json.encode(Connection(info, connection.spec)).decode())
         change = await self._distribution.publish_change(key, value, info.limited_to, info)
@@ -257,11 +261,14 @@ class ConnectionRoutes:
         """
         key = make_connection_key(info.tenant, info.name)
         version = self._distribution.catalog.get(key.encode())
-        if version is None or (last := version.connection) is None:
+        last = None if version is None else version.connection
+        if last is None:
             return info, []
         if same_database or last.place == info.place:
             return replace(info, fingerprint=last.fingerprint, moved_ms=last.moved_ms), []
-        if not confirmed and (copying := await self._list_copying_tasks(key)):
+
+        copying = "" if confirmed else await self._list_copying_tasks(key)
+        if copying:
             effect = (
                 f"{info.name} would lead to another database, and the next runs of these tasks would replace the rows "
                 f"that they have copied from {last.url}: {copying}"
@@ -329,7 +336,10 @@ class ConnectionRoutes:
         return users
 
     def _has_full_copy(self, task: LiveTask, key: str) -> bool:
-        """A task with a cursor stops by itself if its connection leads elsewhere, and a queue replaces nothing."""
+        """Check whether the next run of a task would replace rows that it has copied from this connection.
+
+        A task with a cursor stops by itself if its connection leads elsewhere, and a queue replaces nothing.
+        """
         spec = task.effective.spec
         if spec.mode != "full" or not _match_source_connections(task, [key]):
             return False
@@ -411,4 +421,5 @@ def _match_source_connections(task: LiveTask, keys: Iterable[str]) -> list[str]:
 
 
 def _format_task_names(names: Sequence[str]) -> str:
-    return ", ".join(names[:MAX_NAMED_TASKS]) + " and more" * (len(names) > MAX_NAMED_TASKS)
+    listed = ", ".join(names[:MAX_NAMED_TASKS])
+    return f"{listed} and more" if len(names) > MAX_NAMED_TASKS else listed

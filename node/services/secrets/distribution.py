@@ -158,10 +158,12 @@ class SecretDistribution:
             connection=info,
             tenant_epoch=host.settings.get_tenant_epoch(parse_secret_owner(name)),
         )
+
         change = SecretChange(name=name, nodes=[], failed={})
         live = self._list_live_nodes()
         await asyncio.gather(*(self._send_change(node, live[node], version, value, change) for node in live))
         change.nodes.sort()
+
         if change.nodes or (value is None and known is not None):
             await host.share_records(self.catalog, version)
             change.pending = sorted(
@@ -175,7 +177,8 @@ class SecretDistribution:
         """Have one node apply a version, and note the outcome in `change`."""
         try:
             call: Call[bool] = DeleteSecret(version.name, version)
-            if (stores := version.belongs_on(label)) and value is not None:
+            stores = version.belongs_on(label)
+            if stores and value is not None:
                 call = StoreSecret(version.name, value.value, value.hosts, version)
             if await self._host.rpc.call_node(node, call, timeout=TIMEOUT) and (stores or version.deleted):
                 change.nodes.append(label)

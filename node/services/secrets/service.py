@@ -100,16 +100,16 @@ class SecretService(Service):
             if node in live
             for name in facts.secrets
         )
-        return [
-            Secret(
-                name=name,
-                hosts=None if hosts is None else list(hosts),
-                nodes=sorted(nodes),
-                limited_to=list(self._distribution.get_limit(name)),
-            )
-            for (name, hosts), nodes in sorted(holders.items(), key=lambda item: (item[0][0], item[1]))
-            if is_valid_secret_name(name) and (caller.tenant is None or may_use_secret(caller.tenant, policy, name))
-        ]
+
+        secrets = []
+        for (name, hosts), nodes in sorted(holders.items(), key=lambda item: (item[0][0], item[1])):
+            if not is_valid_secret_name(name):  # the key of a connection
+                continue
+            if caller.tenant is None or may_use_secret(caller.tenant, policy, name):
+                limit = list(self._distribution.get_limit(name))
+                bound = None if hosts is None else list(hosts)
+                secrets.append(Secret(name=name, hosts=bound, nodes=sorted(nodes), limited_to=limit))
+        return secrets
 
     @put("/v1/secrets/{name}", role="admin", scope="tenant", body=SecretBody, problems=(422, 503), destroys=False)
     async def store_secret(self, name: SecretName, caller: Caller, request: web.Request) -> SecretChange:
@@ -143,10 +143,9 @@ class SecretService(Service):
         names = {version.name for version in self._distribution.catalog.list_versions() if not version.deleted}
         names = names.union(*(facts.secrets for facts in self.host.node_facts.values()))
         owned = [name for name in names if parse_secret_owner(name) == tenant]
-        return {
-            "secrets": [name for name in owned if "@" not in name],
-            "connections": [name.partition("@")[0] for name in owned if "@" in name],
-        }
+        secrets = [name for name in owned if "@" not in name]
+        connections = [name.partition("@")[0] for name in owned if "@" in name]
+        return {"secrets": secrets, "connections": connections}
 
     def forget_tenant(self, tenant: str) -> None:
         self._distribution.delete_orphaned_values({tenant: self.host.settings.get_tenant_epoch(tenant)})
@@ -167,6 +166,7 @@ async def _read_secret(request: web.Request) -> SecretBody:
         for item in refused.problem.errors:
             item.value = None
         raise
+
     problems = SpecProblems()
     if not 0 < len(body.value) <= MAX_VALUE_LENGTH:
         problems.add("/value", f"must have 1 to {MAX_VALUE_LENGTH} characters", value=MASK)

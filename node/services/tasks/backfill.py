@@ -19,14 +19,15 @@ from state.coverage import find_gaps, merge_ranges
 
 def _collect_stream_cursors(reader: TaskReader) -> dict[str, Any]:
     """Return the cursors that the streams have reached since the task last started over or was reloaded."""
-    return {
-        name: conceal_cursor(reader.effective.spec, name, ordering.unwrap_cursor(state.cursor))
-        for name, state in sorted(apply_given_cursors(collect_stream_states(reader.facts), reader.desired).items())
-        if name
-        and state.cursor is not None
-        and state.plan.task_generation == reader.effective.generation
-        and state.plan.reload >= reader.desired.cursor_revision
-    }
+    cursors = {}
+    for name, state in sorted(apply_given_cursors(collect_stream_states(reader.facts), reader.desired).items()):
+        plan = state.plan
+        is_current = (
+            plan.task_generation == reader.effective.generation and plan.reload >= reader.desired.cursor_revision
+        )
+        if name and state.cursor is not None and is_current:
+            cursors[name] = conceal_cursor(reader.effective.spec, name, ordering.unwrap_cursor(state.cursor))
+    return cursors
 
 
 def describe_coverage(reader: TaskReader) -> Coverage:
@@ -35,6 +36,7 @@ def describe_coverage(reader: TaskReader) -> Coverage:
     coverage.streams = _collect_stream_cursors(reader)
     if coverage.wanted is None:
         return coverage
+
     domain = ordering.get_domain(coverage.wanted[0])
     ranges = [coverage.wanted, *coverage.covered, *_list_earlier_ranges(reader)]
     bounds = [bound for part in ranges for bound in part if ordering.get_domain(bound) == domain]
@@ -71,10 +73,12 @@ def choose_backfill_range(reader: TaskReader, low: Any, high: Any) -> RangeSpec:
         ordering.split_range(low, high, section.step)
     except ValueError as error:
         raise build_refusal(409, "range", str(error)) from None
+
     chosen = ordering.from_sort_key(start), ordering.from_sort_key(end)
     covered = [(part[0], part[1]) for part in reader.compute_coverage().covered]
     if start == end or not find_gaps([chosen], covered, ordering.to_sort_key):
         raise build_refusal(409, "collected", f"nothing is missing from {chosen[0]} to {chosen[1]}")
+
     joined = merge_ranges([chosen, *covered], ordering.to_sort_key)
     from_, to = next(part for part in joined if not find_gaps([chosen], [part], ordering.to_sort_key))
     if reader.live_task.recurring and find_gaps([(section.from_, section.to)], [(from_, to)], ordering.to_sort_key):

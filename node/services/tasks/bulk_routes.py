@@ -75,12 +75,14 @@ class BulkSubmit:
             if line.strip():
                 try:
                     cache = self._checker.previous
-                    if cache is None or (spec := cache.check_similar_task(line)) is None:
+                    spec = None if cache is None else cache.check_similar_task(line)
+                    if spec is None:
                         spec = await self._queue.run_check(functools.partial(self._checker.check_line, line))
                     checked.append((index, spec))
                 except InvalidSpec as error:
                     self._reject_line(index, build_validation_error(error.items).problem)
                     await asyncio.sleep(0)  # an invalid line may take as long as many good ones
+
         for suffix, specs in split_group(checked):
             key = f"{self._key}/{start // GROUP_SIZE}{suffix}"
             self._pending.add(asyncio.create_task(self._submit_group(specs, key)))
@@ -202,16 +204,20 @@ async def read_line_groups(request: web.Request) -> AsyncGenerator[list[bytes], 
             since = now()
             if not (chunk := await _read_chunk(request, left)):
                 break
+
+            # Only the time spent waiting for the sender counts.
             left -= now() - since
             size += len(chunk)
             *whole, rest = (rest + chunk).split(b"\n")
             count += len(whole)
             _check_bulk_size(size, count, rest)
             reservation.grow_to(size)
+
             lines += whole
             while len(lines) >= GROUP_SIZE:
                 yield lines[:GROUP_SIZE]
                 del lines[:GROUP_SIZE]
+
         if rest:
             lines.append(rest)
         if lines:

@@ -302,7 +302,8 @@ class TaskControls:
 
         Without a filter, `all=true` is required, so that a forgotten filter cannot stop everything.
         """
-        if not (select_all or any(selection._replace(tenant=request.query.get("tenant")))):
+        has_filter = any(selection._replace(tenant=request.query.get("tenant")))  # the token's tenant is no filter
+        if not (select_all or has_filter):
             raise build_parameter_error(
                 "all", "no filter is given; all=true means all tasks", allowed=list(TaskSelector._fields)
             )
@@ -410,15 +411,20 @@ class TaskControls:
             before = await self._replicas.read(task_id.slot, ReadTask(str(task_id)))
         if action == "resume" and before is not None and before.superseded_by:
             await self._require_free_name(before)
-        if not options.confirmed and (losses := await self._losses.fetch_sink_losses(str(task_id), action, options)):
-            known = await self._losses.fetch_replica_losses(str(task_id), action, options)
-            require_confirmation([*known, *losses], confirmed=False)
+
+        if not options.confirmed:
+            sink_losses = await self._losses.fetch_sink_losses(str(task_id), action, options)
+            if sink_losses:  # otherwise the replica asks for a confirmation of its own losses
+                known = await self._losses.fetch_replica_losses(str(task_id), action, options)
+                require_confirmation([*known, *sink_losses], confirmed=False)
+
         call = ControlTask(str(task_id), action, options, change.key, change.if_match)
         task = await self._replicas.write(task_id.slot, call)
         after = None if action == "delete" else _select_audited_fields(task)
         record_change(change.request, _select_audited_fields(before) if before else None, after)
         if not keep_slot:
             task.warnings += await self._releases.settle_source(action, before or task, task)
+
         headers = {"ETag": f'"{task.revision}"', "Idempotency-Key": change.key}
         if task.started_run and action in ("run", "retry", "backfill"):
             return Reply(task, {**headers, "Location": f"/v1/tasks/{task.id}?run={task.started_run}"}, status=202)
@@ -435,8 +441,10 @@ class TaskControls:
     ) -> Reply[MatchCount]:
         """Change all matching tasks, a page at a time. Skip those whose state does not allow the action."""
         options = await _read_control_options(request, action, confirmed=confirmed)
-        if not confirmed and (action == "delete" or options.full_refresh or options.accept_sink or options.streams):
+        may_destroy = action == "delete" or options.full_refresh or options.accept_sink or options.streams
+        if may_destroy and not confirmed:
             require_confirmation(await self._list_matching_losses(action, options, selection), confirmed=False)
+
         changed = 0
         cursor = None
         warnings: list[str] = []
@@ -452,12 +460,16 @@ class TaskControls:
             page = await self._lists.fetch_page(selection, limit=500, cursor=cursor)
             if page.partial and page.explain_missing() not in warnings:
                 warnings.append(page.explain_missing())
+
             changes = (change_task(task) for task in page.items if is_selected(task, action, selection.state))
             for result in await asyncio.gather(*changes, return_exceptions=True):
                 if isinstance(result, Task):
                     changed += 1
-                elif not (isinstance(result, Refused) and result.problem.status == 409):
+                    continue
+                is_forbidden_by_state = isinstance(result, Refused) and result.problem.status == 409
+                if not is_forbidden_by_state:
                     raise result
+
             if (cursor := page.next) is None:
                 record_change(request, None, {"tasks": changed})
                 return Reply(MatchCount(told=changed, warnings=warnings), {"Idempotency-Key": key})
@@ -470,15 +482,22 @@ class TaskControls:
             page = await self._lists.fetch_page(selection, limit=500, cursor=cursor)
             if page.partial:
                 losses.append(Loss(effect=f"not all losses are known, because {page.explain_missing()}"))
+
             tasks = [task for task in page.items if is_selected(task, action, selection.state)]
             if action == "delete":
-                tasks = [task for task in tasks if task.dead_letters or "sites" in task.spec or task.tenant == UPSTREAM]
+                tasks = [task for task in tasks if _may_hold_undelivered_rows(task)]
             for task_losses in await asyncio.gather(
                 *(self._losses.fetch_losses(task.id, action, options) for task in tasks)
             ):
                 losses += task_losses
+
             if (cursor := page.next) is None:
                 return losses
+
+
+def _may_hold_undelivered_rows(task: Task) -> bool:
+    """Check whether deleting a task can lose rows: its dead letters, or rows that wait in the buffer of a site."""
+    return bool(task.dead_letters) or "sites" in task.spec or task.tenant == UPSTREAM
 
 
 async def _read_control_options(request: web.Request, action: str, *, confirmed: bool) -> ControlOptions:
@@ -509,6 +528,7 @@ class TaskChanger:
 
     @handles
     async def change_task(self, call: ControlTask) -> Task:
+        """Check a change, write its commands, and describe the task after it. Raises Refused."""
         store = self._store
         store.health.require_disk_room()
         if (task_id := parse_task_id(call.id)) is not None:
@@ -516,14 +536,13 @@ class TaskChanger:
         reader = store.open_possibly_deleted_task(call.id)
         sites = await self._fetch_sites(reader, call.action)
         undelivered = await self._count_undelivered(reader, call)
+
         run_key = f"{reader.id}|{call.key}"
-        for kind in (*_COMMAND_KINDS.get(call.action, (call.action,)), CommandSites.kind):
-            if user_facts.is_duplicate_command(reader.group, kind, call.key, [reader.id.group_index]):
-                return describe_changed_task(reader, run_key)
+        if _is_repeated_request(reader, call):
+            return describe_changed_task(reader, run_key)
+
         reader = store.open_task(call.id)
-        if call.if_match not in (None, reader.desired.revision):
-            detail = f"the task is at revision {reader.desired.revision}, If-Match names {call.if_match}"
-            raise build_refusal(412, "revision", f"{detail}; read it again and repeat the change")
+        _require_revision(reader, call.if_match)
         commands = self._list_commands(reader, call, run_key)
         before = reader.describe_task()
         if any(isinstance(command, ReplayLetters) for command in commands):
@@ -532,6 +551,7 @@ class TaskChanger:
         self._require_confirmation(reader, call.arguments, commands, sites, discarded, undelivered)
         if call.arguments.only_checks:
             return before
+
         facts = store.build_facts(reader.id, commands, call.key)
         if discarded is not None:
             facts = user_facts.build_erase_facts(
@@ -541,20 +561,31 @@ class TaskChanger:
             await store.write_facts(reader.id.slot, facts)
         if call.action in ("replace", "backfill", "resume", "delete") and not is_companion(reader.effective.spec):
             await update_companions(store, call.id, call.key)
+
         if call.action == "delete":
             before.warnings += [loss.effect for loss in list_backlog_losses(sites, {before.id})]
             return before
         task = describe_changed_task(store.open_possibly_deleted_task(call.id), run_key)  # it may be archived by now
+        task.warnings += self._list_change_warnings(reader, call, before, commands)
+        return task
+
+    def _list_change_warnings(
+        self, reader: TaskReader, call: ControlTask, before: Task, commands: list[Command]
+    ) -> list[str]:
+        """List the warnings about a run with --accept-new, or about an edit."""
+        warnings: list[str] = []
         for command in commands:
             if isinstance(command, StartRun) and call.arguments.accept_new:
                 obstacle = TaskLosses(reader, self._registry).explain_reload_obstacle(reader.effective.spec)
-                task.warnings += explain_acceptance(command, reader, can_reload=not obstacle)
-        if call.action == "replace" and (before.run is not None or "sites" in before.spec):
-            earlier = msgspec.convert(before.spec, TaskSpec)
-            task.warnings += list_leftover_warnings(earlier, decode_spec(call.arguments.spec), self._registry)
+                warnings += explain_acceptance(command, reader, can_reload=not obstacle)
+
         if call.action == "replace":
-            task.warnings += self._list_edit_warnings(reader, before, commands, decode_spec(call.arguments.spec))
-        return task
+            may_have_written = before.run is not None or "sites" in before.spec
+            if may_have_written:
+                earlier = msgspec.convert(before.spec, TaskSpec)
+                warnings += list_leftover_warnings(earlier, decode_spec(call.arguments.spec), self._registry)
+            warnings += self._list_edit_warnings(reader, before, commands, decode_spec(call.arguments.spec))
+        return warnings
 
     @handles
     async def _find_replaced_copies(self, call: FindReplacedCopies) -> ReplacedCopies | None:
@@ -594,12 +625,12 @@ class TaskChanger:
     ) -> None:
         if options.confirmed:
             return
+
         losses = TaskLosses(reader, self._registry)
-        listed = (
-            losses.list_losses(commands, sites, is_reload=options.reload)
-            if discarded is None
-            else losses.list_letter_losses(len(discarded))
-        )
+        if discarded is None:
+            listed = losses.list_losses(commands, sites, is_reload=options.reload)
+        else:
+            listed = losses.list_letter_losses(len(discarded))
         require_confirmation([*listed, *losses.list_buffer_losses(undelivered)], confirmed=False)
 
     def _list_edit_warnings(
@@ -619,47 +650,77 @@ class TaskChanger:
         """List the commands that carry out the action. Raises Refused if the task's state does not allow it."""
         options = call.arguments
         state = reader.get_state()[0]
-        commands: list[Command]
         check_target_action(reader.effective.spec, call.action, options)
         if options.spec:
             _require_comparable_rules(reader.effective.spec, decode_spec(options.spec), self._registry)
-        if options.reload and call.action == "run" and reader.effective.spec.sites is None:
+
+        has_sites = reader.effective.spec.sites is not None
+        if options.reload and call.action == "run" and not has_sites:
             return _reload_task(reader, options, run_key, self._registry)
+        if options.site or (has_sites and call.action not in _SAME_WITH_SITES):
+            return _command_sites(reader, call, run_key, self._registry, self._list_connections())
+
         match call.action:
-            case action if options.site or (reader.effective.spec.sites is not None and action not in _SAME_WITH_SITES):
-                commands = _command_sites(reader, call, run_key, self._registry, self._list_connections())
-            case action if action == "discard" or (action, state) == ("cancel", "cancelled"):
-                commands = []
-            case "backfill":
-                commands = _start_backfill(reader, options, run_key)
-            case "pause" | "cancel" if state in TERMINAL:
-                raise build_refusal(409, "over", f"the task is {state}; there is nothing to {call.action}")
-            case "resume" if state in TERMINAL and not reader.desired.paused:
-                remedy = "`collect task retry` runs it again"
-                raise build_refusal(409, "over", f"the task is {state}; there is nothing to resume; {remedy}")
-            case "resume":  # in any other state too: the pause may not have arrived here yet
-                commands = [Resume(), *_restart_corrected_run(reader, run_key)]
-            case "pause" | "cancel" | "delete":
-                commands = [COMMAND_TYPES[call.action]()]
-            case "run":
-                commands = _start_run(reader, options, run_key, self._registry, self._list_connections())
-            case "retry" if options.letters or options.codes or options.ids or options.dead_letters:
-                commands = [ReplayLetters(name_run("letters", reader, run_key), _choose_letters(reader, options))]
-            case "retry":
-                commands = _retry_run(reader, options, run_key)
-            case "restart":  # only for the tasks of a site
-                commands = _restart_task(reader, options, run_key, self._registry, self._list_connections())
-            case "patch":
-                commands = list(_patch_spec(options))
-            case "replace":
-                commands = _replace_spec(reader, options, run_key, self._registry, self._ring)
-            case "state":
-                commands = [_set_cursor(reader, options, self._registry, self._list_connections())]
-            case "normal" | "unusual":
-                commands = [_mark_run_verdict(reader, call.action, options.run or None)]
+            case "pause" | "resume" | "cancel" | "delete":
+                return _list_state_commands(reader, call.action, state, run_key)
+            case "discard":  # `change_task` erases the dead letters without a command
+                return []
             case _:
-                raise build_refusal(400, "action", f"unknown action {call.action!r}")
-        return commands
+                return self._list_work_commands(reader, call.action, options, run_key)
+
+    def _list_work_commands(
+        self, reader: TaskReader, action: str, options: ControlOptions, run_key: str
+    ) -> list[Command]:
+        """List the commands of an action that starts a run, or changes the spec, the cursor or the mark of a run."""
+        match action:
+            case "backfill":
+                return _start_backfill(reader, options, run_key)
+            case "run":
+                return _start_run(reader, options, run_key, self._registry, self._list_connections())
+            case "retry" if options.letters or options.codes or options.ids or options.dead_letters:
+                return [ReplayLetters(name_run("letters", reader, run_key), _choose_letters(reader, options))]
+            case "retry":
+                return _retry_run(reader, options, run_key)
+            case "restart":  # only for the tasks of a site
+                return _restart_task(reader, options, run_key, self._registry, self._list_connections())
+            case "patch":
+                return list(_patch_spec(options))
+            case "replace":
+                return _replace_spec(reader, options, run_key, self._registry, self._ring)
+            case "state":
+                return [_set_cursor(reader, options, self._registry, self._list_connections())]
+            case "normal" | "unusual":
+                return [_mark_run_verdict(reader, action, options.run or None)]
+            case _:
+                raise build_refusal(400, "action", f"unknown action {action!r}")
+
+
+def _is_repeated_request(reader: TaskReader, call: ControlTask) -> bool:
+    """Check whether a request with the same idempotency key has already written a command of this action."""
+    kinds = (*_COMMAND_KINDS.get(call.action, (call.action,)), CommandSites.kind)
+    return any(user_facts.is_duplicate_command(reader.group, kind, call.key, [reader.id.group_index]) for kind in kinds)
+
+
+def _require_revision(reader: TaskReader, if_match: int | None) -> None:
+    if if_match not in (None, reader.desired.revision):
+        detail = f"the task is at revision {reader.desired.revision}, If-Match names {if_match}"
+        raise build_refusal(412, "revision", f"{detail}; read it again and repeat the change")
+
+
+def _list_state_commands(reader: TaskReader, action: str, state: str, run_key: str) -> list[Command]:
+    """List the commands that pause, resume, cancel or delete a task in this state. Raises Refused."""
+    match action:
+        case "cancel" if state == "cancelled":
+            return []
+        case "pause" | "cancel" if state in TERMINAL:
+            raise build_refusal(409, "over", f"the task is {state}; there is nothing to {action}")
+        case "resume" if state in TERMINAL and not reader.desired.paused:
+            remedy = "`collect task retry` runs it again"
+            raise build_refusal(409, "over", f"the task is {state}; there is nothing to resume; {remedy}")
+        case "resume":  # in any other state too: the pause may not have arrived here yet
+            return [Resume(), *_restart_corrected_run(reader, run_key)]
+        case _:
+            return [COMMAND_TYPES[action]()]
 
 
 def _command_sites(
@@ -671,15 +732,19 @@ def _command_sites(
     commands = list[Command]()
     if call.action == "cancel" or spec.sites is None:
         raise build_refusal(409, "at-sites", "only run, pause, resume and retry of a task with `sites` take a site")
+
     command = build_site_command(call.action, options)
     if command.action == "refresh":
         _require_replayable_source(spec, registry)
-    if command.action == "reload" and (obstacle := TaskLosses(reader, registry).explain_site_reload_obstacle()):
-        raise build_refusal(
-            409,
-            "no-reload",
-            f"the task cannot be reloaded by key: {obstacle}; --full-refresh replaces the rows of the site",
-        )
+    if command.action == "reload":
+        obstacle = TaskLosses(reader, registry).explain_site_reload_obstacle()
+        if obstacle:
+            raise build_refusal(
+                409,
+                "no-reload",
+                f"the task cannot be reloaded by key: {obstacle}; --full-refresh replaces the rows of the site",
+            )
+
     if command.action == "refresh" and not options.site:  # the sink may follow its connection to another database
         rebound = msgspec.json.encode(rebind_spec(spec, connections, registry), order="deterministic")
         commands.append(ReplaceSpec(rebound))
@@ -687,10 +752,14 @@ def _command_sites(
         if options.site:
             raise build_site_refusal("give one site another retry policy", "leave out the site, or the policy")
         commands.append(ChangeRetryPolicy(policy))
-    if not reader.live_task.recurring:
+
+    is_cancelled = not reader.live_task.recurring
+    if is_cancelled:
         if options.site:
             raise build_refusal(409, "over", "the task is cancelled; `collect run` starts it again at all sites")
-        commands += [start := StartRun(name_run("run", reader, run_key)), AbandonRun(start.run)]
+        # The request for a run only ends the cancel. It is abandoned at once, because the sites do the runs.
+        start = StartRun(name_run("run", reader, run_key))
+        commands += [start, AbandonRun(start.run)]
     return [*commands, command]
 
 
@@ -763,9 +832,11 @@ def _start_backfill(reader: TaskReader, options: ControlOptions, run_key: str) -
     if (state := reader.get_state()[0]) in ("running", "pending"):
         raise build_refusal(409, "running", f"the task is {state}; backfill it when this run has ended")
     assert options.bounds is not None
+
     spec = msgspec.structs.replace(reader.effective.current, range=choose_backfill_range(reader, *options.bounds))
     replace = ReplaceSpec(msgspec.json.encode(spec, order="deterministic"))
-    return [replace] * (spec != reader.effective.current) + [StartRun(name_run("run", reader, run_key))]
+    start = StartRun(name_run("run", reader, run_key))
+    return [start] if spec == reader.effective.current else [replace, start]
 
 
 def _start_run(
@@ -775,16 +846,21 @@ def _start_run(
     registry: Registry,
     connections: Mapping[str, ConnectionInfo],
 ) -> list[Command]:
+    """List the commands of `collect run`. Raises Refused if a run is open, and cannot be replaced or waited for."""
     # A full refresh of the whole task changes the spec under the earlier run.
     may_queue = options.queue and (options.targets or not options.full_refresh)
-    restarts = (options.full_refresh or options.accept_new) and _captures_changes(reader, registry)
-    restarts |= bool(options.targets) and reader.effective.is_continuous
-    if (state := reader.get_state()[0]) in ("running", "pending") and not (may_queue or restarts):
+    # The open run of these tasks does not end by itself, so the new run takes its place.
+    restarts_capture = (options.full_refresh or options.accept_new) and _captures_changes(reader, registry)
+    restarts_targets = bool(options.targets) and reader.effective.is_continuous
+    restarts = restarts_capture or restarts_targets
+    state = reader.get_state()[0]
+    if state in ("running", "pending") and not (may_queue or restarts):
         raise build_refusal(
             409,
             "running",
             f"the task is {state}; run it again when this run has ended, or use --wait, which queues the new run",
         )
+
     run = name_run("run", reader, run_key)
     commands = list[Command]()
     if options.streams:
@@ -794,13 +870,16 @@ def _start_run(
         targets = tuple(dict.fromkeys(options.targets))
         start = StartRun(run, accept_sink=options.accept_sink, targets=targets, refreshes_targets=options.full_refresh)
     elif options.full_refresh:
-        commands.append(refresh := _build_reset_command(reader, registry, connections))
+        refresh = _build_reset_command(reader, registry, connections)
+        commands.append(refresh)
         start = StartRun(run, accept_sink=True, refreshes=reader.effective.generation + refresh.generation)
     else:
         start = StartRun(run, accept_sink=options.accept_sink)
     if options.accept_new:
         start = msgspec.structs.replace(start, accepted=collect_bound_names(reader.live_task).held_back)
-    return commands + ((_restart_open_run(reader, start) if restarts else []) or [start])
+
+    restart = _restart_open_run(reader, start) if restarts else []
+    return commands + (restart or [start])
 
 
 def _reload_task(reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry) -> list[Command]:
@@ -809,6 +888,7 @@ def _reload_task(reader: TaskReader, options: ControlOptions, run_key: str, regi
         raise build_refusal(409, "no-reload", "a reload concerns the whole task, and cannot be a full refresh too")
     if options.accept_new:
         raise build_refusal(409, "no-reload", "run the task with --accept-new first, and then with --reload")
+
     spec = reader.effective.current
     _require_reloadable(reader, spec, registry)
     _require_idle_task(reader)
@@ -845,6 +925,7 @@ def _restart_task(
     if options.streams:
         _check_refreshed_streams(reader, msgspec.structs.replace(options, full_refresh=True))
         return [*ends, StartRun(run, streams=tuple(options.streams))]
+
     before = reader.effective.current
     spec = decode_spec(options.spec) if options.spec else rebind_spec(before, connections, registry)
     refresh = msgspec.structs.replace(
@@ -859,38 +940,47 @@ def _check_refreshed_streams(reader: TaskReader, options: ControlOptions) -> Non
     """Raise Refused unless each name or pattern of a full refresh matches a stream of the task."""
     if not options.full_refresh:
         raise build_refusal(409, "no-stream", "tables can only be selected for a full refresh")
+
     names = collect_stream_states(reader.facts).keys() - {""} if has_separate_streams(reader.facts) else set()
     if position := find_change_position(reader.live_task):
         names = set(position.tables)
+
     for pattern in options.streams:
-        if pattern not in names and not any(matches_name(pattern, name) for name in names):
-            hint = (
-                "`collect show TASK` lists its tables"
-                if names
-                else "it has no separate tables or has not run yet, so leave out --stream"
-            )
-            hint = f"its tables are {', '.join(sorted(names)):.500}" if position and names else hint
-            raise build_refusal(409, "no-stream", f"the task has no table {pattern!r}; {hint}")
+        if pattern in names or any(matches_name(pattern, name) for name in names):
+            continue
+        if not names:
+            hint = "it has no separate tables or has not run yet, so leave out --stream"
+        elif position:
+            hint = f"its tables are {', '.join(sorted(names)):.500}"
+        else:
+            hint = "`collect show TASK` lists its tables"
+        raise build_refusal(409, "no-stream", f"the task has no table {pattern!r}; {hint}")
 
 
 def _retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> list[Command]:
     """Change the retry policy if one is given, and retry the last run that did not succeed."""
     policy = _extract_retry_policy(options)
     commands: list[Command] = [ChangeRetryPolicy(policy)] if policy else []
+
     state = reader.get_state()[0]
     runs = [run for run in reader.list_runs() if run.state in ("failed", "cancelled", "partial")]
-    if state in ("failed", "cancelled", "scheduled", "partial") and (runs or state == "cancelled"):
-        origin = (
-            runs[-1].id if runs and (runs[-1].state != "partial" or runs[-1].error) else ""
-        )  # an error: of a stream
-        for request in reader.desired.requests:
-            if request.kind == "letters" and request.run == origin and not _has_loaded(reader, origin):
-                return [*commands, ReplayLetters(name_run("letters", reader, run_key), request.letters)]
-        targets = next((request.targets for request in reader.desired.requests if request.run == origin), ())
-        return [*commands, RetryRun(name_run("retry", reader, run_key), origin, targets)]
-    if not policy:
-        raise build_refusal(409, "not-failed", f"the task is {state}; only failed or cancelled runs are retried")
-    return commands
+    can_retry = state == "cancelled" or (state in ("failed", "scheduled", "partial") and bool(runs))
+    if not can_retry:
+        if not policy:
+            raise build_refusal(409, "not-failed", f"the task is {state}; only failed or cancelled runs are retried")
+        return commands
+
+    # A partial run is continued only if it has an error, which means that one of its streams has failed.
+    origin = ""
+    if runs and (runs[-1].state != "partial" or runs[-1].error):
+        origin = runs[-1].id
+
+    for request in reader.desired.requests:
+        is_replay = request.kind == "letters" and request.run == origin
+        if is_replay and not _has_loaded(reader, origin):
+            return [*commands, ReplayLetters(name_run("letters", reader, run_key), request.letters)]
+    targets = next((request.targets for request in reader.desired.requests if request.run == origin), ())
+    return [*commands, RetryRun(name_run("retry", reader, run_key), origin, targets)]
 
 
 def _has_loaded(reader: TaskReader, run: str) -> bool:
@@ -915,11 +1005,9 @@ def _choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[st
     else:
         codes = set(options.codes or ())
         ids = set(options.ids or ())
-        letters = [
-            {"id": letter.id, "record": letter.record}
-            for letter in listed
-            if (not codes or letter.code in codes) and (not ids or letter.id in ids)
-        ]
+        selected = [letter for letter in listed if not codes or letter.code in codes]
+        letters = [{"id": letter.id, "record": letter.record} for letter in selected if not ids or letter.id in ids]
+
     if not letters:
         raise build_refusal(409, "no-letters", "no dead letter of this task matches; `errors` lists them")
     if (size := len(msgspec.json.encode(letters))) > MAX_REPLAY_BYTES:
@@ -936,13 +1024,15 @@ def _index_corrections(items: list[dict[str, Any]]) -> dict[str, dict[str, Any]]
     """Return the given dead letters by id, so that none is written twice. Raises Refused if two of one id differ."""
     by_id: dict[str, dict[str, Any]] = {}
     for item in items:
-        if isinstance(name := item.get("id"), str) and by_id.setdefault(name, item) != item:
+        name = item.get("id")
+        if isinstance(name, str) and by_id.setdefault(name, item) != item:
             raise build_refusal(409, "letter", f"{name[:64]} is given twice with different values; give it once")
     return by_id
 
 
 def _parse_exact_float(text: str) -> float:
-    if Decimal(repr(number := float(text))) != Decimal(text):
+    number = float(text)
+    if Decimal(repr(number)) != Decimal(text):
         raise ValueError(f"the number {text[:64]} would be rounded; write it in quotes")
     return number
 
@@ -964,6 +1054,7 @@ def _correct_record(stored: Any, correction: dict[str, Any]) -> Any:
         except (ValueError, ArithmeticError, RecursionError) as error:
             raise build_refusal(409, "letter", f"`json` of {correction['id']} is not valid: {error}") from None
         _require_storable_numbers(record)
+
     if fields is None:
         return record
     if not (isinstance(record, dict) and isinstance(fields, dict)) or record.keys() == {"truncated", "bytes"}:
@@ -979,12 +1070,15 @@ def _choose_discarded_letters(reader: TaskReader, call: ControlTask) -> set[str]
     """Return the ids of the dead letters to delete. Raises Refused if a selection matches none."""
     if call.arguments.ids is None and not call.arguments.cause:
         return merge.collect_letter_ids(reader.facts)
+
     cause = call.arguments.cause
     ids = set(call.arguments.ids or ())
+    selects_only_by_cause = bool(cause) and not ids
     letters = explain_letters(
-        letter for letter in reader.list_dead_letters() if letter.id in ids or (cause and not ids)
+        letter for letter in reader.list_dead_letters() if selects_only_by_cause or letter.id in ids
     )
-    if not (chosen := {letter.id for letter in letters if letter.cause == cause or not cause}):
+    chosen = {letter.id for letter in letters if not cause or letter.cause == cause}
+    if not chosen:
         raise build_refusal(409, "no-letters", "no dead letter of this task matches; `errors` lists them")
     return chosen
 
@@ -1001,6 +1095,7 @@ def _patch_spec(options: ControlOptions) -> Iterator[Command]:
 def _replace_spec(
     reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry, ring: KeyRing
 ) -> list[Command]:
+    """List the commands of an edit. The task continues, is reloaded by key, or starts over. Raises Refused."""
     canonical = options.spec
     spec = decode_spec(canonical)
     before = reader.effective.spec
@@ -1009,6 +1104,7 @@ def _replace_spec(
     require_same_kind(before, spec)
     if spec == reader.effective.current:  # an edit without a change still dismisses the conflicts
         return [ReplaceSpec(canonical, edited=True)] if reader.effective.lost or reader.desired.duplicates else []
+
     starts_over = should_start_over(before, spec, registry)
     rescheduled = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
     edit = ReplaceSpec(canonical, generation=int(starts_over), rescheduled=rescheduled, edited=True)
@@ -1016,9 +1112,13 @@ def _replace_spec(
     if reloads:
         _require_reloadable(reader, spec, registry)
     if reloads or (starts_over and should_keep_rows(before, spec, registry)):
+        # The cursor is reset and the generation stays, so the sinks replace nothing.
         edit = ReplaceSpec(canonical, rescheduled=rescheduled, edited=True, cursor=None)
-    if not (spec.name or hides_values(before)) and hides_values(spec):
+
+    has_checkpoint_key = spec.name or hides_values(before)  # the submit gives one only to these tasks
+    if not has_checkpoint_key and hides_values(spec):
         edit = msgspec.structs.replace(edit, checkpoint_key=ring.current.derive_checkpoint_key(reader.id.batch))
+
     commands: list[Command] = [edit]
     if _captures_changes(reader, registry) or not list_function_offers(before) <= list_function_offers(spec):
         commands += _restart_open_run(reader, StartRun(name_run("run", reader, run_key)))
@@ -1045,6 +1145,7 @@ def _mark_run_verdict(reader: TaskReader, verdict: str, run: str | None) -> Comm
     runs = unusual if verdict == "normal" else sorted(reader.desired.normal)
     if runs and run in (None, *runs):
         return (MarkNormal if verdict == "normal" else MarkUnusual)(run or runs[-1])
+
     which = f"run {run[:64]!r} is not" if run else "no recent run is"
     state = "unusual" if verdict == "normal" else "marked as normal"
     raise build_refusal(409, "no-such-run", f"{which} {state}; `collect show TASK --runs` lists the runs")
@@ -1062,11 +1163,14 @@ def extract_spec_identity(spec: TaskSpec, registry: Registry) -> dict[str, Any]:
     """
     plugin = registry.find_source(spec.source["plugin"])
     source = drop_operational_options(plugin, extract_identity(spec.source))
+
+    # If each stream has its own place in the sinks, selecting other streams leaves the remaining copies valid.
     has_own_places = plugin is not None and (
         not get_stream_label(spec.source, plugin) or all(map(has_placeholder, spec.sink))
     )
     if plugin is not None and has_own_places and not spec.combine_streams:
         source = {name: value for name, value in source.items() if name not in plugin.stream_filters}
+
     transforms = [
         drop_operational_options(registry.find_plugin("transform", table["plugin"]), table) for table in spec.transform
     ]
@@ -1092,9 +1196,11 @@ def _set_cursor(
         why = 'its mode is "full"' if spec.mode == "full" else "its source gives each row only once"
         raise build_refusal(409, "no-state", f"the task has no state that you can change: {why}")
     _require_idle_task(reader)
+
     canonical = msgspec.json.encode(spec, order="deterministic")
     if options.cursor is None:
         return ReplaceSpec(canonical, generation=1)
+
     if has_separate_streams(reader.facts) and not options.streams:
         raise build_refusal(409, "no-state", "each table of the task has its own cursor; add --stream NAME")
     if len(options.cursor) > MAX_CURSOR_BYTES:
@@ -1104,6 +1210,7 @@ def _set_cursor(
         raise build_refusal(
             409, "cursor", f"{HIDDEN_VALUE} stands for a cursor that the task hides; give its real value"
         )
+
     if options.streams:
         return ReplaceSpec(canonical, stream_cursors=_bind_stream_cursors(reader, cursor, source))
     if spec.incremental is not None:
@@ -1117,15 +1224,14 @@ def _set_cursor(
 def _bind_stream_cursors(
     reader: TaskReader, cursors: Mapping[str, Any], source: type[Source]
 ) -> dict[str, tuple[int, Any]]:
-    """Return `ReplaceSpec.stream_cursors`. Raises Refused 409."""
-    states = {
-        name: state
-        for name, state in collect_stream_states(reader.facts).items()
-        if name
-        and state.plan.task_generation == reader.effective.generation
-        and state.plan.mode == "incremental"
-        and (state.plan.cursor_field or source.resumes_last_run)
-    }
+    """Return `ReplaceSpec.stream_cursors`: the generation and the new cursor of each stream. Raises Refused 409."""
+    states = {}
+    for name, known in collect_stream_states(reader.facts).items():
+        plan = known.plan
+        has_cursor = plan.mode == "incremental" and (plan.cursor_field or source.resumes_last_run)
+        if name and has_cursor and plan.task_generation == reader.effective.generation:
+            states[name] = known
+
     bound = {}
     for name, cursor in cursors.items():
         if (state := states.get(name)) is None:
@@ -1133,6 +1239,7 @@ def _bind_stream_cursors(
             if states:
                 hint = f"choose from {', '.join(sorted(states)):.500}"
             raise build_refusal(409, "no-stream", f"the task has no table {name!r} with a cursor; {hint}")
+
         is_hidden = hides_cursor(reader.effective.spec, name)
         stored = _normalize_cursor(state.cursor, cursor, is_hidden=is_hidden) if state.plan.cursor_field else cursor
         bound[name] = (state.plan.generation, stored)

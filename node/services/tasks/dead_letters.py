@@ -63,8 +63,9 @@ class LetterWrites:
         job = call.job
         reader = self._store.open_task(job.task)
         run = job.run
-        if call.is_late:
-            run = run if run in reader.facts.runs else max(reader.facts.runs, default=run)
+        if call.is_late:  # their run may have ended long ago
+            if run not in reader.facts.runs:
+                run = max(reader.facts.runs, default=run)
         elif reader.live_task.has_run_ended(run):
             raise build_refusal(409, "ended", f"the run {run} has ended")
         elif is_lease_lost(reader, job, node=call.node, token=call.token):

@@ -124,15 +124,19 @@ class UpstreamReader:
         status = f"last run {last_run}" if state == "scheduled" and last_run not in (None, "succeeded") else state
         name = reader.group.name or ""
         after = reader.effective.spec.after
+
         if reader.desired.superseded_by:
             return UpstreamTask(name, after, status, superseded_by=reader.desired.superseded_by)
         if reader.effective.spec.sites is not None:
             return UpstreamTask(name, after, AT_SITES)
+
         for run, fact in list_current_runs(reader.group, reader.facts):
-            if fact is not None and fact.state == "succeeded" and not fact.totals.lacks_targets:
+            if fact is None:  # a task that has ended without incident has only an outcome
+                outcome = reader.group.find_outcome(0)
+                if outcome and outcome.group.state == "succeeded":
+                    return UpstreamTask(name, after, status, run, outcome.at_ms)
+            elif fact.state == "succeeded" and not fact.totals.lacks_targets:
                 return UpstreamTask(name, after, status, run, fact.finished_ms)
-            if fact is None and (outcome := reader.group.find_outcome(0)) and outcome.group.state == "succeeded":
-                return UpstreamTask(name, after, status, run, outcome.at_ms)
         return UpstreamTask(name, after, status)
 
 

@@ -172,8 +172,9 @@ class TaskDiffs:
         store.health.require_disk_room()
         task = store.open_task(comparison.task)
         self._check_comparison(task, comparison)
+
         companion = find_companion(store, task, REQUESTED)
-        if companion is None or not _find_started_run(companion, call.key):
+        if companion is None or not _find_started_run(companion, call.key):  # otherwise the request is a repeat
             if companion is not None and companion.get_state()[0] not in TERMINAL:
                 raise build_refusal(
                     409,
@@ -183,10 +184,12 @@ class TaskDiffs:
                 )
             if comparison.repair and companion is not None:
                 require_confirmation(_list_known_losses(task, companion, comparison), confirmed=comparison.confirmed)
+
             named = msgspec.structs.replace(comparison, name=task.group.name)
             spec = build_companion(task.effective.current, named, REQUESTED, call.rate)
             await store.write_facts(task.id.slot, build_companion_facts(store, task, REQUESTED, spec, call.key))
             companion = find_companion(store, task, REQUESTED)
+
         assert companion is not None
         return await self._read_diff(ReadDiff(comparison.task, _find_started_run(companion, call.key)))
 
@@ -222,10 +225,13 @@ class TaskDiffs:
         for kind in (REQUESTED, SCHEDULED):
             if companion := find_companion(self._store, task, kind):
                 run = _find_run(companion, call.run, kind) if call.run else companion.describe_current_run()
-                comparisons += [(companion, run)] if run else []
+                if run:
+                    comparisons.append((companion, run))
         if not comparisons:
             which = f"no comparison {call.run[:64]!r}" if call.run else "not been compared yet; run `collect diff TASK`"
             raise build_not_found(f"the task has {which}")
+
+        # "9" sorts after any timestamp, so a comparison that has not started yet is the latest.
         companion, run = max(comparisons, key=lambda pair: pair[1].started_at or "9")
         return _describe_diff(task, companion, run, keys=call.keys)
 
@@ -248,11 +254,13 @@ class TaskDiffs:
             raise build_not_found(f"there is no task {call.id}")
         if winner := task.desired.superseded_by:  # a repair would overwrite what the other task has written
             raise build_not_found(f"the task {winner} has taken the name of {call.id}; compare that one")
+
         if call.catch_up and task.get_state()[0] in ("scheduled", "succeeded", "partial"):
             store.driver.compactor.restore_batch(task.id.slot, task.id.batch)
             await store.write_facts(
                 task.id.slot, store.build_facts(task.id, [StartRun(name_run("run", task, key))], key)
             )
+
         described = _describe_task(store.open_task(call.id), call.stream, self._registry)
         if task.effective.spec.sites is not None and call.stream is None:
             sites = await store.driver.rpc.call_local(ListSites(tasks=[call.id]))
@@ -262,53 +270,55 @@ class TaskDiffs:
 
 def _list_known_losses(task: TaskReader, companion: TaskReader, comparison: Comparison) -> list[Loss]:
     """List the losses that the last comparison has found, unless the task has run since."""
-    if (run := companion.describe_current_run()) is None or task.effective.spec.sites is not None:
+    run = companion.describe_current_run()
+    if run is None or task.effective.spec.sites is not None:
         return []  # only the sites know their runs
     if read_comparison(companion.effective.spec).target != comparison.target:
         return []
     if any((later.finished_at or "") > (run.started_at or "") for later in task.list_runs()):
         return []
+
     last = _describe_diff(task, companion, run, keys=False)
     patterns = comparison.streams or ["*"]
-    names = [stream.name for stream in last.streams]
-    return last.list_losses(
-        [name for name in names if not name or any(matches_name(pattern, name) for pattern in patterns)]
-    )
+    selected = []
+    for stream in last.streams:
+        if not stream.name or any(matches_name(pattern, stream.name) for pattern in patterns):
+            selected.append(stream.name)
+    return last.list_losses(selected)
 
 
 def _find_started_run(companion: TaskReader, key: str) -> str | None:
     """Return the run that the request with this key has started."""
-    return (
-        FIRST_RUN
-        if companion.group.key == key
-        else describe_changed_task(companion, f"{companion.id}|{key}").started_run
-    )
+    if companion.group.key == key:  # the request has created the companion
+        return FIRST_RUN
+    return describe_changed_task(companion, f"{companion.id}|{key}").started_run
 
 
 def _find_run(companion: TaskReader, name: str, kind: str) -> Run | None:
-    """The first run of a task has no request of its own."""
-    if (
-        (run := companion.find_run(name)) is None
-        and (name, kind) == (FIRST_RUN, REQUESTED)
-        and not companion.list_runs()
-    ):
+    """Find a run of a companion. The first run has no request of its own, so it is made up until it has begun."""
+    run = companion.find_run(name)
+    is_first_requested = name == FIRST_RUN and kind == REQUESTED
+    if run is None and is_first_requested and not companion.list_runs():
         return Run(id=name, state="cancelled" if companion.get_state()[0] == "cancelled" else "pending")
     return run
 
 
 def _describe_task(task: TaskReader, stream: str | None, registry: Registry) -> ComparedTask:
+    """Describe a task to the job that compares it: all its streams, or only `stream`."""
     generation = task.effective.generation
     position = find_change_position(task.live_task)
     states = collect_stream_states(task.facts)
     if stream:
         states = {name: state for name, state in states.items() if name == stream}
-        position = position and msgspec.structs.replace(
-            position, tables={name: state for name, state in position.tables.items() if name == stream}
-        )
+        if position:
+            tables = {name: state for name, state in position.tables.items() if name == stream}
+            position = msgspec.structs.replace(position, tables=tables)
+
     ended = [run.finished_at for run in task.list_runs() if run.state in ("succeeded", "partial")]
     copies = [] if position else describe_streams(task, registry)
+    copied_rows = {copy.name: copy.rows for copy in copies if copy.mode == "full" and stream == copy.name}
     return ComparedTask(
-        copied_rows={copy.name: copy.rows for copy in copies if copy.mode == "full" and stream == copy.name},
+        copied_rows=copied_rows,
         spec=msgspec.json.encode(task.effective.current),
         state=task.get_state()[0],
         last_run=task.get_last_run_state(),
@@ -329,9 +339,14 @@ def _describe_task(task: TaskReader, stream: str | None, registry: Registry) -> 
 def _find_load_time(task: TaskReader) -> int:
     """Return when the last run began that has read the source with success; 0 if there is none."""
     replays = {request.run for request in task.desired.requests if request.kind == "letters"}
-    facts = (merge.pick_run_fact(run.facts) for name, run in task.facts.runs.items() if name not in replays)
-    loaded = (fact for fact in facts if fact and (fact.state in ("succeeded", "partial") or fact.loaded))
-    return max((fact.load_ms or fact.started_ms for fact in loaded), default=0)
+    starts = []
+    for name, run in task.facts.runs.items():
+        if name in replays:
+            continue
+        fact = merge.pick_run_fact(run.facts)
+        if fact and (fact.state in ("succeeded", "partial") or fact.loaded):
+            starts.append(fact.load_ms or fact.started_ms)
+    return max(starts, default=0)
 
 
 def _describe_diff(task: TaskReader, companion: TaskReader, run: Run, *, keys: bool) -> DiffResult:
@@ -345,6 +360,7 @@ def _describe_diff(task: TaskReader, companion: TaskReader, run: Run, *, keys: b
         finished_at=run.finished_at, progress=run.progress, rows=run.records.read, streams=streams,
         target=comparison.target or None,
     )  # fmt: skip
+
     if not has_ended:
         result.error = companion.describe_task().reason
         return result
@@ -355,10 +371,12 @@ def _describe_diff(task: TaskReader, companion: TaskReader, run: Run, *, keys: b
 
 
 def _read_shard_result(shard: Shard, *, has_ended: bool) -> tuple[str, Any]:
-    """The position of a finished shard is its result."""
+    """Return the key of a shard and its result, which is its last position. None: it is not finished."""
     if shard.state == "succeeded":
         return shard.id, shard.position
-    return shard.id, {"error": shard.error or "the comparison has ended early"} if has_ended else None
+    if has_ended:
+        return shard.id, {"error": shard.error or "the comparison has ended early"}
+    return shard.id, None
 
 
 def sum_results(shards: Iterable[tuple[str, Any]], *, keys: bool) -> list[StreamDiff]:
@@ -392,8 +410,9 @@ def _add_result(total: StreamDiff, part: StreamDiff, *, keys: bool) -> None:
     for name in _COUNTS:
         setattr(total, name, getattr(total, name) + getattr(part, name))
     total.columns = dict(Counter(total.columns) + Counter(part.columns))
-    total.differences += part.differences if keys else []
-    total.examples += part.examples if keys else []
+    if keys:
+        total.differences += part.differences
+        total.examples += part.examples
     total.losses = _add_losses([*total.losses, *part.losses])
     total.notes = list(dict.fromkeys([*total.notes, *part.notes]))
     total.error = total.error or part.error

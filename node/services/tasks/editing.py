@@ -61,6 +61,7 @@ class TaskEdits:
         if (after.name, after.tenant) != (current.name, current.tenant):
             raise build_refusal(409, "identity", OTHER_IDENTITY)
         require_same_kind(before, after)
+
         async with self.submits.upstream.check_dependencies([checked]) as upstream_warnings:
             warnings = [*checked.hints, *upstream_warnings.values(), *list_credential_warnings(after)]
         with refuse_invalid_spec():
@@ -74,6 +75,7 @@ class TaskEdits:
         has_run = current.run is not None or before.sites is not None
         changes = diff_specs(msgspec.to_builtins(before), msgspec.to_builtins(after))
         reloads = self._list_reloads(current, before, after)
+
         effects = list(reloads or ["the task keeps its cursor and all that it has collected"])
         if reloads and reload:
             effects = [RELOAD_WARNING]
@@ -84,6 +86,7 @@ class TaskEdits:
             )
         effects += self._describe_selection(before, after)
         effects += self._describe_timing(current, before, after)
+
         return EditPlan(
             revision=current.revision,
             changes=changes,
@@ -103,7 +106,8 @@ class TaskEdits:
         """Name the streams that the edit adds or removes by their names."""
         source = self.registry.find_source(before.source["plugin"]) or Source
         if any(streams.get_stream_label(spec.source, source) for spec in (before, after)):
-            return
+            return  # a spec with a single table has no selection
+
         filters = [names for spec in (before, after) for names in streams.list_stream_filters(spec.source, source)]
         named = {*before.streams, *after.streams, *itertools.chain(*filters)}
         names = [name for name in named if not streams.is_stream_pattern(name)]

@@ -105,14 +105,17 @@ def _list_stream_sinks(registry: Registry, task: Task, name: str) -> list[Plugin
     if task.changes:
         spec = msgspec.convert(task.spec, TaskSpec)
         tables = [locate_change_sink(spec, table, registry) for table in narrow_spec(spec, None, registry).sink]
-        if bool(name) != any(map(has_placeholder, tables)):
+        has_several_tables = any(map(has_placeholder, tables))
+        if bool(name) != has_several_tables:
             remedy = "a single table; leave out --stream" if name else "several tables; choose one with --stream"
             raise build_refusal(409, "no-stream", f"the task has {remedy}")
         return [fill_stream_name(table, name) for table in tables]
+
     if name not in streams and (name or streams):
         known = f"choose one with --stream: {', '.join(list(streams)[:50])}" if streams else "leave out --stream"
         what = f"no table {name!r}" if name else "several tables"
         raise build_refusal(409, "no-stream", f"the task has {what}; {known}")
+
     sinks: list[PluginTable] = task.spec["sink"]
     if not (name or any(map(has_placeholder, sinks))):
         return sinks
@@ -134,14 +137,21 @@ async def stream_export(
         raise build_refusal(
             409, "not-a-file", f"no sink of this task writes files below a root; read its result {where}"
         )
-    if (output := registry.locate_output(sink)) and output.export_obstacle:
+    output = registry.locate_output(sink)
+    if output and output.export_obstacle:
         raise build_refusal(409, "not-one-file", output.export_obstacle)
-    nodes = [node.id for node in placement.nodes if node.eligible]
-    if (node := next(iter(placement.sink_nodes[sinks.index(sink)] if placement.sink_nodes else nodes), None)) is None:
+
+    if placement.sink_nodes:
+        nodes = placement.sink_nodes[sinks.index(sink)]
+    else:
+        nodes = [node.id for node in placement.nodes if node.eligible]
+    if not nodes:
         raise build_refusal(503, "no-node", "no live node can reach the folder of this task")
+
     tenant = placement.task.tenant if placement.task.spec.get("isolated") else None
     piece = ExportPiece(b"", next=(0, 0))
     while piece.next is not None:
-        piece = await fetch_piece(node, ReadExportPiece(sink["path"], sink["plugin"], piece.next, piece.seen, tenant))
+        call = ReadExportPiece(sink["path"], sink["plugin"], piece.next, piece.seen, tenant)
+        piece = await fetch_piece(nodes[0], call)
         if piece.data:
             yield piece.data

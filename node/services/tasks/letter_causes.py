@@ -27,15 +27,21 @@ def find_column(reason: str, record: object) -> str | None:
         return None
     reason = _ROW_DETAIL.sub("", reason)
     for match in _NAMED_COLUMN.finditer(reason):
-        if (name := match["quoted"] or match["leading"]) in record:
+        name = match["quoted"] or match["leading"]
+        if name in record:
             return name
+
     if constraint := _CONSTRAINT.search(reason):
         # PostgreSQL names a constraint TABLE_COLUMN_check, so the column is the name that ends last.
         words = f"_{constraint[1]}_"
         named = [(words.rfind(f"_{name}_") + len(name), len(name), name) for name in record if f"_{name}_" in words]
         return max(named)[2] if named else None
+
+    # Otherwise the reason may quote the name of one field, or else the value of one.
     quoted = _QUOTED.findall(reason)
-    names = [name for name in record if name in quoted] or [name for name, value in record.items() if value in quoted]
+    names = [name for name in record if name in quoted]
+    if not names:
+        names = [name for name, value in record.items() if value in quoted]
     return names[0] if len(names) == 1 else None
 
 

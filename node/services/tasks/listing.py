@@ -247,8 +247,9 @@ def _get_failure_cause(task: Task) -> str:
 
 def _group_failures(common: str, tasks: list[Task]) -> FailureGroup:
     times = sorted(task.updated_at for task in tasks)
+    causes = {_get_failure_cause(task) for task in tasks}
     return FailureGroup(
-        cause=common if len({_get_failure_cause(task) for task in tasks}) > 1 else _get_failure_cause(tasks[0]),
+        cause=common if len(causes) > 1 else _get_failure_cause(tasks[0]),
         first_at=times[0],
         last_at=times[-1],
         tasks={task.id: task.name or task.id for task in tasks},
@@ -280,13 +281,13 @@ class SlotSearch:
     def _iter_matching(
         self, search: TaskSearch[Any], after: tuple[int, str, int], accepts_name: Callable[[str], bool] | None = None
     ) -> Iterable[TaskReader | None]:
-        """Yield None for each batch or non-matching task examined. Batches archived meanwhile are read from there.
+        """Yield a reader for each matching task after the id `after`, and None for each batch or other task examined.
+
+        The Nones let the caller limit its work and yield to the event loop. A batch that is archived meanwhile is read
+        from the archive.
 
         Use each reader before the next await, because its batch may be archived then.
         """
-        states = frozenset(search.state)
-        tenant = search.tenant
-        name = search.name
         for slot in sorted(search.slots):
             if slot < after[0]:
                 continue
@@ -294,21 +295,18 @@ class SlotSearch:
                 yield None
                 ledger = self.core.replicator.ensure_ledger(slot)
                 row = outline
-                if row is None and batch not in ledger.batches:
+                if row is None and batch not in ledger.batches:  # it has left the memory since it was listed
                     rows = self.compactor.batches.list_row_headers(slot)
-                    if (row := next((header for header in rows if header.batch == batch), None)) is None:
+                    row = next((header for header in rows if header.batch == batch), None)
+                    if row is None:
                         continue
-                about = row or ledger.batches[batch]
-                if (tenant and about.tenant != tenant) or (name and not _matches_name(about.name or "", name)):
+
+                if not _matches_batch(row or ledger.batches[batch], search, accepts_name):
                     continue
-                if is_companion_name(about.name) or (accepts_name and not accepts_name(about.name or "")):
-                    continue
-                if row is not None and states and not states.intersection(row.states):
-                    continue
-                if row is not None and search.dead_letters and "partial" not in row.states:  # see `BatchEnd`
-                    continue
-                if row is not None and (archived := self.compactor.read_archived(slot, batch)) is not None:
-                    ledger = archived
+                if row is not None:
+                    if not _may_have_matches(row, search):
+                        continue
+                    ledger = self.compactor.read_archived(slot, batch) or ledger
                 if batch in ledger.batches:
                     yield from self._iter_batch_tasks(ledger, batch, search, after)
 
@@ -318,14 +316,16 @@ class SlotSearch:
         rows = archived.list_row_headers(slot) if slot in archived.archive.counts else []  # saves 4,096 queries
         batches: dict[str, ArchiveRow | None] = {row.batch: row for row in rows}
         ledger = self.core.replicator.ledgers.get(slot)
-        for batch, entry in ledger.batches.items() if ledger is not None else ():
-            if entry.parts or batch not in batches:
-                batches[batch] = None
+        if ledger is not None:
+            for batch, entry in ledger.batches.items():
+                if entry.parts or batch not in batches:
+                    batches[batch] = None
         return sorted(batches.items())
 
     def _iter_batch_tasks(
         self, ledger: Ledger, batch: str, search: TaskSearch[Any], after: tuple[int, str, int]
     ) -> Iterable[TaskReader | None]:
+        """Yield a reader for each matching task of a batch, and None for each other candidate."""
         slot = ledger.slot
         entry = ledger.batches[batch]
         states = frozenset(search.state)
@@ -335,13 +335,16 @@ class SlotSearch:
             candidates &= BitMap(index for index, facts in entry.tasks.items() if merge.collect_letter_ids(facts))
         if last_run:
             candidates &= BitMap(entry.tasks) | entry.done  # no other task has run
+
         for index in candidates:
             if (slot, batch, index) <= after:
                 continue
-            if batch not in ledger.batches and (archived := self.compactor.read_archived(slot, batch)) is not None:
+            if batch not in ledger.batches:  # it was archived while the caller awaited
+                archived = self.compactor.read_archived(slot, batch)
+                if archived is None or batch not in archived.batches:
+                    return
                 ledger = archived
-            if batch not in ledger.batches:
-                return
+
             reader = TaskReader(self.core, TaskId(slot, batch, index), read_wall_ms(), ledger)
             wanted = not reader.desired.deleted and (not states or _has_state(reader, states))
             wanted = wanted and (not last_run or reader.get_last_run_state() == last_run)
@@ -351,8 +354,9 @@ class SlotSearch:
         """Select the tasks that may be in one of the states. Those with only a spec and an end are not read singly."""
         if not states:
             return BitMap(entry.present)
+
         live = self.core.scheduler.tasks
-        plain = entry.present - BitMap(entry.tasks)
+        plain = entry.present - BitMap(entry.tasks)  # the tasks without facts of their own
         left = plain - entry.done
         candidates = entry.present & BitMap(entry.tasks)
         if not states.isdisjoint(("pending", "scheduled")):
@@ -361,6 +365,7 @@ class SlotSearch:
             groups = self.core.scheduler.bulk.get((slot, batch), ())
             leased = BitMap(index for group in groups for index in group.leased)
             candidates |= left & (leased | BitMap(index for index in left if (slot, batch, index) in live))
+
         for outcome in entry.outcomes:
             if outcome.group.state in states:
                 candidates |= outcome.bits & plain
@@ -392,6 +397,27 @@ class SlotSearch:
                     ids = (f"{stem}{batch}{index:03x}" for index in ledger.batches[batch].present)
                     matches += [task for task in ids if task.startswith(prefix)][:3]
         return matches[:3]
+
+
+def _matches_batch(
+    batch: ArchiveRow | TaskGroup, search: TaskSearch[Any], accepts_name: Callable[[str], bool] | None
+) -> bool:
+    """Check the tenant and the name that all tasks of a batch share. Companions of other tasks are never listed."""
+    name = batch.name or ""
+    if search.tenant and batch.tenant != search.tenant:
+        return False
+    if search.name and not _matches_name(name, search.name):
+        return False
+    if is_companion_name(batch.name):
+        return False
+    return accepts_name is None or accepts_name(name)
+
+
+def _may_have_matches(row: ArchiveRow, search: TaskSearch[Any]) -> bool:
+    """Check by the states of its tasks whether an archived batch is worth reading."""
+    if search.state and frozenset(search.state).isdisjoint(row.states):
+        return False
+    return not search.dead_letters or "partial" in row.states  # see `BatchEnd`
 
 
 async def _take_tasks(

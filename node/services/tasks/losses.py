@@ -109,16 +109,20 @@ class CopyInspections:
     host: ServiceHost
 
     async def list_losses(self, find_copies: FindCopies) -> list[Loss]:
-        """A copy that cannot be read counts as a loss. Such a new destination does not: its run fails."""
+        """List the copies in which others have changed rows.
+
+        If the sink cannot be read, all its copies count as losses. A new destination is exempt, because the run would
+        fail there anyway.
+        """
         if (copies := await find_copies()) is None:
             return []
+
         try:
             if copies.node is None:
                 raise NoAnswer("no node can reach the sink")
             answer = await self.host.rpc.call_node(copies.node, copies.call, timeout=INSPECT_TIMEOUT + 2)
-            names = list(
-                dict.fromkeys([*answer.foreign, *await _list_grown_mirrors(copies, answer.grown, find_copies)])
-            )
+            grown = await _list_grown_mirrors(copies, answer.grown, find_copies)
+            names = list(dict.fromkeys([*answer.foreign, *grown]))
             effect = f"{copies.name} would start over and replace its copy, in which somebody else has changed rows"
         except (NoAnswer, Refused) as error:
             names = list(copies.tables) if copies.has_same_sink else []
@@ -126,6 +130,7 @@ class CopyInspections:
                 f"{copies.name} would start over and replace its copy, which could not be checked for rows that "
                 f"somebody else has added: {error}"
             )
+
         tables = tuple(table for name in names for table in copies.tables[name])
         return [Loss(effect=effect, tables=tables)] if tables else []
 
@@ -141,17 +146,20 @@ class CopyInspections:
         report = await self.host.run_in_worker(inspect.to_job(job), INSPECT_TIMEOUT)
         if report.state != "done":
             raise build_refusal(503, "no-node", report.error or "the check was interrupted")
+
         inspection = InspectJob.read_result(report)
-        foreign = [
-            stream.name
-            for stream in inspection.streams
-            if any(sink.can_upsert and sink.content.has_records and sink.content.is_foreign for sink in stream.sinks)
-        ]
+        foreign = []
+        for stream in inspection.streams:
+            if any(sink.can_upsert and sink.content.has_records and sink.content.is_foreign for sink in stream.sinks):
+                foreign.append(stream.name)
         return InspectedCopies(foreign, inspection.grown)
 
 
 async def _list_grown_mirrors(copies: ReplacedCopies, grown: dict[str, int], find_copies: FindCopies) -> list[str]:
-    """A running task may have inserted rows since its last report, so its next report decides."""
+    """List the mirrors that have more rows than the task has inserted.
+
+    A running task may have inserted rows since its last report, so its next report decides.
+    """
     if not (grown and copies.is_running):
         return list(grown)
     await asyncio.sleep(REPORT_DELAY)
@@ -182,6 +190,8 @@ class TaskLosses:
             return self._list_overwrites(self._list_scope_streams(["*"]), None)
         if refreshes := [run for run in commands if isinstance(run, StartRun) and run.refreshes_targets]:
             return self._list_target_losses(refreshes[0].targets)
+
+        # Any other change may restart streams, and a new `sites` selector takes the task away from some sites.
         after = self._find_new_spec(commands)
         leaving = [site for site in sites if not (after.sites or {}).items() <= site.labels.items()]
         copy_losses = self._list_copy_losses(commands, after, is_reload=is_reload)
@@ -207,7 +217,10 @@ class TaskLosses:
         return {self._get_write_mode(stream, index) for index in range(len(self._spec.sink))}
 
     def _has_written(self, stream: StreamDetail) -> bool:
-        """Unlike `_has_rows`, leave out a first run that has shown no row: its address may be a mistake."""
+        """Check whether the task has written the stream.
+
+        Unlike `_has_rows`, this ignores a first run that has not shown a row, because its address may be a mistake.
+        """
         reader = self._reader
         is_forgotten = reader.facts.summaries or (reader.desired.deleted and not reader.facts.runs)
         if stream.copied_at or self._spec.sites is not None or is_forgotten:
@@ -224,39 +237,54 @@ class TaskLosses:
         sinks = [self._registry.find_sink_traits(table) for table in after.sink]
         has_tables = any(sink and {"replace", "upsert"} <= set(sink.modes) for sink in sinks)
         has_scopes = after.sites is not None or after.targets is not None
-        if has_scopes or not has_tables or all(table.get("mode") == "replace" for table in after.sink):
+        states_replace = all(table.get("mode") == "replace" for table in after.sink)
+        if has_scopes or not has_tables or states_replace:
             return None
+
         identities = [streams.extract_sink_identities(spec, self._registry) for spec in (self._spec, after)]
         has_same_sink = identities[0] == identities[1]
         counts = collect_mirror_counts(self._reader.live_task) if has_same_sink else {}
         knows_rows = not self._source.captures_changes or all(sink and sink.has(RoutesChanges) for sink in sinks)
-        plain = [
-            stream
-            for stream in self._list_restarted_streams(self._list_streams(), commands, after)
-            if self._has_rows(stream) and self._is_plain_copy(stream) and (knows_rows or stream.name in counts)
-        ]
+        restarted = self._list_restarted_streams(self._list_streams(), commands, after)
+        plain = [stream for stream in restarted if self._has_rows(stream) and self._is_plain_copy(stream)]
+        if not knows_rows:  # then only a mirror with a row count can be checked
+            plain = [stream for stream in plain if stream.name in counts]
         if not plain:
             return None
-        group = self._reader.group
-        candidates = leasing.list_sink_nodes(derive_requirements(after, group.roots, group.origin))
-        node = None
-        sink_nodes: tuple[str, ...] = ()
-        if all(candidates):
-            node = me if me in candidates[0] else candidates[0][0]
-            sink_nodes = tuple("" if node in nodes else nodes[0] for nodes in candidates)
-        labels = {name: state.plan.label for name, state in collect_stream_states(self._reader.facts).items()}
-        plans = [StreamPlan(stream.name, labels.get(stream.name, "")) for stream in plain]
-        copied_rows = {stream.name: stream.rows for stream in plain}
-        counts = {stream.name: counts[stream.name] for stream in plain if stream.name in counts}
-        spec = msgspec.json.encode(after)
+
+        node, sink_nodes = self._choose_inspecting_nodes(after, leasing, me)
         return ReplacedCopies(
             name=self._name,
-            call=InspectCopies(str(self._reader.id), spec, plans, copied_rows, sink_nodes, counts),
+            call=self._build_inspection(plain, after, sink_nodes, counts),
             node=node,
             tables={stream.name: self._name_tables([stream], after) for stream in plain},
             has_same_sink=has_same_sink,
             is_running=self._reader.live_task.run is not None,
         )
+
+    def _choose_inspecting_nodes(
+        self, spec: TaskSpec, leasing: Leasing, me: NodeId
+    ) -> tuple[NodeId | None, tuple[str, ...]]:
+        """Choose the node that inspects the sinks, and for each sink the node through which it is reached.
+
+        The first is None if no node can reach one of the sinks. "" stands for the inspecting node itself.
+        """
+        group = self._reader.group
+        candidates = leasing.list_sink_nodes(derive_requirements(spec, group.roots, group.origin))
+        if not all(candidates):
+            return None, ()
+        node = me if me in candidates[0] else candidates[0][0]
+        return node, tuple("" if node in nodes else nodes[0] for nodes in candidates)
+
+    def _build_inspection(
+        self, plain: Sequence[StreamDetail], after: TaskSpec, sink_nodes: tuple[str, ...], counts: dict[str, RowCount]
+    ) -> InspectCopies:
+        labels = {name: state.plan.label for name, state in collect_stream_states(self._reader.facts).items()}
+        plans = [StreamPlan(stream.name, labels.get(stream.name, "")) for stream in plain]
+        copied_rows = {stream.name: stream.rows for stream in plain}
+        mirror_counts = {stream.name: counts[stream.name] for stream in plain if stream.name in counts}
+        spec = msgspec.json.encode(after)
+        return InspectCopies(str(self._reader.id), spec, plans, copied_rows, sink_nodes, mirror_counts)
 
     def _is_plain_copy(self, stream: StreamDetail) -> bool:
         if stream.mode == "changes":
@@ -264,9 +292,10 @@ class TaskLosses:
         return stream.mode == "full" and self._get_write_mode(stream, 0) == "replace"
 
     def _list_replay_losses(self, ids: set[str]) -> list[Loss]:
-        """An upsert can refuse an outdated record only by its cursor. Without one, the order of a replay is unknown.
+        """List the streams in which a replay of these dead letters could overwrite newer rows.
 
-        It is known if the source has each key once, and no later run has written anything.
+        An upsert can refuse an outdated record only by its cursor. Without one, a replay is safe only if the source
+        has each key once, and no later run has written anything.
         """
         letters = [(run, letter) for run, letter in merge.list_dead_letters(self._reader.facts) if letter.id in ids]
         started = self._map_writing_runs()
@@ -295,11 +324,13 @@ class TaskLosses:
         """Map each run that has written records to the milliseconds at which it began. Replays are left out."""
         replays = self._reader.live_task.replay_runs
         runs = {name: merge.pick_run_fact(run.facts) for name, run in self._reader.facts.runs.items()}
-        return {
-            name: fact.started_ms
-            for name, fact in runs.items()
-            if fact and name not in replays and (fact.totals.written or not fact.finished_ms)
-        }
+        started = {}
+        for name, fact in runs.items():
+            if not fact or name in replays:
+                continue
+            if fact.totals.written or not fact.finished_ms:  # an open run may still write
+                started[name] = fact.started_ms
+        return started
 
     def _lacks_order(self, stream: StreamDetail) -> bool:
         if stream.mode == "incremental" and streams.trace_cursor_field(self._spec, stream.name, self._registry):
@@ -354,55 +385,73 @@ class TaskLosses:
         return ""
 
     def _list_copy_losses(self, commands: Sequence[Command], after: TaskSpec, *, is_reload: bool) -> list[Loss]:
+        """List the copies that the commands would replace or thin out, and the sinks that they would take over."""
         patterns = self._list_restarted_patterns(commands, after)
         takes_over = any(isinstance(run, StartRun) and (run.accept_sink or run.streams) for run in commands)
         rereads = any(isinstance(edit, ReplaceSpec) and edit.cursor is None for edit in commands)
-        sinks = self._list_replaceable_sinks(self._spec)
-        if not (sinks and (patterns or takes_over or rereads or after.source != self._spec.source)):
+        affects_copies = patterns or takes_over or rereads or after.source != self._spec.source
+        if not (self._list_replaceable_sinks(self._spec) and affects_copies):
             return []
-        lacks_streams = self._spec.sites is not None or (self._spec.targets and self._spec.streams | after.streams)
-        known = self._list_scope_streams(patterns or ["*"]) if lacks_streams else self._list_streams()
+
+        known = self._list_affected_streams(patterns, after)
         restarted = {stream.name for stream in self._list_restarted_streams(known, commands, after)}
         asked: dict[PlannedWrite, list[StreamDetail]] = {}
         taken = []
         for stream in known:
             restarts = stream.name in restarted
             content = self._classify_content(stream, after, restarts=restarts, is_reload=is_reload)
-            stated = {find_stated_mode(after, stream.name, index) for index in range(len(after.sink))}
-            writes = [
-                PlannedWrite(
-                    mode=self._get_write_mode(stream, index),
-                    is_stated=stated == {self._get_write_mode(stream, index)},
-                    content=content,
-                    refreshes=restarts,
-                    lacks_cursor=rereads and stream.mode == "incremental",
-                    deletes=deletes_rows(self._spec.sink[index])
-                    or (stream.mode != "full" and bool(hash_filter(after))),
-                )
-                for index in sinks
-            ]
+            writes = self._plan_writes(stream, after, content, restarts=restarts, rereads=rereads)
             if write := next(filter(describe_question, writes), None):
                 asked.setdefault(write, []).append(stream)
             elif takes_over and self._spec.sites is None and self._is_taken_over(stream, restarts=restarts):
                 taken.append(stream)
+
         losses = [self._describe_loss(write, chosen, after) for write, chosen in asked.items()]
         if taken:
             effect = f"{self._name} would take over its sink, and replace any rows that others wrote there"
             losses.append(Loss(effect=effect, tables=self._name_tables(taken, self._spec)))
         return losses
 
+    def _list_affected_streams(self, patterns: Sequence[str], after: TaskSpec) -> list[StreamDetail]:
+        """List the streams to judge: those of the task, or stand-ins if only its sites or targets know them."""
+        has_rules_for_targets = self._spec.targets and self._spec.streams | after.streams
+        if self._spec.sites is not None or has_rules_for_targets:
+            return self._list_scope_streams(patterns or ["*"])
+        return self._list_streams()
+
+    def _plan_writes(
+        self, stream: StreamDetail, after: TaskSpec, content: Content, *, restarts: bool, rereads: bool
+    ) -> list[PlannedWrite]:
+        """Describe how the next run would write the stream to each sink whose rows can be replaced."""
+        stated = {find_stated_mode(after, stream.name, index) for index in range(len(after.sink))}
+        writes = []
+        for index in self._list_replaceable_sinks(self._spec):
+            mode = self._get_write_mode(stream, index)
+            deletes = deletes_rows(self._spec.sink[index]) or (stream.mode != "full" and bool(hash_filter(after)))
+            writes.append(
+                PlannedWrite(
+                    mode=mode,
+                    is_stated=stated == {mode},
+                    content=content,
+                    refreshes=restarts,
+                    lacks_cursor=rereads and stream.mode == "incremental",
+                    deletes=deletes,
+                )
+            )
+        return writes
+
     def _classify_content(self, stream: StreamDetail, after: TaskSpec, *, restarts: bool, is_reload: bool) -> Content:
         """Say what the copy of a stream is to the spec `after`, as far as the task's history tells."""
         before = self._spec
         if restarts and self._has_rows(stream) and self._keeps_old_rows(stream):
             return Content.HISTORY
-        if (
-            not self._has_written(stream)
-            or (self._was_always_skipped(stream) and not self._reader.desired.deleted)
-            or self._is_history(stream)
-            or not _is_selected(stream.name, after, self._source)
-        ):
+
+        if not self._has_written(stream) or (self._was_always_skipped(stream) and not self._reader.desired.deleted):
             return Content.NOTHING
+        # A history of changes is never replaced, and the copy of a table that is taken out of the task stays.
+        if self._is_history(stream) or not _is_selected(stream.name, after, self._source):
+            return Content.NOTHING
+
         if after.source != before.source and fills_from_other_source(before, after, stream.name, self._registry):
             return Content.FOREIGN
         is_in_place = list(map(_name_endpoint, before.sink)) == list(map(_name_endpoint, after.sink))
@@ -452,7 +501,10 @@ class TaskLosses:
         return known if described else [StreamDetail(name="", state="pending", mode=self._get_task_mode())]
 
     def _list_scope_streams(self, patterns: Sequence[str]) -> list[StreamDetail]:
-        """Only the sites or targets know the streams, so each pattern and each table of `[streams]` stands for one."""
+        """List stand-ins for the streams of a task with sites or targets, because only those know the real ones.
+
+        Each pattern and each table of `[streams]` stands for one stream.
+        """
         names = dict.fromkeys(["" if pattern == "*" else pattern for pattern in patterns] + list(self._spec.streams))
         described = []
         for name in names:
@@ -518,7 +570,9 @@ class TaskLosses:
     def _count_rows(self, kept: Sequence[StreamDetail]) -> int | None:
         """Count the rows of the copies. The runs tell that only if all of them are listed, and have only appended."""
         reader = self._reader
-        if reader.facts.summaries or self._spec.sites is not None or self._spec.targets or reader.live_task.run:
+        has_scopes = self._spec.sites is not None or self._spec.targets
+        has_forgotten_runs = reader.facts.summaries
+        if has_forgotten_runs or has_scopes or reader.live_task.run:
             return None
         if any(stream.mode in ("full", "changes") or self._get_write_mode(stream, 0) != "append" for stream in kept):
             return None
@@ -539,6 +593,7 @@ def should_keep_rows(before: TaskSpec, after: TaskSpec, registry: Registry) -> b
     changes_masks = after.transform != before.transform and hides_values(after)
     if not sinks or changes_masks or _explain_layout_obstacle(before, after, registry):
         return False
+
     if after.mode == "full":
         return any(
             table.get("mode") in ("append", "upsert") and not _follows_deletes(table, changes=False) for table in sinks
@@ -558,7 +613,7 @@ def _explain_layout_obstacle(before: TaskSpec, after: TaskSpec, registry: Regist
 
 
 def _is_replaceable(sink: PluginTable, registry: Registry) -> bool:
-    """A queue, a webhook or a program never takes records back."""
+    """Check whether a run can replace the rows of a sink. A queue, a webhook or a program never takes rows back."""
     traits = registry.find_sink_traits(sink)
     return not (traits and traits.is_append_only)
 

@@ -93,8 +93,10 @@ class TaskPreviews:
             warnings=[*self._submits.roots.list_warnings(spec), *checked.hints],
         )
         self._add_placement(plan, checked)
+
         collected = None
-        if checked.name and (task := await self._replicas.find_named_task(checked.name, checked.tenant)):
+        task = await self._replicas.find_named_task(checked.name, checked.tenant) if checked.name else None
+        if task:
             existing = await self._replicas.read(task.slot, ReadTask(str(task)))
             if not force:
                 plan.streams = existing.streams
@@ -102,6 +104,7 @@ class TaskPreviews:
             self._compare_with_existing_task(plan, existing, spec, force=force)
         elif spec.schedule is not None and spec.sites is None:
             plan.runs_at = find_first_start(spec, dt.datetime.now(dt.UTC)).isoformat().replace("+00:00", "Z")
+
         if checked.name and plan.does == "create":
             plan.losses = await self._submits.fetch_undelete_losses(checked)
         if plan.does in ("create", "run"):
@@ -158,10 +161,12 @@ class TaskPreviews:
         first = specs[0]
         if first.spec.sites is not None:
             raise build_site_refusal("read its source", "remove `sites` from the file, and try it at one of the sites")
+
         record_change(request, None, {"source": first.spec.source})
         await self._submits.admit_tasks(specs)
         self._host.quotas.reserve_tasks(first.tenant, 0)
         self._host.quotas.charge_submit_rate(first.tenant, 1)
+
         node = self._choose_node(first)
         sink_nodes = self._host.core.steward.leasing.choose_sink_nodes(self._derive_needs(first), node)
         try:
@@ -169,6 +174,7 @@ class TaskPreviews:
             sample = await self._host.rpc.call_node(node, call, timeout=2 * KILL_TIMEOUT + 5)
         except NoAnswer as silence:
             raise build_refusal(503, "unanswered", f"{silence}; try again") from None
+
         sample.sinks = [line for checked in specs for line in self._describe_sinks(checked.spec)]
         hints = dict.fromkeys(hint for checked in specs for hint in checked.hints)
         sample.note = "\n".join(filter(None, [sample.note, *hints]))
@@ -213,11 +219,13 @@ class TaskPreviews:
                 f"{MAX_CONCURRENT_TRIALS} tasks of the tenant {job.tenant} are being tried; wait until they have ended",
                 retry_after=5,
             )
+
         self._running[job.tenant] += 1
         try:
             report = await self._host.run_in_worker(job, KILL_TIMEOUT)
         finally:
             self._running -= Counter([job.tenant])
+
         if report.state == "stopped":
             raise build_refusal(503, "interrupted", f"{report.error or 'the trial was interrupted'}; try again")
         if report.state != "done":

@@ -276,7 +276,8 @@ class TaskReads:
             explanation.reasons[:0] = self.host.quotas.explain_delays(placement.task.tenant)
         sites = await add_site_summaries([placement.task], self.host.rpc.call_local)
         if placement.task.sites is not None:
-            explanation.errors += (lines := list_problem_lines(sites))
+            lines = list_problem_lines(sites)
+            explanation.errors += lines
             explanation.reasons += [format_summary(placement.task.sites), *lines]
         return explanation
 
@@ -312,11 +313,15 @@ class TaskReads:
             raise build_refusal(
                 404, "no-such-run", f"task {call.id} has no run {call.run[:64]!r}, or no longer keeps it"
             )
+
         task = describe_with_streams(reader, run)
-        task.warnings += task.run.warnings if task.run else ()
+        if task.run:
+            task.warnings += task.run.warnings
         task.warnings += list_abandoned_runs(reader, self.host.registry)
-        if task.changes and task.run and (position := find_change_position(reader.live_task, task.run.id)):
-            task.warnings += position.warnings
+        if task.changes and task.run:
+            position = find_change_position(reader.live_task, task.run.id)
+            if position:
+                task.warnings += position.warnings
         return task
 
     @handles
@@ -382,9 +387,12 @@ def explain_task(placement: TaskPlacement) -> TaskExplanation:
     errors = placement.errors
     other_causes = summarize_errors(error for error in errors if error.reason not in (task.reason or ""))
     reasons = [*_explain_state(task), *other_causes[:3], *_name_connections(task, errors)]
+
+    # A stopped table is named unless one of the errors has done that.
     tables = task.changes.tables if task.changes else ()
     stops = [f"table {table.name} is stopped: {table.reason}" for table in tables if table.state == "stopped"]
     reasons += [stop for stop in stops if not any(stop in reason for reason in reasons)]
+
     names: dict[str | None, str] = {node.id: node.name for node in placement.nodes}
     for shard in placement.running:
         node = names.get(shard.node, shard.node)
@@ -394,6 +402,7 @@ def explain_task(placement: TaskPlacement) -> TaskExplanation:
             reasons.append(f"shard {shard.shard} is running on {node}")
     if not reasons:
         reasons.append("it waits for a free place on a node")
+
     if task.dead_letters:
         text = describe_dead_letters(
             task.dead_letters,
@@ -402,6 +411,7 @@ def explain_task(placement: TaskPlacement) -> TaskExplanation:
             has_targets=bool(task.targets),
         )
         reasons.append(f"it has {text}")
+
     return TaskExplanation(
         task=task.id, state=task.state, reasons=reasons + task.warnings, nodes=msgspec.to_builtins(placement.nodes),
         errors=summarize_errors(errors), status=task.status,
@@ -433,13 +443,17 @@ def _name_connections(task: Task, errors: list[ErrorEntry]) -> list[str]:
         return []
     sides = {error.fault.side for error in errors if error.fault and error.code in _CONNECTION_CODES}
     tenant = "" if task.tenant == "default" else f" --tenant {task.tenant}"
-    return [
-        f"the {side} has its URL and login from the connection {name}; `collect connections test {name}{tenant}` "
-        f"tries it, and `collect connections add {name} URL{tenant}` replaces it"
-        for side, tables in (("source", [task.spec["source"]]), ("sink", task.spec["sink"]))
-        for table in tables
-        if side in sides and (name := table.get("connection"))
-    ]
+    hints = []
+    for side, tables in (("source", [task.spec["source"]]), ("sink", task.spec["sink"])):
+        for table in tables:
+            name = table.get("connection")
+            if side in sides and name:
+                hints.append(
+                    f"the {side} has its URL and login from the connection {name}; "
+                    f"`collect connections test {name}{tenant}` tries it, "
+                    f"and `collect connections add {name} URL{tenant}` replaces it"
+                )
+    return hints
 
 
 def _suggest_retry(task: Task) -> list[str]:

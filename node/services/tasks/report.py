@@ -54,11 +54,14 @@ class RunReports:
         shards = await self._fetch_shards(task_id, run.id)
         others = [other for other in await self.replicas.read(task_id.slot, ReadRuns(task.id)) if other.id != run.id]
         errors = await self.replicas.read(task_id.slot, ReadErrors(task.id))
+
         durations = [
             measure_seconds(other.started_at, other.finished_at) or 0.0
             for other in others
             if other.state == "succeeded"
         ]
+        usual = statistics.median(durations) if durations else None
+        stages = {stage: round(sum(shard.seconds.get(stage, 0.0) for shard in shards), 3) for stage in STAGES}
         return RunReport(
             task=task.name or task.id,
             last_error=task.last_error,
@@ -66,8 +69,8 @@ class RunReports:
             run=run,
             waited=measure_seconds(run.scheduled_at, run.started_at),
             took=measure_seconds(run.started_at, run.finished_at or task.as_of),
-            usual=statistics.median(durations) if durations else None,
-            stages={stage: round(sum(shard.seconds.get(stage, 0.0) for shard in shards), 3) for stage in STAGES},
+            usual=usual,
+            stages=stages,
             targets=list(_measure_targets(task, shards)),
             nodes=self._sum_shards_by_node(shards),
             slowest=_list_slowest_shards(shards),
@@ -116,7 +119,10 @@ def _list_slowest_shards(shards: Sequence[Shard]) -> list[ShardTime]:
 
 
 def _measure_targets(task: Task, shards: Sequence[Shard]) -> Iterator[TargetLatency]:
-    """Leave out shards that were retried: their time is that of the last attempt, but their records are of all."""
+    """Yield the latency of the source and of the sinks.
+
+    Shards that were retried are left out: their time is that of the last attempt, but their records are of all.
+    """
     assert task.source is not None
     measured = [shard for shard in shards if shard.seconds and shard.attempt <= 1 and shard.records.read]
     for stage, endpoints, counts in (

@@ -35,9 +35,10 @@ class TaskRoots:
         """Map each root that these specs use to its fingerprint on this node, or else on the nodes that have it."""
         with_paths = (checked for checked in specs if _MAY_HAVE_PATH.search(checked.data))
         names = {name for checked in with_paths for name in self._list_root_names(checked.spec)}
-        own = self.health.roots
-        own = own if names <= own.keys() else self.health.find_peer_roots() | own
-        return {name: own[name][1] for name in sorted(names) if name in own}
+        known = self.health.roots
+        if not names <= known.keys():
+            known = self.health.find_peer_roots() | known
+        return {name: known[name][1] for name in sorted(names) if name in known}
 
     def has_local_root(self, roots: Iterable[str]) -> bool:
         """Check whether one of these roots is a folder of this machine only."""
@@ -46,18 +47,20 @@ class TaskRoots:
     def list_warnings(self, spec: TaskSpec) -> list[str]:
         """List what the user should know when the task is submitted or read."""
         messages = credentials.list_credential_warnings(spec)
-        messages += [
-            f"the dot in the sink's table {sink['table']!r} is part of the table's name; to choose a schema, set the "
-            "option schema, and remove it from table"
-            for sink in spec.sink
-            if get_traits(sink).has_dialect and "." in str(sink.get("table")) and not sink.get("schema")
-        ]
+        for sink in spec.sink:
+            if get_traits(sink).has_dialect and "." in str(sink.get("table")) and not sink.get("schema"):
+                messages.append(
+                    f"the dot in the sink's table {sink['table']!r} is part of the table's name; to choose a schema, "
+                    "set the option schema, and remove it from table"
+                )
+
         messages += [
             f"root {name} is not shared: the task runs only on machines that see the same folder as this node; set "
             f"shared = true in [roots.{name}] if all nodes see the same files there"
             for name in sorted(self._list_root_names(spec))
             if self._is_root_missing_on_peer(name) and not has_placed_sides(spec)
         ]
+
         for sink in spec.sink:
             traits = self.registry.find_sink_traits(sink)
             if traits is not None and traits.effect is Effect.AT_LEAST_ONCE:

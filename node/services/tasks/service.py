@@ -77,6 +77,7 @@ class TaskService(Service):
         losses = LossQueries(replicas, inspections)
         search = SlotSearch(host.core, host.driver.compactor)
         diffs = TaskDiffs(replicas, store, host.registry)
+
         self.parts = (
             self.submits,
             self.submits.upstream,
@@ -105,6 +106,7 @@ class TaskService(Service):
             LetterWrites(host, store),
             LatencyProbe(host.rules),
         )
+
         self._store = store
         self._purge_due = 0.0
         self._purged_epochs: Mapping[str, int] = {}
@@ -140,7 +142,10 @@ class TaskService(Service):
 
 
 def collect_run_metrics(tasks: Counter[tuple[str, str]], counters: RunCounters) -> Iterator[Metric]:
-    """Report zeros too: an alert would miss a series that starts at 1. `tasks`: (tenant, state) -> count."""
+    """Yield the metrics of tasks, runs and rows by tenant. `tasks`: (tenant, state) -> count.
+
+    Zeros are reported too, because an alert would miss a series that starts at 1.
+    """
     for tenant in _rank_tenants(tasks, counters):
         labels = {"tenant": tenant}
         for state in TASK_STATES:

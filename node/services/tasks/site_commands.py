@@ -33,25 +33,33 @@ def build_site_command(action: str, options: ControlOptions) -> CommandSites:
     match action:
         case "pause" | "resume":
             return CommandSites(action, site)
-        case "run" if options.reload and (options.full_refresh or options.streams or options.accept_new):
-            raise build_refusal(409, "no-reload", "a reload concerns the whole task; give --reload without the others")
-        case "run" if options.reload:
-            return CommandSites("reload", site)
-        case "run" if options.accept_new and (options.full_refresh or options.accept_sink):
-            raise build_site_refusal("do both at once", "run the task with --accept-new first")
-        case "run" if options.accept_new:
-            return CommandSites("accept-new", site)
-        case "run" if options.streams and not options.full_refresh:
-            raise build_refusal(409, "no-stream", "tables can only be selected for a full refresh")
-        case "run" if options.streams:
-            return CommandSites("refresh-streams", site, tuple(dict.fromkeys(options.streams)))
-        case "run" if options.full_refresh:
-            return CommandSites("refresh", site)
         case "run":
-            return CommandSites("accept" if options.accept_sink else "run", site)
+            return _build_run_command(site, options)
         case "retry" if options.letters or options.codes or options.ids:
             raise build_site_refusal("select dead letters", f"replay all with --dead-letters, or {_AT_THE_SITE}")
         case "retry":
             return CommandSites("replay" if options.dead_letters else "retry", site)
         case _:
             raise build_site_refusal("do this", _REMEDIES.get(action, _AT_THE_SITE))
+
+
+def _build_run_command(site: str, options: ControlOptions) -> CommandSites:
+    """Build the command for `collect run` with these options. Raises Refused if they do not go together."""
+    if options.reload:
+        if options.full_refresh or options.streams or options.accept_new:
+            raise build_refusal(409, "no-reload", "a reload concerns the whole task; give --reload without the others")
+        return CommandSites("reload", site)
+
+    if options.accept_new:
+        if options.full_refresh or options.accept_sink:
+            raise build_site_refusal("do both at once", "run the task with --accept-new first")
+        return CommandSites("accept-new", site)
+
+    if options.streams:
+        if not options.full_refresh:
+            raise build_refusal(409, "no-stream", "tables can only be selected for a full refresh")
+        return CommandSites("refresh-streams", site, tuple(dict.fromkeys(options.streams)))
+
+    if options.full_refresh:
+        return CommandSites("refresh", site)
+    return CommandSites("accept" if options.accept_sink else "run", site)

@@ -18,7 +18,8 @@ async def add_site_summaries(tasks: Iterable[Task], ask: Ask) -> list[Site]:
         task.sites = summarize_sites(sites, task.id)
         if not task.sites.count and task.state != "cancelled":
             options = "".join(f" --label {key}={value}" for key, value in task.spec["sites"].items())
-            options += "" if task.tenant == "default" else f" --tenant {task.tenant}"
+            if task.tenant != "default":
+                options += f" --tenant {task.tenant}"
             task.warnings.append(
                 f"no site matches, so nothing is collected; `collect sites add NAME{options}` adds one"
             )

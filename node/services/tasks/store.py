@@ -102,6 +102,7 @@ class TaskStore:
             )
             for command in commands
         ]
+
         if restored:
             summary = replace(restored, number=1, writer=writer)
             fact_key = make_fact_key("s", task.batch, task.group_index, summary.name, writer)
@@ -158,8 +159,10 @@ def explain_acceptance(start: StartRun, reader: TaskReader, *, can_reload: bool)
     if not start.accepted:
         return []
     texts = [f"accepted, and copied as they are from now on: {', '.join(describe_held_names(start.accepted))}"]
+
     incomplete = [stream for stream, columns in start.accepted.items() if columns]
-    if incomplete and reader.effective.spec.mode != "full" and start.refreshes is None:
+    copies_all_rows = reader.effective.spec.mode == "full" or start.refreshes is not None
+    if incomplete and not copies_all_rows:
         task = reader.group.name or str(reader.id)
         only = tuple(name for name in incomplete if name and reader.effective.spec.streams)
         remedy = Rerun("reload", task) if can_reload else Rerun(FULL_REFRESH, task, only)

@@ -188,7 +188,9 @@ class StreamLists:
             differing=await self._find_differences(tenant),
         )
         answers, missing = await self.lists.search_mesh(call)
+
         streams = sorted((stream for answer in answers for stream in answer.streams), key=SORT_KEYS[sort])
+        tones = sum((Counter(answer.tones) for answer in answers), Counter[StreamTone]())
         statuses = sum((Counter(answer.statuses) for answer in answers), Counter[str]())
         return StreamPage(
             items=streams[start:end],
@@ -196,7 +198,7 @@ class StreamLists:
             partial=bool(missing),
             missing=missing,
             unsorted=any(answer.more for answer in answers),
-            tones=dict(sum((Counter(answer.tones) for answer in answers), Counter[StreamTone]())),
+            tones=dict(tones),
             statuses={word: statuses[word] for word in sorted(statuses, key=lambda word: (_rank_status(word), word))},
         )
 
@@ -223,6 +225,8 @@ class StreamLists:
             if time.thread_time() - began > YIELD_AFTER:
                 await asyncio.sleep(0)
                 began = time.thread_time()
+
+        # The counts of tones and statuses ignore the filters by tone and status.
         wanted = (
             stream for stream in streams if call.tone in (None, stream.tone) and call.status in ("", stream.status)
         )
@@ -266,26 +270,31 @@ def _summarize_streams(task: Task, streams: list[StreamDetail], registry: Regist
     """Build the entries of a task in the list of all streams."""
     source = describe_endpoint(task.spec["source"])
     sinks = task.spec["sink"]
-    if not task.spec.get("combine_streams") and any(stream.name not in ("", source.objects) for stream in streams):
+    has_several_streams = any(stream.name not in ("", source.objects) for stream in streams)
+    if has_several_streams and not task.spec.get("combine_streams"):
         sinks = [add_subfolder(sink, registry) for sink in sinks]
     templates = [describe_sink(fill_stream_name(sink, _NAME_MARK)) for sink in sinks]
-    return [
-        StreamSummary(
-            name=stream.name,
-            task=task.id,
-            task_name=task.name,
-            tenant=task.tenant,
-            source=replace(source, objects=stream.name or source.objects),
-            sinks=[_fill_endpoint(sink, stream.label or stream.name or source.objects) for sink in templates],
-            status=stream.status,
-            tone=TONES.get(stream.status, "idle"),
-            copied_at=stream.copied_at,
-            lag_s=stream.lag_s,
-            error=stream.error or _explain_status(stream.status, task),
-            dead_letters=stream.dead_letters,
+
+    summaries = []
+    for stream in streams:
+        name = stream.name or source.objects
+        summaries.append(
+            StreamSummary(
+                name=stream.name,
+                task=task.id,
+                task_name=task.name,
+                tenant=task.tenant,
+                source=replace(source, objects=name),
+                sinks=[_fill_endpoint(sink, stream.label or name) for sink in templates],
+                status=stream.status,
+                tone=TONES.get(stream.status, "idle"),
+                copied_at=stream.copied_at,
+                lag_s=stream.lag_s,
+                error=stream.error or _explain_status(stream.status, task),
+                dead_letters=stream.dead_letters,
+            )
         )
-        for stream in streams
-    ]
+    return summaries
 
 
 def _explain_status(status: str, task: Task) -> str | None:
@@ -343,8 +352,12 @@ def _outline_streams(reader: TaskReader, task: Task, registry: Registry, max_lag
         streams = [StreamDetail(**msgspec.structs.asdict(status)) for status in _list_statuses(reader, task)]
         times = _find_copy_times(reader, {stream.name for stream in streams if stream.name})
         for stream in streams:
-            stream.copied_at = times.get(stream.name) if stream.name else task.copied_at
-            stream.dead_letters = stream.dead_letters if stream.name else task.dead_letters
+            if stream.name:
+                stream.copied_at = times.get(stream.name)
+            else:  # the whole task is one stream
+                stream.copied_at = task.copied_at
+                stream.dead_letters = task.dead_letters
+
     for stream in streams:
         stream.status = choose_stream_status(stream, task, max_lag)
     if task.run is not None and task.run.held_back:
@@ -367,8 +380,13 @@ def _mark_outdated(reader: TaskReader, streams: list[StreamDetail], registry: Re
     runs = reader.facts.runs
     loads = (runs[name] for name in sorted(runs.keys() - reader.live_task.replay_runs, reverse=True))
     last = next(filter(merge.pick_plan, loads), None) if reader.desired.revision else None
-    if last is None or (fact := merge.pick_run_fact(last.facts)) is None or (plan := merge.pick_plan(last)) is None:
+    if last is None:  # the task was never edited, or no run has a plan
         return
+    fact = merge.pick_run_fact(last.facts)
+    plan = merge.pick_plan(last)
+    if fact is None or plan is None:
+        return
+
     spec = reader.effective.current
     starts_over = fact.generation < reader.effective.generation
     changed = set()
@@ -376,6 +394,7 @@ def _mark_outdated(reader: TaskReader, streams: list[StreamDetail], registry: Re
         with contextlib.suppress(Permanent):  # this node may lack the plugin of a transform
             if planned.name and planned.identity != hash_stream_rules(spec, planned.name, registry):
                 changed.add(planned.name)
+
     for stream in streams:
         if stream.status == "succeeded" and (starts_over or stream.name in changed):
             stream.status = "outdated"
@@ -416,21 +435,22 @@ def _list_statuses(reader: TaskReader, task: Task) -> list[StreamStatus]:
 
 
 def _split_run(reader: TaskReader, run: Run) -> Iterator[tuple[str, StreamRun]]:
+    """Yield what a run did with each stream. If its plan names no stream, the whole task is the stream ""."""
     facts = reader.facts.runs.get(run.id)
     fact = facts and merge.pick_run_fact(facts.facts)
     plan = facts and merge.pick_plan(facts)
     load = (fact and fact.origin) or run.id
     if not (facts and plan and any(stream.name for stream in plan.streams)):
         is_published = fact.published if fact else run.state == "succeeded"
-        yield (
-            "",
-            StreamRun(run, load, fact.generation if fact else 0, is_published, run.records.written, run.schema_changes),
-        )
+        generation = fact.generation if fact else 0
+        yield "", StreamRun(run, load, generation, is_published, run.records.written, run.schema_changes)
         return
+
     totals = defaultdict[str, Totals](Totals)
     for key, shard in facts.ended.items():
         name = split_shard_key(key)[0]
         totals[name] = totals[name].add(shard.totals)
+
     for stream in plan.streams:
         publish = facts.ended.get(make_publish_key(stream.name))
         total = totals[stream.name]
@@ -442,24 +462,26 @@ def _split_run(reader: TaskReader, run: Run) -> Iterator[tuple[str, StreamRun]]:
 
 
 def _add_history(reader: TaskReader, detail: StreamDetail, runs: list[StreamRun]) -> None:
+    """Add the columns, the schema changes and the number of rows that the runs of a stream have published."""
     detail.columns = _find_columns(reader, detail.name)
     changes = {(summary.load, text): summary.run for summary in reversed(runs) for text in summary.schema_changes}
     detail.schema_changes = [
         LogEntry(run.started_at or "", text.removeprefix(f"{detail.name}: ")) for (_, text), run in changes.items()
     ]
+
     published = [summary for summary in runs if summary.is_published]
     loads = [summary for summary in published if summary.run.id not in reader.live_task.replay_runs]
     if not loads:
         return
-    last = next(
-        summary for summary in loads if summary.load == loads[-1].load
-    )  # a retry keeps what the first attempt has read
-    first = (
-        last if detail.mode == "full" else next(summary for summary in loads if summary.generation == last.generation)
-    )
-    detail.rows = sum(
-        {summary.load: summary.written for summary in published if summary.run.id >= first.run.id}.values()
-    )
+
+    # A retry keeps what the first attempt has read, so the last load begins with that attempt.
+    last = next(summary for summary in loads if summary.load == loads[-1].load)
+    if detail.mode == "full":  # only the last load counts
+        first = last
+    else:
+        first = next(summary for summary in loads if summary.generation == last.generation)
+    written_by_load = {summary.load: summary.written for summary in published if summary.run.id >= first.run.id}
+    detail.rows = sum(written_by_load.values())
     detail.rows_since = first.run.started_at
 
 
@@ -471,13 +493,13 @@ def _find_columns(reader: TaskReader, name: str) -> dict[str, str | None]:
             stored: Any = msgspec.json.decode(text) if text else plan.schema
             with contextlib.suppress(msgspec.ValidationError):
                 return {field.name: str(field.type) for field in msgspec.convert(stored, Schema).fields}
-        profiles = fact.streams if (fact := merge.pick_run_fact(facts.facts)) else {}
-        fields = [
-            field
-            for stream_name, profile in profiles.items()
-            if name in ("", stream_name)
-            for field in profile.fields or ()
-        ]
+
+        fact = merge.pick_run_fact(facts.facts)
+        profiles = fact.streams if fact else {}
+        fields: list[str] = []
+        for stream_name, profile in profiles.items():
+            if name in ("", stream_name):
+                fields += profile.fields or ()
         if fields:
             return dict.fromkeys(fields)
     return {}
@@ -505,16 +527,27 @@ def _describe_tables(task: Task, position: ChangePosition) -> Iterator[StreamDet
     following = "streaming" if task.state == "running" else state_of_task
     task_error = task.last_error if following == "failed" else None
     task_fault = task.last_fault if task_error else None
+
     for name, table in sorted(position.tables.items()):
-        state = table.shown_status or ("loading" if table.load else following)
+        if table.shown_status:  # the table has a problem of its own
+            state = table.shown_status
+            error: str | None = table.shown_reason
+            fault = table.fault
+            warnings = []
+        else:
+            state = "loading" if table.load else following
+            error = task_error
+            fault = task_fault
+            warnings = [table.reason] if table.reason else []
+
         is_current = table.live and not table.status
         yield StreamDetail(
             name=name,
             state=state,
             mode="changes",
-            error=table.shown_reason if table.shown_status else task_error,
-            fault=table.fault if table.shown_status else task_fault,
-            warnings=[table.reason] if table.reason and not table.shown_status else [],
+            error=error,
+            fault=fault,
+            warnings=warnings,
             dead_letters=task.changes.dead_letters.get(name, 0) if len(position.tables) > 1 else task.dead_letters,
             rows=table.records,
             lag_s=task.changes.lag_s if is_current else None,

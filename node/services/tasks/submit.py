@@ -192,8 +192,11 @@ class TaskSubmits:
         """Return the tasks of a submit, and whether it has `sinks`."""
         checker = self.build_checker(own_tenant)
         is_json = request.content_type != TOML
-        if is_json and self._spec_cache and (checked := checker.check_against_cache(self._spec_cache, body)):
-            return [checked], False
+        if is_json and self._spec_cache:
+            checked = checker.check_against_cache(self._spec_cache, body)
+            if checked:
+                return [checked], False
+
         task_file = decode_task(request, body)
         with refuse_invalid_spec():
             specs = await checker.check_file_async(task_file, self.check_queues[own_tenant])
@@ -208,7 +211,7 @@ class TaskSubmits:
         return await self.run_service_checks(specs)
 
     async def run_service_checks(self, specs: Sequence[CheckedSpec]) -> list[bytes]:
-        """Do as `admit_tasks`, but let a tenant at its quota pass: it may still change its tasks."""
+        """Return the canonical specs if all services admit them. A tenant at its quota may still change its tasks."""
         canonical = [checked.data for checked in specs]
         for service in self._host.services:
             for check in service.checks:
@@ -258,24 +261,30 @@ class TaskSubmits:
         canonical = await self.admit_tasks(specs)
         if len(specs) == 1:
             cache_checked_spec(canonical[0], specs[0].spec)
+
         roots = self.roots.find_used_roots(specs)
         region = await self._home_regions.choose_region(specs, tied=self.roots.has_local_root(roots))
         if durability is None and self._host.config.state.durability == 1:
             durability = 1  # the setting 2 stays None, because it accepts one disk if no second one answers
         terms = SubmitTerms(tenant, region, tuple(roots.items()), durability, force, confirmed)
+
+        # Single tasks without a key that arrive together are written as one group.
         if key is None and len(specs) == 1 and can_join_group(specs[0]):
             self._host.quotas.reserve_tasks(tenant, 1)
             key, answer = await self._groups.join_group(terms, canonical[0])
             return self._build_submit_result(terms, key, answer, specs)
+
         key = key or uuid.uuid4().hex
         if specs[0].name is not None:
             groups = [group for spec in specs for group in self._place_groups(terms, key, [spec.data], spec.name)]
-        elif (member := parse_member_key(key)) and (
-            known := await self._find_resent_member(terms, *member, canonical[0])
-        ):
-            return self._build_submit_result(terms, key, known, specs)
         else:
+            # A client resends a task that was stored in a group with the key that it got for that member.
+            member = parse_member_key(key)
+            known = await self._find_resent_member(terms, *member, canonical[0]) if member else None
+            if known:
+                return self._build_submit_result(terms, key, known, specs)
             groups = self._place_groups(terms, key, canonical)
+
         answer = await self._write_groups(terms, key, groups, reserved=await self._reserve_quota(tenant, groups))
         return self._build_submit_result(terms, key, answer, specs, [task for group in groups for task in group.ids])
 
@@ -375,6 +384,7 @@ class TaskCreator:
 
     @handles
     async def create_tasks(self, call: CreateTasks) -> StoredTasks:
+        """Write the new groups of tasks, and the commands for named tasks that are submitted again."""
         self._store.health.require_disk_room()
         slot = call.submissions[0].slot
         facts = list[FactWrite]()
@@ -393,35 +403,41 @@ class TaskCreator:
             else:
                 new.append(submission)
                 self._check_name_conflict(submission, call.tenant)
-                needs_key = submission.name or may_hide_values(b"".join(submission.specs))
-                origin = SubmitOrigin(
-                    node=call.origin,
-                    writer=self._core.writer,
-                    roots=call.roots,
-                    checkpoint_key=self._ring.current.derive_checkpoint_key(submission.batch) if needs_key else "",
-                    slots=self._core.config.slots,
-                )
-                facts += user_facts.build_submit_facts(
-                    submission,
-                    origin,
-                    tenant=call.tenant,
-                    key=call.key,
-                    now_ms=self._store.read_creation_time(call.tenant),
-                )
+                facts += self._build_creation_facts(submission, call)
+
         if facts:
             level = await self._store.write_facts(slot, facts, durability=call.durability)
         else:
             level = await self._count_disks(slot, [group.ids[-1] for group in call.submissions], call.durability)
+
+        # While this write waited for its disks, another replica may have accepted the same key or name.
         for submission in new:
             entry = ledger.batches.get(submission.batch)
             if entry is not None and entry.content != submission.content:
                 raise _refuse_conflict(submission)
+
         for submission in call.submissions:
-            if submission.name and b'"diff":' in submission.specs[0]:
+            if submission.name and b'"diff":' in submission.specs[0]:  # a scheduled comparison is a companion task
                 await update_companions(self._store, submission.ids[0], call.key)
-        ids = [task for group in call.submissions if len(group.ids) == 1 or call.each for task in group.ids]
-        tasks = [describe_changed_task(self._store.open_possibly_deleted_task(task), call.key) for task in ids]
-        return StoredTasks(revived or bool(new), level, tasks)
+        return StoredTasks(revived or bool(new), level, self._describe_created_tasks(call))
+
+    def _build_creation_facts(self, submission: Submission, call: CreateTasks) -> Sequence[FactWrite]:
+        needs_key = submission.name or may_hide_values(b"".join(submission.specs))
+        origin = SubmitOrigin(
+            node=call.origin,
+            writer=self._core.writer,
+            roots=call.roots,
+            checkpoint_key=self._ring.current.derive_checkpoint_key(submission.batch) if needs_key else "",
+            slots=self._core.config.slots,
+        )
+        now_ms = self._store.read_creation_time(call.tenant)
+        return user_facts.build_submit_facts(submission, origin, tenant=call.tenant, key=call.key, now_ms=now_ms)
+
+    def _describe_created_tasks(self, call: CreateTasks) -> list[Task]:
+        """Describe the tasks that the answer lists; see `CreateTasks`."""
+        groups = [group for group in call.submissions if call.each or len(group.ids) == 1]
+        ids = [task for group in groups for task in group.ids]
+        return [describe_changed_task(self._store.open_possibly_deleted_task(task), call.key) for task in ids]
 
     @handles
     async def _find_group_member(self, call: FindGroupMember) -> StoredTasks:
@@ -463,6 +479,7 @@ class TaskCreator:
         (name, several, _) = submission.name.partition(".")
         if several:
             self._store.driver.compactor.restore_batch(slot, derive_batch_name(hash_task_name(tenant, name)))
+
         prefix = f"{name}."
         for batch, entry in self._core.replicator.ensure_ledger(slot).batches.items():
             taken = entry.name == name if several else (entry.name or "").startswith(prefix)
@@ -479,6 +496,7 @@ class TaskCreator:
             if entry.content != submission.content:
                 raise _refuse_conflict(submission)
             return []
+
         reader = self._open_first_task(submission.slot, submission.batch)
         repeated = entry.key == key or user_facts.is_duplicate_command(entry, "run", key, [0])
         spec = reader.effective.spec if repeated else reader.effective.current
@@ -490,26 +508,37 @@ class TaskCreator:
             # The request was delayed: a node that was frozen still answers what it had received.
             detail = f"task {submission.name}, created by this request (Idempotency-Key), has since been deleted"
             raise build_refusal(409, "deleted", f"{detail}; to create it again, use another key")
-        anew = spec.mode == "incremental" and not deleted and call.force
         if repeated or (not deleted and needs_no_run(spec, reader.get_state()[0], force=call.force)):
             return []
+        return self._list_rerun_commands(reader, submission, submitted, call)
+
+    def _list_rerun_commands(
+        self, reader: TaskReader, submission: Submission, submitted: TaskSpec, call: CreateTasks
+    ) -> list[Command]:
+        """List the commands that run a named task again, after restoring it if it was deleted. Raises Refused."""
+        spec = reader.effective.current
+        deleted = reader.desired.deleted
+        starts_over = spec.mode == "incremental" and call.force
         commands: list[Command] = []
         if deleted:
             self._check_name_conflict(submission, call.tenant)
             commands += _build_undelete_commands(reader, submission.specs[0], self._registry)
-        elif anew or spec.range != submitted.range:
-            commands.append(ReplaceSpec(submission.specs[0], generation=int(anew)))
+        elif starts_over or spec.range != submitted.range:
+            commands.append(ReplaceSpec(submission.specs[0], generation=int(starts_over)))
         if commands and not call.confirmed:
             require_confirmation(self._list_losses(reader, submitted, commands), confirmed=False)
-        start = StartRun(name_run("submit", reader, key), force=call.force)
+
+        start = StartRun(name_run("submit", reader, call.key), force=call.force)
         if submitted.sites is not None and not deleted:
             commands.append(CommandSites("run"))
+        commands.append(start)
         # With `after` or `sites`, the request only ends a cancel. The run is left to the upstream tasks or the sites.
-        is_left = submitted.after or submitted.sites is not None
-        return [*commands, start, AbandonRun(start.run)] if is_left else [*commands, start]
+        if submitted.after or submitted.sites is not None:
+            commands.append(AbandonRun(start.run))
+        return commands
 
     def _list_losses(self, reader: TaskReader, submitted: TaskSpec, commands: list[Command]) -> list[Loss]:
-        """List what the submit would replace of that which this task, or a deleted one of its name, has kept."""
+        """List what the submit would replace of the rows that this task, or a deleted one of its name, has written."""
         places = [describe_endpoint(table) for table in submitted.sink]
         if any(describe_endpoint(table) in places for table in reader.effective.spec.sink):
             return TaskLosses(reader, self._registry).list_losses(commands)
@@ -517,7 +546,7 @@ class TaskCreator:
 
 
 def _build_undelete_commands(reader: TaskReader, spec: bytes, registry: Registry) -> list[Command]:
-    """A task that is submitted again after its deletion reads its source from the beginning."""
+    """Build the commands that restore a deleted task. It reads its source from the beginning."""
     keeps_rows = should_keep_rows(reader.effective.spec, decode_spec(spec), registry)
     return [Undelete(), ReplaceSpec(spec, cursor=None) if keeps_rows else ReplaceSpec(spec, generation=1)]
 

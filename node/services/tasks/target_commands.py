@@ -21,12 +21,15 @@ def check_target_action(spec: TaskSpec, action: str, options: ControlOptions) ->
     if spec.targets is None:
         if options.targets:
             raise build_refusal(409, "no-targets", "the task has no [targets]; leave out --target")
-    elif options.streams or (options.targets and options.reload):
+        return
+
+    if options.streams or (options.targets and options.reload):
         raise build_refusal(
             409, "targets", f"targets have no --stream, and --reload is for all of them; use {_REFRESH}"
         )
-    elif action == "state" and options.cursor is not None:
+    if action == "state" and options.cursor is not None:
         raise build_refusal(409, "no-state", f"each target has its own cursor; {_REFRESH} makes one start over")
-    elif action == "retry" and (options.letters or options.codes or options.ids or options.dead_letters):
+    selects_letters = options.letters or options.codes or options.ids or options.dead_letters
+    if action == "retry" and selects_letters:
         remedy = explain_reload("TASK", has_targets=True)
         raise build_refusal(409, "targets", f"the dead letters of targets cannot be replayed; {remedy}")

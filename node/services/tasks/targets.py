@@ -103,6 +103,7 @@ class TaskTargets:
         task_id = await self.replicas.find_task_id(task)
         sink = await self.replicas.read(task_id.slot, FindTargetSink(str(task_id), body.target), home_only=True)
         erased = await self._ask_sink(sink, "erase-target", EraseTargetJob(body.target, plan=True))
+
         if not body.plan:
             if sink.is_running and erased.is_listed:
                 remedy = "wait until the run has ended, or pause the task"
@@ -116,10 +117,12 @@ class TaskTargets:
                 alternative="it is still in the list, so the next run loads it again" if erased.is_listed else None,
             )
             require_confirmation([loss], confirmed=confirmed)
+
             if sink.letters:
                 discard = ControlOptions(ids=sink.letters, confirmed=True)
                 await self.replicas.write(task_id.slot, ControlTask(sink.task, "discard", discard, uuid.uuid4().hex))
             erased = await self._ask_sink(sink, "erase-target", EraseTargetJob(body.target, plan=False))
+
         rows = sum(erased.rows.values())
         record_change(request, None, {"target": body.target, "plan": body.plan, "records": rows})
         return DeletionReport(
@@ -166,7 +169,9 @@ class TaskTargets:
         core = self.host.core
         if not (nodes := core.steward.leasing.list_sink_nodes(reader.live_task.needs)[0]):
             raise build_refusal(409, "no-node", "no node can reach the sink of the task; `collect why TASK` says why")
+
         state, _, reason_code = reader.get_state()
+        letters = [letter.id for _, letter in merge.list_dead_letters(reader.facts) if letter.shard == call.target]
         return TargetSink(
             task=call.id,
             name=reader.group.name,
@@ -174,5 +179,5 @@ class TaskTargets:
             spec=reader.effective.raw,
             node=core.me if core.me in nodes else nodes[0],
             is_running=state in ("running", "pending") or reason_code == "stopping",
-            letters=[letter.id for _, letter in merge.list_dead_letters(reader.facts) if letter.shard == call.target],
+            letters=letters,
         )

@@ -44,6 +44,7 @@ class TaskTexts:
 
 
 def _simplify_part(key: str, value: Any) -> Any:
+    """Return the value of one key of a spec as a user would write it; see `TaskTexts.format_task`."""
     if key == "sink" and isinstance(value, list):
         sinks = [_simplify_part(key, sink) for sink in value]
         return sinks[0] if len(sinks) == 1 else sinks
@@ -51,6 +52,9 @@ def _simplify_part(key: str, value: Any) -> Any:
         return {name: _simplify_part(name, part) for name, part in value.items()}
     if key not in ("source", "sink") or not isinstance(value, dict):
         return value
+
     table = {option: given for option, given in value.items() if given is not None}
-    table = unbind_table(table) if "connection" in table and "connection_url" in table else table
-    return {option: table[option] for option in ("plugin", "connection") if option in table} | table
+    if "connection" in table and "connection_url" in table:
+        table = unbind_table(table)
+    leading = {option: table[option] for option in ("plugin", "connection") if option in table}
+    return leading | table

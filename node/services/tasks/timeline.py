@@ -45,12 +45,15 @@ def merge_logs(
     """Merge the timeline with the nodes' log lines, the errors and the current warnings, newest first."""
     entries = list(lines)
     for error in errors:
-        if not error.attempt and error.step != "run":
+        if error.step == "run":  # the end of the run in the timeline has it
+            continue
+        if not error.attempt:
             text = f"run {error.run}: {format_count(error.count, 'dead letter')} in {error.step}: {error.reason}"
             entries.append(LogEntry(error.at, text, "warning"))
-        elif error.step != "run" and not any(error.run in line.text and line.level == "error" for line in lines):
+        elif not any(error.run in line.text and line.level == "error" for line in lines):  # its node has restarted
             text = f"run {error.run}: attempt {error.attempt} of {error.step} {error.shard}".rstrip()
-            entries.append(LogEntry(error.at, f"{text} failed: {error.reason}", "error"))  # its node has restarted
+            entries.append(LogEntry(error.at, f"{text} failed: {error.reason}", "error"))
+
     ends = [entry for entry in reversed(timeline) if entry.kind == "end"]
     starts = [entry for entry in reversed(timeline) if entry.kind != "end"]
     ordered = sorted([*starts, *entries, *ends], key=lambda entry: entry.at)  # within one millisecond, in this order

@@ -88,6 +88,10 @@ class HistoryTransfer:
             return ImportResult(given.task, "refused", str(error))
 
     async def _import_history(self, given: TaskHistory, request: ImportRequest) -> ImportOutcome:
+        """Check a history, with the new spec of the request if any, and have a replica store it.
+
+        Raises Refused, InvalidSpec and ValueError.
+        """
         if (task := parse_task_id(given.task)) is None:
             raise ValueError("this is not a task id")
         if given.format != HISTORY_FORMAT:
@@ -95,6 +99,7 @@ class HistoryTransfer:
                 f"the history has format {given.format}, and this version of collect-node reads {HISTORY_FORMAT}; "
                 "submit the task file instead"
             )
+
         data = base64.b64decode(given.facts)
         history = TaskGroupHistory(task.slot, task.batch, decompress_facts(data))
         entry = history.group
@@ -107,11 +112,13 @@ class HistoryTransfer:
             raise ValueError(f"this node has no root {missing[0]}; declare [roots.{missing[0]}] in node.toml")
         else:
             roots = {name: self._host.health.roots[name][1] for name in entry.roots}
+
         named = entry.name and await self._replicas.find_named_task(entry.name, entry.tenant)
         if named and named != history.id:
             return "differs"
         if request.check and not named:
             await self._check_task_runnable(history)
+
         call = ImportTask(
             slot=task.slot, batch=task.batch, facts=data, plan=request.plan, pause=not request.resume,
             origin=self._core.me, roots=roots,
@@ -174,10 +181,10 @@ class HistoryTransfer:
         """Build the facts of an import. `deleted`: what this mesh remembers of the task; those runs come back too."""
         history.generalize_summaries()
         paused = [task.id.group_index for task in history.list_unfinished_tasks() if call.pause or task.desired.paused]
-        existing_keys = (
-            {fact.key for fact in deleted.ledger.iter_facts() if fact.key[0] not in "rpq"} if deleted else set()
-        )
+
+        existing_keys = set()
         if deleted is not None:
+            existing_keys = {fact.key for fact in deleted.ledger.iter_facts() if fact.key[0] not in "rpq"}
             task = history.build_task()
             cancelled_at = task.desired.cancelled_at
             request = task.find_next_request()
@@ -188,8 +195,13 @@ class HistoryTransfer:
         elif paused:
             self._add_command(history, paused, Pause())
         self._replace_run_if_connection_differs(history)
-        facts = history.rewrite_facts(self._core.writer, origin=call.origin, roots=call.roots)
-        new = {fact[1]: fact for fact in facts if fact[1] not in existing_keys and not (deleted and fact[1][0] == "b")}
+
+        new = {}
+        for fact in history.rewrite_facts(self._core.writer, origin=call.origin, roots=call.roots):
+            _, key, _ = fact
+            is_known = key in existing_keys or (deleted is not None and key[0] == "b")
+            if not is_known:
+                new[key] = fact
         # Facts may travel in several envelopes. Those that let the task run come last.
         return sorted(new.values(), key=lambda fact: "wb".find(fact[1][0]))
 
@@ -203,8 +215,10 @@ class HistoryTransfer:
         if request is None or request.kind == "letters" or task.is_cancelled(request) or history.group.count > 1:
             return
         spec = find_run_definition(task, request.run).spec
-        if spec.mode != "full" or not (request.run in task.facts.runs or request.origin):
+        has_begun = request.run in task.facts.runs or request.origin
+        if spec.mode != "full" or not has_begun:
             return
+
         connections = self._host.health.list_connections()
         tables = [table for table in (spec.source, *spec.sink) if "connection" in table]
         infos = [connections.get(key) for key in list_connection_keys(spec)]

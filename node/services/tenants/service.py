@@ -54,11 +54,11 @@ def _parse_policy(name: str, given: dict[str, Any]) -> TenantPolicy:
     policy = TENANTS.parse_value(name, table, problems)
     for item in problems.items:
         item.pointer = item.pointer.removeprefix(f"/{name}")
-    for key in ("storage", *GRANTS) if name == DEFAULT else ():
-        if table.get(key):
-            problems.add(
-                f"/{key}", "has no meaning, because the tenant default is not isolated", remedy="create another tenant"
-            )
+    if name == DEFAULT:
+        for key in ("storage", *GRANTS):
+            if table.get(key):
+                message = "has no meaning, because the tenant default is not isolated"
+                problems.add(f"/{key}", message, remedy="create another tenant")
     if policy is None or problems.items:
         raise build_validation_error(problems.items, "the tenant")
     return policy

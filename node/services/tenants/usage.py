@@ -128,7 +128,8 @@ class UsageTracker:
         for (tenant, state), number in counts.items():
             if tenant in uses:
                 uses[tenant].kept += number
-                uses[tenant].tasks += 0 if state in TERMINAL else number
+                if state not in TERMINAL:
+                    uses[tenant].tasks += number
         for item in self._scheduler.iter_backlog_items():
             if item.tenant in uses:
                 uses[item.tenant].running += item.leased_count
@@ -200,8 +201,9 @@ class UsageTracker:
         for tenant, use in answer.tenants.items():
             if node != self._scheduler.me:
                 self._quotas.charge_submit_rate(tenant, max(0, use.submitted - before.get_use(tenant).submitted))
-            for quota, count in use.daily.items() if answer.day == self.daily.roll_day() else ():
-                self.daily.raise_count(tenant, quota, node, count)
+            if answer.day == self.daily.roll_day():
+                for quota, count in use.daily.items():
+                    self.daily.raise_count(tenant, quota, node, count)
 
     def sum_usage(self, tenant: str) -> Counter[str]:
         """Map each quota to its use on all nodes."""

@@ -125,6 +125,8 @@ class ArchiveCheck:
             row = self._driver.storage.batches.archive.get(slot, batch)
         except CorruptData:
             return None
+
+        # Facts that are still only in memory go with the row.
         if row is not None and ledger is not None and folded and batch in ledger.batches:
             facts = [fact for fact in ledger.build_snapshot().facts if parse_batch_name(fact.key) == batch]
             row = merge_rows(row, msgspec.structs.replace(row, data=compress_facts(facts)))
@@ -174,9 +176,11 @@ class ArchiveCheck:
                     data = await self._ask(node, ReadArchivedRow(slot, batch))
                     if data is not None and (row := decode_row(data)).batch == batch:
                         copies.append(row)
+
         with contextlib.suppress(CorruptData):
             local = self._driver.storage.batches.archive.get(slot, batch)
-            copies += [] if local is None else [local]
+            if local is not None:
+                copies.append(local)
         if copies:
             self._driver.compactor.import_row(slot, functools.reduce(merge_rows, copies))
         return bool(copies)

@@ -71,7 +71,7 @@ class SkippedSinks:
         self._examples: dict[str, list[str]] = {}
 
     def add_page(self, skipped: Mapping[str, Sequence[str]]) -> None:
-        """`skipped`: kind of sink -> names of tasks."""
+        """Count the skipped sinks of one page. `skipped`: kind of sink -> names of tasks."""
         for kind, names in skipped.items():
             self._counts[kind] += len(names)
             self._examples[kind] = sorted([*self._examples.get(kind, ()), *names])[:MAX_NAMED_TASKS]
@@ -96,11 +96,12 @@ def report_log_damage(
     repaired = bool(repair_result)
     remedy = _suggest_repair(NOT_REPLACED_REMEDY, mended=repair_result)
     report = partial(Finding, kind="log", node=node, repaired=repaired, remedy=remedy)
-    return [
+    byte_findings = [
         report(file=path, offset=offset, what=f"bytes {offset} to {end} are damaged")
         for number, path, offset, end in bad_ranges
         if number == file
-    ] + [
+    ]
+    envelope_findings = [
         report(
             slot=format_slot(slot, DEFAULT_REGION),
             file=f"{file:08d}.log",
@@ -110,6 +111,7 @@ def report_log_damage(
         for slot, author, seq, number, offset, why in damaged
         if number == file
     ]
+    return byte_findings + envelope_findings
 
 
 def report_archive_damage(
@@ -156,6 +158,7 @@ def report_folder_problems(task: TaskOutputs, node: str, answer: FolderReport) -
     written = {run: task["written"][run] for run in answer["runs"] if run in task["written"]}
     if not written and not answer["runs"] and not any(task["written"].values()):
         return []  # there was never anything to publish
+
     findings = [
         Finding(
             kind=kind, node=node, task=task["id"], file=f"{answer['folder']}/{file}".rstrip("/"), what=what,
@@ -164,6 +167,8 @@ def report_folder_problems(task: TaskOutputs, node: str, answer: FolderReport) -
         )
         for kind, file, what in answer["problems"]
     ]  # fmt: skip
+
+    # The ledger counts the rows of a run only in all, so they can be compared only if the task has one sink.
     for run, records in written.items():
         if task["only"] and records != answer["runs"][run]:
             what = f"run {run}: the manifest has {format_count(answer['runs'][run], 'row')}, the ledger {records}"
@@ -213,11 +218,12 @@ def find_unequal_slots(
 ) -> list[int]:
     """Return the slots whose content differs among the replicas that answered."""
     slots = {slot for slot_views in views.values() for slot in slot_views}
-    return sorted(
-        slot
-        for slot in slots
-        if len({views[node].get(slot, EMPTY_HASHES) for node in replicas(slot) if node in views}) > 1
-    )
+    unequal = []
+    for slot in sorted(slots):
+        hashes = {views[node].get(slot, EMPTY_HASHES) for node in replicas(slot) if node in views}
+        if len(hashes) > 1:
+            unequal.append(slot)
+    return unequal
 
 
 def merge_heads(heads: Iterable[Heads]) -> dict[str, int]:
@@ -241,7 +247,7 @@ def find_lost_batches(
             known = {row[0] for row in rows}.union(alive)
             for batch in sorted(archived.keys() - known):
                 ended, other = archived[batch]
-                if ended is None or ended > since:
+                if ended is None or ended > since:  # otherwise its retention may have ended on that node
                     lost[slot, node, batch] = other
     return lost
 
@@ -264,11 +270,12 @@ def report_lagging_replicas(slot: int, known: Heads, now: Mapping[str, Heads]) -
 
 def report_diverged_replicas(slot: int, views: Mapping[str, SlotHashes]) -> list[Finding]:
     """Report nodes with the same heads and different content."""
-    groups = [
-        {node: content for node, (own_heads, content) in views.items() if own_heads == heads}
-        for heads in sorted({heads for heads, _ in views.values()})
-    ]
-    return [_report_content_mismatch(slot, contents) for contents in groups if len(set(contents.values())) > 1]
+    findings = []
+    for heads in sorted({heads for heads, _ in views.values()}):
+        contents = {node: content for node, (own_heads, content) in views.items() if own_heads == heads}
+        if len(set(contents.values())) > 1:
+            findings.append(_report_content_mismatch(slot, contents))
+    return findings
 
 
 def _report_content_mismatch(slot: int, contents: Mapping[str, bytes]) -> Finding:

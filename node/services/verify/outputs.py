@@ -142,8 +142,12 @@ class SlotInspector:
                     position = (ledger.slot, name, index)
                     if seen % SPECS_PER_YIELD == 0:
                         await asyncio.sleep(0)
-                    if position <= call.after or (reader := self._open_task(ledger, name, index, spec)) is None:
+                    if position <= call.after:
                         continue
+                    reader = self._open_task(ledger, name, index, spec)
+                    if reader is None:
+                        continue
+
                     for kind in _list_skipped_sinks(self.registry, reader):
                         skipped.setdefault(kind, []).append(reader.group.name or str(reader.id))
                     if (outputs := self._describe_task(reader)) is not None:
@@ -184,16 +188,15 @@ class SlotInspector:
         return reader if has_run and not (reader.desired.deleted or is_companion_name(reader.group.name)) else None
 
     def _describe_task(self, reader: TaskReader) -> TaskOutputs | None:
+        """Describe the folders of a task. None if it has none that can be checked; see `_list_skipped_sinks`."""
         spec = reader.effective.spec
         state = reader.get_state()[0]
         registry = self.registry
-        if (
-            state in ACTIVE_STATES
-            or _has_history(registry, reader)
-            or spec.targets
-            or not any(_find_folder(registry, sink, spec) for sink in spec.sink)
-        ):
+        if state in ACTIVE_STATES or _has_history(registry, reader) or spec.targets:
             return None
+        if not any(_find_folder(registry, sink, spec) for sink in spec.sink):
+            return None
+
         folders = {
             folder: (stream, sink["plugin"])
             for stream, sink in _list_stream_sinks(registry, reader)
@@ -211,6 +214,7 @@ class SlotInspector:
             "field": coverage.field,
             "nodes": self._find_reaching_nodes(reader),
         }
+
         written = _count_stream_records(reader)
         for folder, (stream, name) in folders.items():
             if stream:
@@ -225,11 +229,10 @@ class SlotInspector:
         needs = reader.live_task.needs
         leasing = self.core.steward.leasing
         sinks = leasing.split_needs(msgspec.structs.replace(needs, steps=None))[1:] or [needs]
-        eligible = [
-            node
-            for node, facts in leasing.node_facts.items()
-            if node in live and not any(explain_missing_roots(node, facts, sink) for sink in sinks)
-        ]
+        eligible = []
+        for node, facts in leasing.node_facts.items():
+            if node in live and not any(explain_missing_roots(node, facts, sink) for sink in sinks):
+                eligible.append(node)
         return sorted(eligible, key=lambda node: (node != self.core.me, node))
 
 
@@ -278,7 +281,7 @@ def _list_skipped_sinks(registry: Registry, reader: TaskReader) -> set[str]:
 
 
 def _has_history(registry: Registry, reader: TaskReader) -> bool:
-    """The files of a history do not belong to the runs of its task."""
+    """Check whether the task captures changes. The files of such a history do not belong to the runs of its task."""
     source = registry.find_source(reader.effective.spec.source["plugin"])
     return source is not None and source.captures_changes
 

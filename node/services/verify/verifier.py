@@ -204,6 +204,7 @@ class _Verification:
             self._summary.bytes += report["bytes"]
             number = report["next"]
             yield VerifyLine(stage="logs", done=done, total=total)
+
         position: tuple[int, str, int] | None = (-1, "", 0)
         while position is not None:
             answer = await self._call_node(node, CheckEnvelopes(position))
@@ -211,6 +212,7 @@ class _Verification:
             self._summary.envelopes += answer["envelopes"]
             position = answer["next"]
             yield VerifyLine(stage="logs", done=done, total=total)
+
         for file in sorted({bad_range[0] for bad_range in bad_ranges} | {entry[3] for entry in damaged}):
             gone = (await self._call_node(node, RepairLogFile(file)))["gone"] if self._repair else None
             for finding in findings.report_log_damage(node, file, bad_ranges, damaged, repair_result=gone):
@@ -277,14 +279,16 @@ class _Verification:
         for done, slot_range in enumerate(slot_ranges):
             lost |= await self._find_lost_batches(slot_range)
             yield VerifyLine(stage="batches", done=done, total=len(slot_ranges))
-        for _ in range(RECHECK_ROUNDS if lost else 0):  # allow time for data in transit
+
+        for _ in range(RECHECK_ROUNDS):  # allow time for data in transit
+            if not lost:
+                break
             await asyncio.sleep(RECHECK_DELAY)
             rechecks = [
                 await self._find_lost_batches(range(slot, slot + 1)) for slot in sorted({slot for slot, _, _ in lost})
             ]
             lost = {key: other for key, other in lost.items() if any(key in recheck for recheck in rechecks)}
-            if not lost:
-                break
+
         for (slot, node, batch), other in lost.items():
             repair_result = None
             with contextlib.suppress(NoAnswer, Refused):
@@ -359,6 +363,7 @@ class _Verification:
             if node in self._skipped:
                 missing = [*missing, *slots]
                 continue
+
             after: tuple[int, str, int] | None = (-1, "", -1)
             while after is not None:
                 try:
@@ -374,6 +379,7 @@ class _Verification:
                         for finding in await self._check_folder(task, path):
                             yield finding
                 yield VerifyLine(stage="outputs", done=done, total=len(by_node))
+
         for finding in skipped.list_findings():
             yield finding
         if missing:
@@ -392,6 +398,7 @@ class _Verification:
                     what=f"no live node that answers can reach its folder {path}",
                 )
             ]
+
         task = {**task, "written": task.get("written_by_path", {}).get(path, task["written"])}
         call = CheckFolder(
             path,
@@ -407,6 +414,8 @@ class _Verification:
                 answer = await self._call_node(node, msgspec.structs.replace(call, repair=self._repair))
         except (NoAnswer, Refused) as error:
             return [msgspec.structs.replace(report_unchecked_node(node, error), task=task["id"])]
+
         self._summary.parts += answer["parts"]
-        self._summary.bytes += answer["bytes"] if self._deep else 0
+        if self._deep:
+            self._summary.bytes += answer["bytes"]
         return findings.report_folder_problems(task, node, answer)
