@@ -149,11 +149,14 @@ class OidcClient:
         )
         if not issued.id_token:
             raise _build_login_error(f"the provider says {issued.error[:100]!r}")
+
         keys = await self._request_json("GET", metadata.jwks_uri, dict[str, Any])
         claims = _verify_id_token(issued.id_token, keys, provider)
         if claims["nonce"] != _hash_base64url(f"nonce {given.verifier}"):
             raise _build_login_error("the ID token is for another sign-in")
         claims = _drop_unverified_email(claims)
+
+        # A provider may leave claims out of the ID token, and give them only through UserInfo.
         trouble = ""
         wanted = {"email", *(rule.claim for rule in provider.rules)}
         if metadata.userinfo_endpoint and issued.access_token and not wanted <= claims.keys():
@@ -166,6 +169,7 @@ class OidcClient:
                 if user_info["sub"] != claims["sub"]:
                     raise _build_login_error("UserInfo is about another person than the ID token")
                 claims = _drop_unverified_email(user_info) | claims
+
         name = re.sub(r"[^A-Za-z0-9._@-]", "_", f"oidc.{claims.get('email') or claims['sub']}")[:63]
         for rule in provider.rules:
             if rule.matches_claims(claims):

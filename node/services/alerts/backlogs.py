@@ -49,7 +49,7 @@ class BacklogWatcher:
                 await self._measure_task(task_id)
 
     async def _measure_task(self, task_id: TaskId) -> None:
-        """A source that does not answer has no known backlog."""
+        """Measure the backlog of a task, or stop watching it. If its source does not answer, the backlog is unknown."""
         task = None
         backlog = None
         with contextlib.suppress(NoAnswer, Refused):

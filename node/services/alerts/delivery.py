@@ -114,6 +114,7 @@ class AlertSender:
         mail["Date"] = formatdate()
         mail["Message-ID"] = make_msgid(domain=host)
         mail.set_content(message.text, cte="quoted-printable")
+
         if self._rules.ca_file:
             tls.load_verify_locations(self._rules.ca_file)
         with (

@@ -39,13 +39,14 @@ class Receiver(RequestBody, kw_only=True):
         return {value["secret"] for value in (self.url, self.password) if isinstance(value, dict)}
 
     def check(self) -> None:
+        """Raise ValueError if a field is missing, or if a credential is given as plain text."""
         if self.password and isinstance(self.password, str):
             raise ValueError('password must be a secret; run `collect secrets set NAME`, and give {secret = "NAME"}')
         if self.kind == "email" and not (self.to and self.from_):
             raise ValueError('an e-mail needs addresses; add from = "a@example.org", to = ["b@example.org"]')
         if self.kind == "email" and self.password and not self.user:
             raise ValueError("a mail server needs a user for the password; add user")
-        if not isinstance(self.url, str):
+        if not isinstance(self.url, str):  # it is a secret, and is checked when a message is sent
             return
         if self.kind == "apprise" or list_url_credentials(self.url):  # Apprise has tokens in any part of a URL
             raise ValueError('url must be a secret; run `collect secrets set NAME`, and give {secret = "NAME"}')

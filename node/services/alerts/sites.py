@@ -38,6 +38,7 @@ def find_site_symptoms(sites: Iterable[Site]) -> Iterator[Symptom]:
                 text = text.replace("offline", f"last seen at {site.last_seen}", 1)
             elif status == "warning" and task is None:
                 cause = "a clone or a restored disk image was noticed" if "clone" in text else "there is a warning"
+
             text = text[:MAX_TEXT_LENGTH].encode()[:MAX_TEXT_BYTES].decode(errors="ignore")
             example = AlertExample(site.name, text, task, site=site.name)
             rule = PROBLEM_RULES[status]

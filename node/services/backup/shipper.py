@@ -259,7 +259,6 @@ def _is_same_fact(local: StoredFact, restored: StoredFact | None) -> bool:
         return False
     if local.value == restored.value:
         return True
-    has_erased_letters = local.key[0] in "lw" and len(local.value) < len(restored.value)
-    return has_erased_letters or model.decode_fact(local.key, local.value) == model.decode_fact(
-        local.key, restored.value
-    )
+    if local.key[0] in "lw" and len(local.value) < len(restored.value):  # dead letters were erased since
+        return True
+    return model.decode_fact(local.key, local.value) == model.decode_fact(local.key, restored.value)

@@ -44,6 +44,7 @@ class CacheService(Service):
 
     @handles
     async def _read_entries(self, call: ReadCache) -> dict[str, bytes]:
+        """Look up the keys level by level, and copy each hit into the levels that were asked before."""
         missing = {entry.name: entry for entry in self._build_entries(call, call.keys)}
         values: dict[str, bytes] = {}
         earlier: list[CacheLevel] = []

@@ -70,7 +70,11 @@ class PermitQueue:
         return [request[1:] for request in self.open if request[0] == CLIENT_PREFIX]
 
     def compute_limit(self, setting: Concurrency) -> int:
-        """Add the permits of clients to an adaptive limit. They report no latency, so it could never grow again."""
+        """Return the current limit.
+
+        The permits of API clients are added to an adaptive limit. They report no latency, so it could otherwise never
+        grow again.
+        """
         return min(self._adaptive.allowed + len(self.holders), setting.max) if setting.adaptive else setting.max
 
     def claim_permit(self, request: str, now: float) -> asyncio.Event:
@@ -143,11 +147,13 @@ class SharedPermits:
         now = read_boottime()
         if (setting := self.get_setting(key)) is None:
             return True
+
         if key not in self.permits:  # the lock may be free at once, long before the next renewals arrive
             alone = len(self._host.core.ownership.members) == 1
             self.permits[key] = PermitQueue(now if alone else now + 2 * RENEWAL_INTERVAL)
         permits = self.permits[key]
         lock = self._rates.ensure_lock(key, now)
+
         given = None
         match call.action:
             case "claim":
@@ -156,6 +162,7 @@ class SharedPermits:
                 permits.renew_permit(call.request, now)
             case _:
                 permits.release(call.request, setting, call.outcome, now)
+
         if lock.until <= now:
             raise build_refusal(503, "no-turn", lock.trouble)
         permits.grant_waiting_claims(setting, now)

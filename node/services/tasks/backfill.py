@@ -19,13 +19,12 @@ from state.coverage import find_gaps, merge_ranges
 
 def _collect_stream_cursors(reader: TaskReader) -> dict[str, Any]:
     """Return the cursors that the streams have reached since the task last started over or was reloaded."""
+    desired = reader.desired
     cursors = {}
-    for name, state in sorted(apply_given_cursors(collect_stream_states(reader.facts), reader.desired).items()):
+    for name, state in sorted(apply_given_cursors(collect_stream_states(reader.facts), desired).items()):
         plan = state.plan
-        is_current = (
-            plan.task_generation == reader.effective.generation and plan.reload >= reader.desired.cursor_revision
-        )
-        if name and state.cursor is not None and is_current:
+        is_outdated = plan.task_generation != reader.effective.generation or plan.reload < desired.cursor_revision
+        if name and state.cursor is not None and not is_outdated:
             cursors[name] = conceal_cursor(reader.effective.spec, name, ordering.unwrap_cursor(state.cursor))
     return cursors
 

@@ -204,9 +204,8 @@ async def read_line_groups(request: web.Request) -> AsyncGenerator[list[bytes], 
             since = now()
             if not (chunk := await _read_chunk(request, left)):
                 break
+            left -= now() - since  # only the time spent waiting for the sender counts
 
-            # Only the time spent waiting for the sender counts.
-            left -= now() - since
             size += len(chunk)
             *whole, rest = (rest + chunk).split(b"\n")
             count += len(whole)

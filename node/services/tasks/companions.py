@@ -41,9 +41,10 @@ def build_companion_facts(store: TaskStore, task: TaskReader, kind: str, spec: b
         return user_facts.build_submit_facts(
             submission, origin, tenant=task.group.tenant, key=key, now_ms=read_wall_ms()
         )
+
     deleted = companion.desired.deleted
     start = StartRun(name_run("run", companion, f"{place}|{key}"))
-    commands: list[Command] = [Undelete()] * deleted
+    commands: list[Command] = [Undelete()] if deleted else []
     if spec != companion.effective.raw:
         commands.append(ReplaceSpec(spec, rescheduled=True, edited=True))
     if kind == REQUESTED:
@@ -66,6 +67,7 @@ async def update_companions(store: TaskStore, task_id: str, key: str) -> None:
         companion = build_companion(spec, comparison, SCHEDULED)
         facts = build_companion_facts(store, task, SCHEDULED, companion, key)
         obsolete = []
+
     for kind in obsolete:
         if (unwanted := find_companion(store, task, kind)) is not None:
             store.driver.compactor.restore_batch(unwanted.id.slot, unwanted.id.batch)

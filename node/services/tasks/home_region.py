@@ -123,6 +123,7 @@ class HomeRegions:
             return pin
         if not self.replicas.routes.list_other_regions():
             return own
+
         name = specs[0].name
         tenant = specs[0].tenant
         if name is not None:
@@ -132,6 +133,7 @@ class HomeRegions:
                         return region
                 elif (task := await self.replicas.find_named_task(name, tenant)) is not None:
                     return task.region
+
         target = None if tied else find_common_target(specs)
         nearest_region = own if target is None else self.nearest.get_region(target)
         return nearest_region if self._has_enough_voters(nearest_region, specs) else own

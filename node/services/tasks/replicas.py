@@ -229,10 +229,13 @@ class Replicas:
         return find_closest_word(name, (each for answer in answers if isinstance(answer, list) for each in answer))
 
     async def _find_task_by_prefix(self, prefix: str, tenant: str | None) -> TaskId:
-        if not any(prefix.startswith(f"{region}-") for region in self.routes.list_regions()):
+        """Find the only task whose id begins with `prefix`. Raises Refused 404 or 409."""
+        is_like_id = any(prefix.startswith(f"{region}-") for region in self.routes.list_regions())
+        if not is_like_id:  # it is probably a mistyped name
             name = await self._find_similar_name(prefix, tenant or "default")
             remedy = f"did you mean {name!r}?" if name else "give an id, the beginning of one, or a name"
             raise build_not_found(f"there is no task {prefix!r}; {remedy}")
+
         by_node, _ = self.routes.group_slots_by_node()
         call = FindIdsByPrefix(prefix, [slot for slots in by_node.values() for slot in slots], tenant)
         answers = await self._rpc.call_all(self.core.ownership.get_live_nodes(), call)

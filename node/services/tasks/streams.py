@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Permanent, Schema
 from collect_node.plugin.changes import ChangePosition
-from collect_node.plugin.faults import parse_notice
+from collect_node.plugin.faults import Fault, parse_notice
 from collect_node.schema.tasks import (
     LogEntry,
     Run,
@@ -532,8 +532,8 @@ def _describe_tables(task: Task, position: ChangePosition) -> Iterator[StreamDet
         if table.shown_status:  # the table has a problem of its own
             state = table.shown_status
             error: str | None = table.shown_reason
-            fault = table.fault
-            warnings = []
+            fault: Fault | None = table.fault
+            warnings: list[str] = []
         else:
             state = "loading" if table.load else following
             error = task_error

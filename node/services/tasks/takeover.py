@@ -34,6 +34,7 @@ class CopyTakeovers:
         reader = self._store.open_task(job.task)
         if reader.facts.summaries or reader.effective.generation or reader.live_task.has_run_ended(job.run):
             return
+
         newest = name_run(TAKEOVER, reader, "", published=call.request.runs)
         run = f"{newest.rpartition('-')[0]}-{job.run.rpartition('-')[2]}"  # a client that waits knows the last part
         commands: list[Command] = [AbandonRun(job.run), StartRun(run)]

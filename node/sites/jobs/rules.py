@@ -1,6 +1,6 @@
 """What the receiver does to everything that a site sends: it refuses what the task forbids, and adds `_site`."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -109,10 +109,17 @@ class SiteRules:
         modes = self._registry.get_sink_traits(table).modes
         if run.mode not in {*modes, "append"} or (not run.stream and table.get("mode", run.mode) != run.mode):
             raise _build_refusal(f"the sink mode {run.mode!r}")
+        self._check_key(run, modes)
 
-        # The key of an upsert is that of the sink for the whole task, and that of its rule in [streams] for a stream.
+    def _check_key(self, run: SiteRun, modes: Collection[str]) -> None:
+        """Check the key of an upsert: against the sink's, or for one of several streams against its `[streams]` rule.
+
+        `modes`: the write modes of the sink.
+        """
+        table = self._spec.sink[0]
         if not run.stream and run.mode == "upsert" and not _matches_key(table.get("key"), run.key):
             raise _build_refusal(f"the key {', '.join(run.key)}")
+
         rule = streams.merge_stream_rules(self._spec, run.stream)
         if run.stream and run.mode == "upsert" and not run.changes:
             mode = rule.mode if rule.mode in modes else table.get("mode") or run.mode

@@ -63,11 +63,16 @@ class DeliveryRoutes:
         await self._directory.find_assigned_task(site, task)
         data = await read_body(request.clone(client_max_size=MAX_SESSION_BYTES))
         await self._directory.limit_bytes(site, len(data))
+
         site = self._directory.authenticate_site(request)  # it may have been revoked or relabelled meanwhile
         assigned = await self._directory.find_assigned_task(site, task)
         session = session or await self._open_session(site.name, assigned)
         call = ExchangeSession(session, data, wait, site.name, number, task)
-        output = await (self._exchange_data(call) if gather else self._host.rpc.call_local(call))
+        if gather:
+            output = await self._exchange_data(call)
+        else:
+            output = await self._host.rpc.call_local(call)
+
         if output.code == "malformed":
             self._barred_until[site.name] = time.monotonic() + PENALTY_SECONDS
         reply = DeliveryReply(session, seal_error(output, self._host))
@@ -84,6 +89,7 @@ class DeliveryRoutes:
         return await self._host.rpc.call_local(OpenSession(job, task.roots, task.origin, site))
 
     async def _exchange_data(self, call: ExchangeSession) -> SessionOutput:
+        """Pass a request to its session. If it waits, collect further answers for up to GATHER_SECONDS."""
         output = await self._host.rpc.call_local(call)
         began = time.monotonic()
         while call.wait and 0 < len(output.data) < MAX_SESSION_BYTES and not output.has_ended:

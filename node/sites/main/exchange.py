@@ -168,7 +168,7 @@ class SiteExchange:
             raise build_limit_error(site, "reports too often", wait)
 
         body = _decode_body(await read_body(request), SyncRequest)
-        site, _ = self._directory.identify_instance(request)  # the record may have changed while the body was read
+        site, _ = self._directory.identify_instance(request)  # it may have been revoked while the body was read
         if instance != site.instance:
             site = await self._register_instance(site, instance, body, request)
 

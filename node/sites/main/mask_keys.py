@@ -17,7 +17,7 @@ class MaskKeyComparison:
         """Task -> secret -> the hash of a value -> the sites that have it."""
 
     def add_site(self, entry: SiteTaskEntry, site: str, mask_keys: Mapping[str, str]) -> None:
-        """Only the secrets that the task names count, so a site cannot put its own text into a warning."""
+        """Note the keys of a site. Only secrets that the task names count, so a site cannot put text into a warning."""
         for secret in entry.mask_secrets:
             if secret in mask_keys:
                 self._groups[entry.id][secret].setdefault(mask_keys[secret], []).append(site)

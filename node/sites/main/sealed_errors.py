@@ -46,6 +46,7 @@ def unseal_errors(report: TaskReport, host: ServiceHost, *, is_mirror: bool) -> 
     backlog = report.backlog
     if text := _decrypt_error(backlog.sealed_error, host):
         backlog.error = backlog.error.replace(PLACEHOLDER, text, 1)
+
     count = len(report.stopped) + len(backlog.stopped)
     sequel = _MIRROR_SEQUEL if is_mirror else _HISTORY_SEQUEL
     for table, sealed in itertools.islice(backlog.stopped.items(), MAX_WARNINGS):
@@ -54,6 +55,7 @@ def unseal_errors(report: TaskReport, host: ServiceHost, *, is_mirror: bool) -> 
     if count > MAX_WARNINGS:
         more = f"{count - MAX_WARNINGS + 1:,} more tables are stopped; `collect show` at the site lists them"
         report.stopped[MAX_WARNINGS - 1 :] = [more]
+
     backlog.sealed_error = ""
     backlog.stopped = {}
 

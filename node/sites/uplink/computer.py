@@ -35,7 +35,7 @@ class ComputerMarks(msgspec.Struct, frozen=True):
         return bool(self.inode and other.inode) and self.inode != other.inode
 
     def is_same_computer(self, other: "ComputerMarks") -> bool:
-        """A network card may be added or removed, as long as one stays."""
+        """Check whether the marks are those of the same computer. Network cards may change as long as one stays."""
         has_other_cards = self.addresses and other.addresses and self.addresses.isdisjoint(other.addresses)
         is_other_container = self.is_copy_of(other) and (self.host, self.volume) != (other.host, other.volume)
         is_same_place = (self.path, self.machine_id) == (other.path, other.machine_id)

@@ -754,7 +754,7 @@ def _add_remedy(
     accept = f" To deliver the buffer and accept a gap or duplicates, run `{command} --accept-sink`"
     if failure.code == "sink-foreign" and assigned and _has_mask_keys(assigned[0]):
         accept += f". {recovery.UNKNOWN_MASK_KEY}"
-    remedies = refresh + accept if replayable else accept
+    remedies = f"{refresh}{accept}" if replayable else accept
     return DeliveryFailed(f"{failure}.{remedies}", failure.code, blocked=True, sealed=failure.sealed)
 
 

@@ -42,7 +42,9 @@ class LocalTask(msgspec.Struct, kw_only=True):
 
 
 class SiteState(msgspec.Struct, kw_only=True):
-    """- `name`, `authority`, `token_urls`: from the token. `urls`: what the main mesh has named since.
+    """What a site knows about the main mesh and its assignments.
+
+    - `name`, `authority`, `token_urls`: from the token. `urls`: what the main mesh has named since.
     - `tokens`: the hashes of the tokens that were used, which may stay on the command line.
     - `instances`: the last instance that the main mesh has accepted, and those that were started since.
     - `halted`: why the main mesh refuses this site. It collects nothing meanwhile.

@@ -92,11 +92,14 @@ class AssignedTasks:
             checked = self._check_assignments(assignments)
             refusals = {task: result for task, result in checked.items() if isinstance(result, str)}
             self._announce()
+
             for task, assignment in assignments.items():
                 try:
                     await self._apply_assignment(assignment, checked[task])
                 except Refused as refused:
                     refusals[task] = str(refused)
+
+            # A spec that has run here and is refused now means that the setup of the site has changed.
             for task in refusals.keys() & self._state.tasks.keys():
                 if isinstance(checked[task], str) and assignments[task].spec == self._state.tasks[task].applied.spec:
                     refusals[task] = f"{_WITHDRAWN}: {refusals[task]}"
@@ -188,6 +191,7 @@ class AssignedTasks:
             known.pop(task, None)
 
     async def _apply_assignment(self, assignment: Assignment, checked: CheckedSpec | str) -> None:
+        """Pause, create or update the local task. `checked`: its spec, or why the site refuses it."""
         local = self._state.tasks.get(assignment.task)
         exists = local is not None and local.id in self.tasks
         if isinstance(checked, str) or assignment.paused or self._state.halted:
@@ -222,11 +226,14 @@ class AssignedTasks:
         digest = _hash_definition(assignment)
         if digest == _hash_definition(applied) and assignment.generation == applied.generation:
             return
+
         if assignment.generation == applied.generation:
             await self._change_task(local, "replace", secrets.token_hex(8), spec=checked.data)
         else:
             await self._change_task(local, "restart", f"{assignment.generation}/{digest}", spec=checked.data)
             applied = replace(applied, stream_refreshes=assignment.stream_refreshes, runs=assignment.runs)
+
+        # The counters of commands keep their applied values, so that `_apply_commands` still sees the new ones.
         self._note_applied(
             local,
             assignment,
@@ -255,10 +262,13 @@ class AssignedTasks:
             await self._change_task(local, "pause", secrets.token_hex(8))
 
     async def _apply_commands(self, local: LocalTask, assignment: Assignment) -> None:
+        """Carry out each command whose counter in the assignment has risen, and note the new counters."""
         for stream, number in assignment.stream_refreshes.items():
-            if number != (known := local.applied.stream_refreshes).get(stream):
+            known = local.applied.stream_refreshes
+            if number != known.get(stream):
                 await self._run_command(local, "restart", f"{stream}/{number}", streams=[stream])
                 self._note_applied(local, local.applied, stream_refreshes=known | {stream: number})
+
         is_following = self.find_source(local.id).captures_changes and self.tasks[local.id].state == "running"
         commands: dict[str, tuple[str, dict[str, Any]]] = {
             "retries": ("retry", {}),
@@ -267,10 +277,14 @@ class AssignedTasks:
             "replays": ("retry", {"dead_letters": True}),
         }
         for counter, (action, options) in commands.items():
-            if (number := getattr(assignment, counter)) != getattr(local.applied, counter):
-                if number > getattr(local.applied, counter) and not (counter == "runs" and is_following):
-                    await self._run_command(local, action, f"{counter}/{number}", **options)
-                self._note_applied(local, local.applied, **{counter: number})
+            number = getattr(assignment, counter)
+            applied = getattr(local.applied, counter)
+            if number == applied:
+                continue
+            is_needless = counter == "runs" and is_following  # a change stream that is running needs no other run
+            if number > applied and not is_needless:  # a counter falls if the main mesh was restored
+                await self._run_command(local, action, f"{counter}/{number}", **options)
+            self._note_applied(local, local.applied, **{counter: number})
 
     async def _run_command(self, local: LocalTask, action: str, key: str, **options: Any) -> None:
         """Carry out a command, or note why it can never be carried out."""
@@ -318,9 +332,11 @@ class AssignedTasks:
             report.warnings[:0] = self._rewinds.get(local.id, ())
             if local.has_new_alert or local.alert_until > time.time():
                 report.warnings.insert(0, _ALERTED)
-            report.warnings += filter(None, [local.notice])
+            if local.notice:
+                report.warnings.append(local.notice)
             if assignment.paused and local.paused:  # also a task that has ended
                 report.state = "paused"
+
         if refusal := self.refusals.get(assignment.task):
             report.state = "refused"
             report.code = "refused"
