@@ -18,7 +18,7 @@ from plugins.sql.writing.state import COUNTS, TABLES
 
 @dataclasses.dataclass(eq=False)
 class TableEditor(SinkPart):
-    """Call its methods outside of transactions."""
+    """Applies the alterations of a source to its mirror. Call its methods outside of transactions."""
 
     ownership: TableOwnership
 
@@ -31,6 +31,7 @@ class TableEditor(SinkPart):
         remaining = columns.keys() - set(map(fold_case, alteration.dropped))
         new = [*alteration.renamed.values(), *alteration.filled]
         self.schemas.check_column_names(name, [field.name for field in alteration.schema.fields])
+
         if not await self.ownership.is_own_table(name):
             reason = "the task has not created its copy"
         elif self.schemas.scope or await self.ownership.is_table_shared(name):
@@ -84,7 +85,7 @@ class TableEditor(SinkPart):
         )
 
     async def _rename_table(self, name: str, new_name: str) -> None:
-        """The claims and the counts move with the table."""
+        """Rename a table, and move its claims and its counts with it."""
         db = self.db
         schemas = self.schemas
         schemas.check_column_names(new_name, ())
@@ -93,6 +94,7 @@ class TableEditor(SinkPart):
             raise Permanent("it is in another schema now", code="table-taken")
         if await schemas.describe_table(new_name) or await self.state.find_other_writer(new_name):
             raise Permanent(f"the sink has a table {new_name} already", code="table-taken")
+
         try:
             async with db.transaction():
                 await db.editor.rename_table(schemas.schema, name, new_name)
@@ -104,11 +106,12 @@ class TableEditor(SinkPart):
                 await self._move_filled_claim(name, new_name)
         finally:
             schemas.forget_table(name)
+
         await self.ownership.reload_claims()
         schemas.context.report_schema_change(f"table {name} was renamed to {new_name}, as in the source")
 
     async def _move_filled_claim(self, name: str, new_name: str) -> None:
-        """This claim names the table a second time."""
+        """Update the claim `FILLED`, whose field names the table a second time."""
         where = " AND ".join(f"{field} = {PLACEHOLDER}" for field in ("task", "name", "claim", "field"))
         old, new = map(self.db.fold_case, (name, new_name))
         update = f"UPDATE {self.state.quoted_claims} SET field = {PLACEHOLDER} WHERE {where}"

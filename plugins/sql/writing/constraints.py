@@ -75,14 +75,21 @@ async def plan_staging_check(
     table = await schemas.describe_table(name)
     rules = await schemas.read_write_rules(name)
     assert table is not None
+
     keys = await schemas.find_foreign_keys(name, incoming=False)
-    checkable = [
-        key for key in keys if key.parent != key.child and not key.is_partial and not await is_filled(key.parent)
-    ]
-    indexes = [index.columns for index in table.indexes if index.unique and all(index.columns)]
-    unique = [names for names in dict.fromkeys([table.key, *indexes]) if appends and names and set(names) <= columns]
-    trial = appends and (rules.has_triggers or rules.unique_indexes > len(indexes) + table.has_rowid_key)
-    trial = trial and checkable == keys
+    to_other_tables = [key for key in keys if key.parent != key.child and not key.is_partial]
+    checkable = [key for key in to_other_tables if not await is_filled(key.parent)]
+
+    # Only an append can collide with existing rows.
+    unique = []
+    trial = False
+    if appends:
+        indexes = [index.columns for index in table.indexes if index.unique and all(index.columns)]
+        unique = [names for names in dict.fromkeys([table.key, *indexes]) if names and set(names) <= columns]
+        has_unknown_index = rules.unique_indexes > len(indexes) + table.has_rowid_key
+        # A trial insert would also test the foreign keys that cannot hold yet.
+        trial = (rules.has_triggers or has_unknown_index) and checkable == keys
+
     checkable = [key for key in checkable if set(key.columns) <= columns]
     if not (checkable or unique or trial):
         return None
@@ -172,6 +179,7 @@ async def delete_together(db: Database, deletions: Sequence[Deletion]) -> None:
             'or change the referring rows and retry, or use mode upsert with on_delete = "soft_delete"',
             code="refused",
         )
+
     if deletions:
         async with db.writer.suspend_foreign_keys() if len(deletions) > 1 else contextlib.nullcontext():
             await db.writer.delete_where({deletion.table: deletion.where for deletion in deletions})

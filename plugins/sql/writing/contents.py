@@ -22,8 +22,10 @@ async def inspect_tables(
 ) -> dict[str, InspectedTable]:
     """Do what `SqlSink.read_content` does, for the tables that are missing, empty, or as the task has left them."""
     schema = context.options.schema
-    if (path := context.options.parsed_url.path) and not context.roots.resolve(path).exists():
+    path = context.options.parsed_url.path
+    if path and not context.roots.resolve(path).exists():
         return dict.fromkeys(names, InspectedTable(SinkContent()))
+
     async with await connect_sink_reader(context, allow_hidden_rows=True) as db, db.transaction(read_only=True):
         place = await locate_state(db, schema)
         if await place.has_table(db, CLAIMS_TABLE):
@@ -31,6 +33,7 @@ async def inspect_tables(
             states = {name: state for (_, name), state in stored.items() if not state.is_shared(name)}
         else:
             states = {name: StoredTarget() for name in names}
+
         existing = await db.catalog.describe_tables(schema, list(states))
         contents = {name: SinkContent(history=states[name].history) for name in states.keys() - existing.keys()}
         plain = [name for name, table in existing.items() if not (table.inherited or table.user_rows)]
@@ -38,13 +41,15 @@ async def inspect_tables(
         for name, rows in (await count_rows(db, schema, plain)).items():
             columns = _list_own_columns(db, name, existing[name], states[name])
             content = SinkContent(history=states[name].history, has_records=rows > 0)
-            if rows and not (columns and rows == states[name].min_rows):
+            is_as_published = columns and rows == states[name].min_rows
+            if rows and not is_as_published:
                 continue
             if needs_fingerprint(content):
                 if rows == MAX_VERIFIED_ROWS or not columns:  # many large tables could exceed the timeout
                     continue
                 wanted[name] = columns
             contents[name] = content
+
         digests = await db.reader.digest_tables(schema, wanted)
     return {name: InspectedTable(content, digests.get(name, "")) for name, content in contents.items()}
 

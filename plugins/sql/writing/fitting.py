@@ -61,8 +61,20 @@ def decode_batch(batch: Batch) -> Batch:
     return replace(batch, records=batch.records.decode_records()) if isinstance(batch.records, EncodedRows) else batch
 
 
+def _build_schema(fields: Sequence[Field], *, keeps_not_null: bool) -> Schema:
+    if keeps_not_null:
+        return Schema(tuple(fields))
+    return Schema(tuple(replace(field, nullable=True) for field in fields))
+
+
+def _read_fraction_digits(declaration: str) -> int:
+    """Return the digits of a second that a type such as `timestamp(3)` has; 6 if it names none."""
+    match = re.search(r"\((\d)\)", declaration)
+    return int(match[1]) if match else 6
+
+
 class TablePlan(msgspec.Struct, frozen=True, kw_only=True):
-    """How the `table` that a run fills for the user's table `name` is to be.
+    """The required form of the `table` that a run fills for the user's table `name`.
 
     Attributes:
         key: The primary key of a new table.
@@ -97,6 +109,12 @@ class FittedBatch(msgspec.Struct):
     table: "pa.Table | None" = None
     changed: Counter[tuple[str, str]] = msgspec.field(default_factory=Counter)
 
+    def list_fields(self, schema: Schema) -> list[str]:
+        """List the fields that have values. `schema`: that of the batch."""
+        if self.passes_through:
+            return list(schema.index_fields())
+        return list(self.values) if self.table is None else self.table.column_names
+
 
 @dataclasses.dataclass(eq=False)
 class TableFitter(SinkPart):
@@ -107,7 +125,8 @@ class TableFitter(SinkPart):
     def __post_init__(self) -> None:
         self._context = self.schemas.context
         self._overrides = {name: parse_type(word) for name, word in self._context.options.types.items()}
-        self._overrides |= {self.schemas.scope.column: get_scope_type(self.schemas.scope)} if self.schemas.scope else {}
+        if self.schemas.scope:
+            self._overrides[self.schemas.scope.column] = get_scope_type(self.schemas.scope)
         self._compact = False
         """The database has refused a table because its rows were too wide."""
 
@@ -119,10 +138,10 @@ class TableFitter(SinkPart):
         """
         declared = batch.schema
         fields = [await self.schemas.resolve_field(field) for field in declared.fields]
+
+        # Each round fits the batch to the table as it is, and changes the table. The last finds nothing to change.
         for attempts_left in reversed(range(MAX_ALTER_ATTEMPTS)):
             table = await self.schemas.track_table(plan.table)
-            notices = list[str]()
-            fitted = FittedBatch()
             if table is None:
                 self.schemas.assume_missing(plan.table)
             stored = await self._list_stored_fields(plan, table)
@@ -130,31 +149,42 @@ class TableFitter(SinkPart):
             if self.schemas.scope:
                 fields = await self._restrict_scope_fields(plan, table, fields)
             # An append creates no NOT NULL. It keeps that of a table, as when it replays the dead letters of a replace.
-            is_strict = plan.constrained or stored
-            batch = replace(batch, schema=Schema(tuple(f if is_strict else replace(f, nullable=True) for f in fields)))
+            batch = replace(batch, schema=_build_schema(fields, keeps_not_null=plan.constrained or bool(stored)))
+
+            notices = list[str]()
+            fitted = FittedBatch()
             evolution = await self._create_evolution(plan, batch, stored, fitted, notices, partial=partial)
             checks = self._build_value_checks(stored, batch.schema)
-            fitted.passes_through = columnar and not checks and self._can_pass_through(evolution, batch, declared)
+            may_stay_columnar = columnar and not checks
+            fitted.passes_through = may_stay_columnar and self._can_pass_through(evolution, batch, declared)
             if not fitted.passes_through:
-                self._convert_values(evolution, decode_batch(batch), fitted, columnar=columnar and not checks)
+                self._convert_values(evolution, decode_batch(batch), fitted, columnar=may_stay_columnar)
+
             columns = await self._list_changes(plan, table, evolution.schema.fields, batch.schema, partial=partial)
             columns = [await self._avoid_rounding(plan, column, notices) for column in columns]
-            lacks_index = table and plan.unique and self.schemas.build_unique_index(plan.table, table, plan.key)
-            if not (columns or lacks_index):
+            if not (columns or self._lacks_unique_index(plan, table)):
                 self._refuse_coerced_values(batch, fitted.values, checks)
                 self._count_dropped_members(stored, declared, fitted)
                 return fitted
+
             if await self._try_change(plan, table, columns, may_fail=bool(attempts_left)):
                 if self.schemas.scope and table is None:
                     await self.schemas.index_scopes(plan.table)
-                has_several_tables = STREAM_PLACEHOLDER in self._context.options.table
-                for notice in notices:
-                    self._context.report_schema_change(f"table {plan.name}: {notice}" if has_several_tables else notice)
+                self._report_changes(plan.name, notices)
+
         if self.schemas.scope:
             raise Retryable(
                 f"table {plan.name}: other {self.schemas.scope.noun}s are changing its columns", code="conflict"
             )
         raise Permanent(f"table {plan.name}: cannot be made to hold the rows", code="column")
+
+    def _lacks_unique_index(self, plan: TablePlan, table: TableSchema | None) -> bool:
+        return bool(table and plan.unique and self.schemas.build_unique_index(plan.table, table, plan.key))
+
+    def _report_changes(self, name: str, notices: Sequence[str]) -> None:
+        has_several_tables = STREAM_PLACEHOLDER in self._context.options.table
+        for notice in notices:
+            self._context.report_schema_change(f"table {name}: {notice}" if has_several_tables else notice)
 
     async def _declare_json_texts(
         self, plan: TablePlan, stored: Sequence[Field], declared: Schema, fields: Sequence[Field]
@@ -162,12 +192,16 @@ class TableFitter(SinkPart):
         """Let the user's JSON columns parse the text columns of SQLite, whose types count as inferred."""
         fold = self.db.fold_case
         texts = {fold(field.name) for field in declared.fields if field.native and holds_plain_text(field)}
-        if parsed := texts & {fold(column.name) for column in stored if column.type.kind == "json"}:
+        parsed = texts & {fold(column.name) for column in stored if column.type.kind == "json"}
+        if parsed:
             parsed &= await self.ownership.find_fixed_columns(plan.name)
         return [replace(field, inferred=False) if fold(field.name) in parsed else field for field in fields]
 
     def _can_pass_through(self, evolution: SchemaEvolution, batch: Batch, declared: Schema) -> bool:
-        """`declared`: the schema as the source has it, with the types that this database lacks."""
+        """Check whether a batch has `EncodedRows` that the table takes as they are.
+
+        `declared`: the schema as the source has it, with the types that this database lacks.
+        """
         if not isinstance(batch.records, EncodedRows) or batch.records.encoding != self.db.row_encoding:
             return False
         columns = evolution.match_columns(batch.schema)
@@ -186,7 +220,10 @@ class TableFitter(SinkPart):
         """Count the JSON texts of a source that repeat a key, if their column keeps only its last value."""
         fold = self.db.fold_case
         binary = {fold(column.name) for column in stored if self.db.writer.is_binary_json(column)}
-        for field in declared.fields if binary else ():
+        if not binary:
+            return
+
+        for field in declared.fields:
             has_texts = field.native or field.null_texts or not field.inferred
             if fold(field.name) not in binary or not has_texts:
                 continue
@@ -205,13 +242,14 @@ class TableFitter(SinkPart):
         """
         db = self.db
         known = index_columns(self.db, table)
-        restricted = []
-        if table and plan.unique and self.schemas.build_unique_index(plan.table, table, plan.key):
+        if table and self._lacks_unique_index(plan, table):
             own = self.schemas.own_rows
             others = f"SELECT 1 FROM {self.schemas.quote_table(plan.table)} WHERE NOT ({own.text}) LIMIT 1"  # noqa: S608
             is_used = self.schemas.list_unique_keys(table) or await db.fetch_rows(others, *own.values)
             if is_used and await self.schemas.is_table_current(plan.table):
                 raise build_scope_key_error(plan.name, plan.key, self.schemas.scope.noun)
+
+        restricted = []
         for field in fields:
             old = known.get(db.fold_case(field.name))
             native = field.native
@@ -221,26 +259,30 @@ class TableFitter(SinkPart):
         return restricted
 
     def _build_value_checks(self, stored: Sequence[Field], declared: Schema) -> _Checks:
-        """A column needs no check if the source declares its field in the same way."""
+        """Build the checks for the columns that may change values. None is needed if the source has the same type."""
         fold = self.db.fold_case
         sources = {fold(field.name): field.native for field in declared.fields}
-        return {
-            fold(column.name): (column.native[1], check)
-            for column in stored
-            if column.native
-            and column.native != sources.get(fold(column.name))
-            and (check := self.db.writer.build_value_check(column))
-        }
+        checks: _Checks = {}
+        for column in stored:
+            if not column.native or column.native == sources.get(fold(column.name)):
+                continue
+            if check := self.db.writer.build_value_check(column):
+                checks[fold(column.name)] = (column.native[1], check)
+        return checks
 
     def _refuse_coerced_values(self, batch: Batch, columns: ColumnValues, checks: _Checks) -> None:
         """Raise RecordsRefused for the values that the database would round, pad or cut off."""
+        if not checks:
+            return
+
         reasons: dict[int, str] = {}
-        for name, values in columns.items() if checks else ():
+        for name, values in columns.items():
             declaration, is_kept = checks.get(self.db.fold_case(name), ("", None))
             for index, value in enumerate(values):
                 if is_kept and value is not None and not is_kept(value):
                     shown = f"{name}: {to_json_value(value)!r:.100}"
                     reasons[index] = f"{shown} would be changed by its column, {declaration:.100}; change the column"
+
         if reasons:
             raise RecordsRefused(
                 [RecordError(batch.records[index], reasons[index], code="type") for index in sorted(reasons)]
@@ -251,6 +293,7 @@ class TableFitter(SinkPart):
         fields = batch.schema.fields
         if cast is None or any(self.db.writer.is_verbatim(evolution.get_column(field.name), field) for field in fields):
             return {}
+
         values = transpose_records(Columns(cast))
         for name, column in values.items():
             kind = evolution.get_column(name).type.kind
@@ -263,12 +306,13 @@ class TableFitter(SinkPart):
         """Return the columns that records fill. A missing staging table will have those of the user's table."""
         inherited = table is None and plan.inherits
         source = await self.schemas.describe_table(plan.name) if inherited else table
-        fields = [column.field for column in source.columns.values()] if source else []
-        return [
-            replace(field, nullable=field.nullable or (inherited and not plan.standalone))
-            for field in fields
-            if not field.name.startswith(INTERNAL_PREFIX)
-        ]
+        if not source:
+            return []
+
+        fields = [column.field for column in source.columns.values() if not column.name.startswith(INTERNAL_PREFIX)]
+        if inherited and not plan.standalone:
+            return [replace(field, nullable=True) for field in fields]
+        return fields
 
     async def _create_evolution(
         self,
@@ -322,36 +366,41 @@ class TableFitter(SinkPart):
         sources = declared.index_fields()
         if table is None:
             return self._list_new_columns(plan, needed, partial=partial)
+
         fixed = await self.ownership.find_fixed_columns(plan.name)
+        wanted = {db.fold_case(column.name): column for column in (*self._list_extra(plan), *needed)}
         changes = []
-        for column in {db.fold_case(column.name): column for column in (*self._list_extra(plan), *needed)}.values():
-            old = known.get(db.fold_case(column.name))
+        for folded, column in wanted.items():
+            old = known.get(folded)
             if old is None:
-                changes += [column] if column.native else []
-            elif db.fold_case(column.name) not in fixed and not column.name.startswith(INTERNAL_PREFIX):
+                if column.native:  # otherwise the field has had no value yet
+                    changes.append(column)
+            elif folded not in fixed and not column.name.startswith(INTERNAL_PREFIX):
                 is_key = column.name in plan.key or column.name in table.primary_key
                 new = replace(column, nullable=old.nullable if partial or is_key else column.nullable)
                 new = self._follow_declaration(new, sources.get(column.name), is_key=is_key)
-                changes += (
-                    [new] if (new.type, new.native, new.nullable) != (old.value_type, old.native, old.nullable) else []
-                )
+                if (new.type, new.native, new.nullable) != (old.value_type, old.native, old.nullable):
+                    changes.append(new)
         return changes
 
     def _list_extra(self, plan: TablePlan) -> list[Field]:
         return [self._choose_column(field, ()) for field in plan.extra]
 
     def _list_new_columns(self, plan: TablePlan, needed: Sequence[Field], *, partial: bool) -> list[Field]:
-        """A field without a value gets no column yet, unless it is part of the key or no field has a value."""
-        untyped = plan.key if any(column.native for column in needed) else [column.name for column in needed]
+        """Return the columns of a new table.
+
+        A field without a value gets no column yet, unless it is part of the key or no field has a value.
+        """
+        required = plan.key if any(column.native for column in needed) else [column.name for column in needed]
         key = [Field(name, types.TEXT) for name in plan.key]
-        columns = [
-            replace(
-                column if column.native else self._choose_column(replace(column, type=types.TEXT), key),
-                nullable=(column.nullable or partial) and not (plan.constrained and column.name in plan.key),
-            )
-            for column in needed
-            if column.native or column.name in untyped
-        ]
+        columns = []
+        for column in needed:
+            if not column.native and column.name not in required:
+                continue
+            typed = column if column.native else self._choose_column(replace(column, type=types.TEXT), key)
+            is_primary_key = plan.constrained and column.name in plan.key
+            columns.append(replace(typed, nullable=(column.nullable or partial) and not is_primary_key))
+
         names = {column.name for column in columns}
         return columns + [column for column in self._list_extra(plan) if column.name not in names]
 
@@ -362,25 +411,30 @@ class TableFitter(SinkPart):
         wanted = self.db.editor.choose_column(source)
         old = column.native[1]
         new = wanted.native[1] if wanted.native else old
-        if old.startswith(("enum(", "set(")) and old.rpartition(")")[0] != new.rpartition(")")[0]:
-            grows = new.startswith(old.rpartition(")")[0] + ",")
-            return replace(
-                column, native=(wanted if grows else self.db.editor.choose_column(Field("", types.TEXT))).native
-            )
+
+        # An ENUM or a SET whose members differ follows the source if they were only appended. Else it becomes text.
+        old_members = old.rpartition(")")[0]
+        if old.startswith(("enum(", "set(")) and old_members != new.rpartition(")")[0]:
+            grows = new.startswith(old_members + ",")
+            chosen = wanted if grows else self.db.editor.choose_column(Field("", types.TEXT))
+            return replace(column, native=chosen.native)
+
         if column.type.kind in ("text", "binary", "interval") and wanted.native == source.native and not is_key:
             return self._loosen_declaration(column, old, new)
-        digits = [int(match[1]) if (match := re.search(r"\((\d)\)", text)) else 6 for text in (old, new)]
-        is_finer = column.type.kind in types.TIMED_KINDS and wanted.type == column.type and digits[1] > digits[0]
-        return replace(column, native=wanted.native) if is_finer and column.type.unit != "s" else column
+
+        is_same_time_type = column.type.kind in types.TIMED_KINDS and wanted.type == column.type
+        if is_same_time_type and _read_fraction_digits(new) > _read_fraction_digits(old) and column.type.unit != "s":
+            return replace(column, native=wanted.native)
+        return column
 
     def _loosen_declaration(self, column: Field, old: str, new: str) -> Field:
-        """Give up a declaration such as `cidr` or `varbinary(4)` once the source has, for one that holds any value."""
-        (old_name, _, old_collation) = old.partition(" COLLATE ")
-        (new_name, _, collation) = new.partition(" COLLATE ")
+        """Replace a declaration such as `cidr` or `varbinary(4)` by a general one if the source no longer has it."""
+        old_name, _, old_collation = old.partition(" COLLATE ")
+        new_name, _, new_collation = new.partition(" COLLATE ")
         system, general = self.db.editor.choose_column(Field("", column.type)).native or ("", old_name)
         name = old_name if old_name == new_name else general
-        gains_characters = collation.startswith("utf8mb4") and not old_collation.startswith("utf8mb4")
-        collation = collation if old_collation and gains_characters else old_collation
+        gains_characters = new_collation.startswith("utf8mb4") and not old_collation.startswith("utf8mb4")
+        collation = new_collation if old_collation and gains_characters else old_collation
         return replace(column, native=(system, f"{name} COLLATE {collation}" if collation else name))
 
     async def _avoid_rounding(self, plan: TablePlan, column: Field, notices: list[str]) -> Field:
@@ -403,12 +457,14 @@ class TableFitter(SinkPart):
         key = plan.key if plan.unique or (table is None and not plan.defers_key) else ()
         if self.schemas.may_alter:
             await self.ownership.claim_types(plan.name, columns)
+
         try:
             return await self.schemas.change_table(plan.table, table, columns, key)
         except CollectError as error:
-            is_final = (
-                error.code != "conflict" if isinstance(error, Retryable) else error.code in ("column", "schema-changed")
-            )
+            if isinstance(error, Retryable):
+                is_final = error.code != "conflict"
+            else:
+                is_final = error.code in ("column", "schema-changed")
             if is_final or not may_fail:
                 raise
             self._compact |= error.code == "value" or "too big" in str(error)

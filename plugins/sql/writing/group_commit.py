@@ -19,7 +19,7 @@ import contextlib
 import dataclasses
 import enum
 from collections import Counter
-from collections.abc import Collection, Hashable, Iterable, Sequence
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -57,42 +57,67 @@ class WriteKind(enum.Enum):
 
 
 def decide_write(commit: RunCommit, state: StoredTarget, columns: Collection[str], rows: int) -> WriteKind | None:
-    """Return None to decline a run. `columns`, `rows`: those that its table has now."""
+    """Decide what a group does with a run, or return None to decline it. `columns`, `rows`: those of its table now."""
     run = commit.run
     _, name = _get_target(commit)
     publication = decide_publication(run, state.published)
-    is_next = publication in (Publication.APPEND, Publication.REPLACE) and state.history.run != run.run
-    is_taken = state.has_other_writer and run.replaces and not run.key
-    if not is_next or is_taken or not _continues_deletes(commit, state):
+    if not _may_store(commit, state, publication, columns, rows):
         return None
-    if commit.plugin.options.replace_by:  # its partitions are found by a join with the staging table
-        return None
-    if (scope := commit.plugin.scope) and not (columns and (name, TableClaim.SCOPED) in state.claims):
-        return None
-    if not commit.accepts_history(state.history, rows < (state.min_rows or 0)):
-        return None
+
     if _is_joining(commit, state):
         return WriteKind.JOIN if columns else None
     if state.has_other_writer and not rows:  # they may have lost their rows
         return None
+
     starts_over = state.published is not None and state.history.generation != run.generation
     if publication is Publication.APPEND or (run.key and not starts_over):
         return WriteKind.ADD
+
+    may_delete_rows = _owns_content(commit, state, columns) or not rows
+    return WriteKind.REPLACE if may_delete_rows and not state.is_shared(name) else None
+
+
+def _may_store(
+    commit: RunCommit, state: StoredTarget, publication: Publication, columns: Collection[str], rows: int
+) -> bool:
+    """Check the conditions that hold for every `WriteKind`."""
+    run = commit.run
+    _, name = _get_target(commit)
+    is_next = publication in (Publication.APPEND, Publication.REPLACE) and state.history.run != run.run
+    is_taken = state.has_other_writer and run.replaces and not run.key
+    if not is_next or is_taken or not _continues_deletes(commit, state):
+        return False
+    if commit.plugin.options.replace_by:  # its partitions are found by a join with the staging table
+        return False
+
+    is_open_to_scopes = columns and (name, TableClaim.SCOPED) in state.claims
+    if commit.plugin.scope and not is_open_to_scopes:
+        return False
+
+    has_lost_rows = rows < (state.min_rows or 0)
+    return commit.accepts_history(state.history, has_lost_rows)
+
+
+def _owns_content(commit: RunCommit, state: StoredTarget, columns: Collection[str]) -> bool:
+    """Check that the task has published into the table, and writes all its columns except those of other scopes."""
+    _, name = _get_target(commit)
     is_published = state.published is not None and (name, TableClaim.PUBLISHED) in state.claims
-    shared = state.claims.get((name, TableClaim.CREATED), set()) if scope else set()
-    is_own = is_published and set(columns) - shared <= state.claims.get((name, TableClaim.WROTE), set())
-    return WriteKind.REPLACE if (is_own or not rows) and not state.is_shared(name) else None
+    shared = state.claims.get((name, TableClaim.CREATED), set()) if commit.plugin.scope else set()
+    return is_published and set(columns) - shared <= state.claims.get((name, TableClaim.WROTE), set())
 
 
 def _continues_deletes(commit: RunCommit, state: StoredTarget) -> bool:
     """Check that `on_delete` is as in the last run. A run that begins or ends it has more to do; see `SqlPublisher`."""
     _, name = _get_target(commit)
     swept = state.claims.get((name, TableClaim.SWEPT), set())
-    if (on_delete := _get_on_delete(commit)) == "keep":
+    on_delete = _get_on_delete(commit)
+    if on_delete == "keep":
         return not swept
+
     tracks_keys = not commit.run.key or bool(commit.plugin.scope) or (name, TableClaim.TRACKS) in state.claims
     is_continued = tracks_keys and state.published is not None and state.history.generation == commit.run.generation
-    return is_continued and not state.has_other_writer and (swept == {on_delete} or not (swept or commit.run.replaces))
+    needs_no_sweep = not (swept or commit.run.replaces)
+    return is_continued and not state.has_other_writer and (swept == {on_delete} or needs_no_sweep)
 
 
 def _get_on_delete(commit: RunCommit) -> OnDelete:
@@ -100,6 +125,7 @@ def _get_on_delete(commit: RunCommit) -> OnDelete:
 
 
 def _is_joining(commit: RunCommit, state: StoredTarget) -> bool:
+    """Check whether this is a task's first run, a full one without a cursor, into a table that other tasks fill."""
     is_new = not (state.history.identity or state.published or state.claims or commit.run.bookmark)
     return is_new and state.has_other_writer and commit.run.replaces and commit.to.max_cursor is None
 
@@ -152,9 +178,11 @@ class _KnownTable(SchemaManager):
         columns = await self.describe_columns(keyed_table)
         wanted = {field: columns[field].value_type for field in map(self._db.fold_case, key)}
         stored = await self.describe_columns(name)
-        if not stored.pop(extra, None) or any(
-            field not in stored or (self._db.typed and stored[field].value_type != wanted[field]) for field in wanted
-        ):
+
+        def fits(field: str) -> bool:
+            return field in stored and (not self._db.typed or stored[field].value_type == wanted[field])
+
+        if not stored.pop(extra, None) or not all(map(fits, wanted)):
             raise Permanent(f"table {name}: would have to be changed", code="column")
 
     async def read_write_rules(self, name: str) -> WriteRules:
@@ -193,6 +221,7 @@ class _Load:
         self.kind = kind
         self.claims = {claim: set(fields) for claim, fields in state.claims.items()}
         self.writes: list[TableWrite] = []
+
         self.schemas = _KnownTable(group.db, commit.plugin, declarations=group.declarations)
         parts = (group.db, StateTables(group.db, group.place, task, self.name, scope=commit.plugin.scope), self.schemas)
         self.writer = _GroupWriter(
@@ -206,6 +235,10 @@ class _Load:
         )
         self.sweeps = self.writer.on_delete != "keep" and commit.run.replaces and commit.run.complete
 
+    @property
+    def changes_rows(self) -> bool:
+        return bool(self.writes) or self.sweeps or self.kind is WriteKind.REPLACE
+
     async def may_share_table(self) -> bool:
         """Check that the other tasks of the table admit this one, and need not learn of lost or overwritten rows."""
         commit = self.commits[0]
@@ -213,8 +246,10 @@ class _Load:
         is_empty = may_hide_loss and not await self.schemas.has_own_rows(self.name)
         if is_empty and await self.writer.state.list_idle_writers():
             return False
+
         if commit.run.key and await self.writer.ownership.list_deleting_tasks(self.name):
             return False
+
         others = {} if self.state.history.identity else await self.writer.state.list_other_writers()
         return not others or commit.accepts_history(replace(self.state.history, others=others), False)
 
@@ -228,11 +263,13 @@ class _Load:
             pending.add_batch(replace(batch, records=list(batch.records)) if self.kind is WriteKind.JOIN else batch)
         for batch in pending.batches:
             self.writer.validate_batch(batch)
+
         with contextlib.suppress(_TableMissing):
             for batch in self.commits[0].batches:
                 if batch.schema.fields and not batch.records and batch.start == batch.end:
                     await self.writer.create_empty_table(self.name, batch.schema)
             self.writes = await self.writer.prepare_writes(self.name, pending)
+
         if self.writer.has_changed_values and len(self.commits) > 1:
             raise Permanent("each task must count its own changed values", code="value")
 
@@ -259,51 +296,67 @@ class GroupCommit:
                     loads, later = await self._plan_loads(commits)
                     loads = self._drop_orphans([load for load in loads if await self._prepare_load(load)])
                     if not await self._create_tables(loads):
-                        continue
+                        continue  # the tables exist now, so the next transaction can fill them
                     loads = await self._write_rows(loads)
                     is_reported = True  # another attempt would count the changed values twice
                     await self._write_state(loads)
             except CollectError as error:
                 if isinstance(error, Retryable) and error.code != "conflict":
                     raise
-                if (half := len(commits) // 2) and not is_reported:
+                half = len(commits) // 2
+                if half and not is_reported:
                     await self.store_runs(commits[:half])
                     await self.store_runs(commits[half:])
                 return
+
             self.stored.update(commit for load in loads for commit in load.commits)
             commits = later
 
     async def _plan_loads(self, commits: Sequence[RunCommit]) -> tuple[list[_Load], list[RunCommit]]:
         """Read and decide. Also returns the runs that must wait, because another one is the first in their table."""
-        db = self.db
         targets = {_get_target(commit): commit for commit in commits}
-        names = sorted({name for _, name in targets})
-        await db.writer.mark_targets([name_target(self.schema, name) for name in names])
         has_scopes = bool(commits[0].plugin.scope)
-        states = await StoredTargets(db, self.place).read_targets(targets, locks=True, has_scopes=has_scopes)
-        staging = [table for state in states.values() for table in state.staging]
-        tables = await db.catalog.describe_tables(self.schema, names + staging)
-        counted = {_get_part(targets[key]) for key, state in states.items() if not _is_joining(targets[key], state)}
-        self._rows = Counter(await self._count_parts([part for part in counted if part[0] in tables]))
+        states, tables = await self._read_targets(targets, has_scopes=has_scopes)
+
         loads: dict[Hashable, _Load] = {}
         later = []
         occupied = set()
         for (task, name), state in states.items():
             commit = targets[task, name]
             table = tables.get(name)
-            kind = decide_write(commit, state, index_columns(db, table), self._rows[_get_part(commit)])
+            kind = decide_write(commit, state, index_columns(self.db, table), self._rows[_get_part(commit)])
             shape = _describe_shape(commit) if kind is WriteKind.JOIN else commit
+            has_staging_table = not tables.keys().isdisjoint(state.staging)
+            belongs_to_extension = table and table.user_rows
+
             if name in occupied:
                 later.append(commit)
             elif shape in loads:
                 loads[shape].commits.append(commit)
-            elif kind and tables.keys().isdisjoint(state.staging) and not (table and table.user_rows):
+            elif kind and not has_staging_table and not belongs_to_extension:
                 loads[shape] = load = _Load(self, commit, state, kind)
                 load.schemas.table = table
-                if not (table and (state.has_other_writer or has_scopes)):
+                is_shared_already = table and (state.has_other_writer or has_scopes)
+                if not is_shared_already:
                     occupied.add(name)
+
         await self._describe_rules([load for load in loads.values() if load.schemas.table])
         return list(loads.values()), later
+
+    async def _read_targets(
+        self, targets: Mapping[Target, RunCommit], *, has_scopes: bool
+    ) -> tuple[dict[Target, StoredTarget], Mapping[str, TableSchema]]:
+        """Lock and read the state of the targets, and describe their tables and staging tables. Also sets `_rows`."""
+        db = self.db
+        names = sorted({name for _, name in targets})
+        await db.writer.mark_targets([name_target(self.schema, name) for name in names])
+        states = await StoredTargets(db, self.place).read_targets(targets, locks=True, has_scopes=has_scopes)
+        staging = [table for state in states.values() for table in state.staging]
+        tables = await db.catalog.describe_tables(self.schema, names + staging)
+
+        counted = {_get_part(targets[key]) for key, state in states.items() if not _is_joining(targets[key], state)}
+        self._rows = Counter(await self._count_parts([part for part in counted if part[0] in tables]))
+        return states, tables
 
     async def _count_parts(self, parts: Collection[_Part]) -> dict[_Part, int]:
         names = sorted({name for name, _ in parts})
@@ -320,6 +373,7 @@ class GroupCommit:
         special = set(unknown) - await catalog.find_plain_tables(self.schema, unknown, incoming=replaces)
         for load in loads:
             load.schemas.is_plain = load.name not in special
+
         keyed = {
             load: name_key_table(load.writer.ownership, load.name, load.commits[0].run.key)
             for load in loads
@@ -335,21 +389,24 @@ class GroupCommit:
         name = load.name
         catalog = self.db.catalog
         replaces = load.kind is WriteKind.REPLACE
-        if not load.schemas.is_plain and (
-            await catalog.explain_missing_rollback(self.schema, name)
-            or (replaces and await catalog.read_triggers(self.schema, name))  # see `triggers`
-        ):
-            return False
+        if not load.schemas.is_plain:
+            if await catalog.explain_missing_rollback(self.schema, name):
+                return False
+            if replaces and await catalog.read_triggers(self.schema, name):  # see `triggers`
+                return False
         if load.state.has_other_writer and not await load.may_share_table():
             return False
-        if load.commits[0].run.key and self._rows[name, NO_SCOPE] and (name, TableClaim.OPENED) not in load.claims:
+
+        is_first_upsert = load.commits[0].run.key and (name, TableClaim.OPENED) not in load.claims
+        if is_first_upsert and self._rows[name, NO_SCOPE]:
             load.claims[name, TableClaim.JOINED] = {""}
+
         try:
             await load.prepare_writes()
             return not (replaces and not load.schemas.scope and await self._needs_new_types(load))
         except (Permanent, RecordError, RecordsRefused) as error:
             if len(load.commits) > 1 and error.code != "column":
-                raise
+                raise  # one of its runs may be at fault, which `store_runs` finds by cutting the group in halves
             return False
 
     async def _needs_new_types(self, load: _Load) -> bool:
@@ -357,6 +414,7 @@ class GroupCommit:
         table = load.schemas.table
         if table is None or load.name in self._created or not await load.writer.ownership.is_own_table(load.name):
             return False
+
         fresh = _Load(self, load.commits[0], StoredTarget(), load.kind)
         await fresh.prepare_writes()
         wanted = fresh.schemas
@@ -374,23 +432,30 @@ class GroupCommit:
     async def _create_tables(self, loads: Sequence[_Load]) -> bool:
         """Create the missing tables. Returns False if that has ended the transaction."""
         db = self.db
-        if not (missing := {load.name: load for load in loads if load.schemas.columns}):
+        missing = {load.name: load for load in loads if load.schemas.columns}
+        if not missing:
             return True
-        for load in {db.locate_table(self.schema, name)[0]: load for name, load in missing.items()}.values():
+
+        load_per_schema = {db.locate_table(self.schema, name)[0]: load for name, load in missing.items()}
+        for load in load_per_schema.values():
             await load.schemas.ensure_schema(load.name)
         spellings = Counter(name.casefold() for name in {*await db.catalog.list_tables(self.schema), *missing})
         if any(spellings[name.casefold()] > 1 for name in missing):
             raise Permanent("the names of two tables differ only in case", code="options")
+
+        # Where CREATE TABLE commits, the claims must be stored before it.
         if not db.transactional_ddl:
             targets = StoredTargets(db, self.place)
             for load in missing.values():
                 targets.add_claims(load.commits[0].run.task, load.claims, load.state.claims)
             await targets.flush_rows()
+
         async with db.queue_statements():
             for name, load in missing.items():
                 wanted = load.schemas
                 await db.execute(wanted.build_create_table(name, wanted.columns, wanted.key, if_missing=False))
                 self._created.add(name)
+
         if db.transactional_ddl:
             tables = await db.catalog.describe_tables(self.schema, list(missing))
             for name, load in missing.items():
@@ -400,8 +465,37 @@ class GroupCommit:
 
     async def _write_rows(self, loads: list[_Load]) -> list[_Load]:
         """Return the loads that were written. Raises the error of the first row that the database refuses."""
-        db = self.db
         filled = [load for load in loads if load.kind is WriteKind.REPLACE and self._rows[load.part]]
+        loads, emptied = await self._empty_special_tables(loads, filled)
+
+        db = self.db
+        async with db.queue_statements():
+            await db.writer.make_constraints_immediate()
+            for load in loads:
+                if load in filled and load not in emptied:
+                    own = load.schemas.own_rows
+                    where = f" WHERE {own.text}" if own.values else ""
+                    await db.execute(f"DELETE FROM {load.schemas.quote_table(load.name)}{where}", *own.values)
+                if refusals := await load.writer.write(load.writes, search=False):
+                    raise refusals[0].error
+
+        for load in reversed(loads):  # children before their parents
+            if load.sweeps:
+                transfer = RowTransfer(db, load.schemas, load.writer.ownership)
+                await transfer.sweep_missing_rows([load.name], load.commits[0].run, load.writer.on_delete)
+
+        special = {load.name: load for load in loads if not load.schemas.is_plain}
+        for name, load in special.items():
+            await advance_sequences(db, load.schemas, name)
+        return loads
+
+    async def _empty_special_tables(
+        self, loads: list[_Load], filled: Sequence[_Load]
+    ) -> tuple[list[_Load], Collection[_Load]]:
+        """Delete the old rows of the `filled` tables that are not plain, because other rows may refer to them.
+
+        Returns the loads that stay in the group, and those whose old rows were deleted.
+        """
         deletions = {
             load: Deletion(
                 load.schemas.quote_table(load.name),
@@ -411,39 +505,30 @@ class GroupCommit:
             for load in filled
             if not load.schemas.is_plain
         }
-        while key := await find_blocking_key(db, list(deletions.values())):  # such a table must be updated in place
+
+        # A table to whose rows others still refer must be updated in place, so its run is declined.
+        while key := await find_blocking_key(self.db, list(deletions.values())):
             loads = self._drop_orphans(load for load in loads if load.schemas.quote_table(load.name) != key.parent)
             deletions = {load: deletion for load, deletion in deletions.items() if load in loads}
-        await delete_together(db, list(deletions.values()))
-        async with db.queue_statements():
-            await db.writer.make_constraints_immediate()
-            for load in loads:
-                if load in filled and load not in deletions:
-                    own = load.schemas.own_rows
-                    where = f" WHERE {own.text}" if own.values else ""
-                    await db.execute(f"DELETE FROM {load.schemas.quote_table(load.name)}{where}", *own.values)
-                if refusals := await load.writer.write(load.writes, search=False):
-                    raise refusals[0].error
-        for load in reversed(loads):  # children before their parents
-            if load.sweeps:
-                transfer = RowTransfer(db, load.schemas, load.writer.ownership)
-                await transfer.sweep_missing_rows([load.name], load.commits[0].run, load.writer.on_delete)
-        for name, load in {load.name: load for load in loads if not load.schemas.is_plain}.items():
-            await advance_sequences(db, load.schemas, name)
-        return loads
+
+        await delete_together(self.db, list(deletions.values()))
+        return loads, deletions.keys()
 
     async def _write_state(self, loads: Sequence[_Load]) -> None:
+        """Count and digest the written tables, and store the state that says that the runs are published."""
         targets = StoredTargets(self.db, self.place)
         own = [load for load in loads if load.kind is not WriteKind.JOIN and load.schemas.table]
-        changed = {load.part for load in own if load.writes or load.sweeps or load.kind is WriteKind.REPLACE}
+        changed = {load.part for load in own if load.changes_rows}
         rows = {**self._rows, **await self._count_parts(changed)}
-        digested = {
-            load.name: columns
-            for load in own
-            if load.commits[0].needs_fingerprint
-            and (columns := load.writer.ownership.list_written_columns(load.name, load.schemas.table))
-        }
+
+        digested = {}
+        for load in own:
+            if load.commits[0].needs_fingerprint:
+                columns = load.writer.ownership.list_written_columns(load.name, load.schemas.table)
+                if columns:
+                    digested[load.name] = columns
         digests = await self.db.reader.digest_tables(self.schema, digested)
+
         if published := [_get_target(load.commits[0]) for load in loads if load.state.published]:
             await targets.forget_runs(published)
         for load in loads:
@@ -468,12 +553,14 @@ def _add_state(targets: StoredTargets, load: _Load, commit: RunCommit, identity:
     shards = {commit.shard.shard: Checkpoint(commit.to.position, run.records, commit.to.max_cursor)}
     if (plan := commit.build_plan()) is not None:
         shards["plan"] = Checkpoint(plan, 0)
+
     if load.kind is WriteKind.JOIN:
         ends = {shard: (end.position, end.committed_records or 0) for shard, end in shards.items()}
         fields = sorted(load.claims.get((name, TableClaim.WROTE), ()))
         targets.add_compact_state((run.task, name), CompactState(identity, run.generation, run.run, ends, fields))
         targets.add_row(TABLES, COMPACT_TASKS, name, "", name, "")
         return
+
     targets.add_row(IDENTITIES, run.task, name, identity, is_new=not load.state.history.identity)
     targets.add_run((run.task, name), (run.generation, run.run), shards, is_first=not load.state.published)
     if (bookmarks := advance_bookmarks(load.state.history.bookmarks, run)) != load.state.history.bookmarks:

@@ -51,7 +51,7 @@ from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.triggers import move_past_triggers
 from plugins.sql.writing.unique_values import MirrorWriter
 from plugins.sql.writing.verify import SqlVerifier
-from plugins.sql.writing.writer import MAX_REFUSALS, RefusedWrite, TableWrite, name_staging_table
+from plugins.sql.writing.writer import MAX_REFUSALS, RefusedWrite, TableWrite, have_current_types, name_staging_table
 from plugins.tables.scopes import build_lost_rows_error
 
 MAX_RECORDS = 60_000
@@ -72,6 +72,10 @@ _Step = tuple[ChangeWriter, NetChanges | Batch]
 """Changes; or a page of the table, or the action "truncate"."""
 _Refusals = list[tuple[ChangeWriter, RefusedWrite]]
 _Writes = list[tuple[ChangeWriter, list[TableWrite]]]
+
+
+def _is_truncation(step: NetChanges | Batch) -> bool:
+    return bool(isinstance(step, Batch) and step.change and step.change.action)
 
 
 @dataclasses.dataclass(eq=False)
@@ -95,12 +99,19 @@ class Mirror(SinkPart):
         self._sequences: dict[str, list[TableSequence]] = {}
         """A table -> the sequences that each commit advances."""
         self._transaction: contextlib.AsyncExitStack | None = None
-        self._held = self._changes = self._size = self._stored = 0
-        """The records in memory, the changes among them and their bytes, and the records that the shard has stored."""
+        self._held = 0
+        """The records in memory."""
+        self._changes = self._size = 0
+        """The number and the bytes of the changes among them."""
+        self._stored = 0
+        """The records that the shard has stored."""
 
     @property
     def is_full(self) -> bool:
-        """Pages of loads do not count. A window has only a few, and the next page may need a new staging table."""
+        """Whether the changes in memory must be written.
+
+        Pages of loads do not count. A window has only a few, and the next page may need a new staging table.
+        """
         return self._changes >= MAX_RECORDS or self._size >= MAX_BYTES
 
     async def add_batch(self, name: str, batch: Batch) -> None:
@@ -110,29 +121,39 @@ class Mirror(SinkPart):
         self._names.add_table(name, batch.stream)
         if step.action == "begin":
             self._begun[name] = step.load
+            return
         if step.action == "swap":
             self._swaps[name] = step
-        if step.action in ("begin", "swap"):
             return
+
+        # The only action that is left is "truncate".
         target = _Target(name, step.load)
         key = await self._find_stored_key(self._name_table(target)) if step.action else batch.schema.key
         writer = await self._choose_writer(target, step, key)
         steps = self._steps.setdefault(target, [])
+
         records = batch.records
-        if step.action or isinstance(records, Columns) or not records or records[0].get(CHANGE) == "read":
+        is_page = isinstance(records, Columns) or not records or records[0].get(CHANGE) == "read"
+        if step.action or is_page:
             steps.append((writer, replace(batch)))
         else:
-            last = steps[-1][1] if steps else None
-            changes = last if isinstance(last, NetChanges) and last.schema == batch.schema else NetChanges(batch.schema)
-            try:
-                changes.add_records(records)
-            except (KeyError, TypeError):
-                writer.validate_records(records)
-                raise
-            steps += [] if changes is last else [(writer, changes)]
-            self._changes = self._changes + len(records)
-            self._size = self._size + batch.bytes
+            self._add_changes(steps, writer, batch)
         self._held += len(records)
+
+    def _add_changes(self, steps: list[_Step], writer: ChangeWriter, batch: Batch) -> None:
+        """Merge changes into the last step if it has changes with the same schema. Otherwise they begin a new step."""
+        last = steps[-1][1] if steps else None
+        changes = last if isinstance(last, NetChanges) and last.schema == batch.schema else NetChanges(batch.schema)
+        try:
+            changes.add_records(batch.records)
+        except (KeyError, TypeError):
+            writer.validate_records(batch.records)  # raises a RecordError for the record without a usable key
+            raise
+
+        if changes is not last:
+            steps.append((writer, changes))
+        self._changes += len(batch.records)
+        self._size += batch.bytes
 
     def _name_table(self, target: _Target) -> str:
         if not target.load:
@@ -140,11 +161,15 @@ class Mirror(SinkPart):
         return name_staging_table(self.schemas, self.context.task, target.load, target.name)
 
     async def _choose_writer(self, target: _Target, step: ChangeStep, key: Sequence[str]) -> ChangeWriter:
-        if (writer := self._writers.get(target)) is not None and tuple(writer.context.key) == tuple(key):
+        """Return the writer of a target. A new one is created at first, and whenever the key has changed."""
+        writer = self._writers.get(target)
+        if writer is not None and tuple(writer.context.key) == tuple(key):
             return writer
+
         await self._require_table(target)
         keyless_mode = "replace" if target.load else "append"
         mode = "upsert" if key else keyless_mode
+        stores_change_fields = self.on_delete != "delete" or CHANGE in await self.schemas.describe_columns(target.name)
         writer = self._writers[target] = MirrorWriter(
             self.db,
             self.state,
@@ -156,8 +181,7 @@ class Mirror(SinkPart):
             table_per_stream=STREAM_PLACEHOLDER in self.state.target,
             on_delete=self.on_delete,
             starts_over=bool(target.load) and self._replaces_rows(step),
-            stores_change_fields=self.on_delete != "delete"
-            or CHANGE in await self.schemas.describe_columns(target.name),
+            stores_change_fields=stores_change_fields,
         )
         return writer
 
@@ -166,11 +190,9 @@ class Mirror(SinkPart):
 
     async def _require_table(self, target: _Target) -> None:
         """Raise Permanent if a table that had rows is gone. The changes alone would make an incomplete one."""
-        claims = self.ownership.get_claimed_columns(target.name, TableClaim.FILLED)
-        if (
-            self.db.fold_case(table := self._name_table(target)) in claims
-            and await self.schemas.describe_table(table) is None
-        ):
+        table = self._name_table(target)
+        had_rows = self.db.fold_case(table) in self.ownership.get_claimed_columns(target.name, TableClaim.FILLED)
+        if had_rows and await self.schemas.describe_table(table) is None:
             raise Permanent(
                 f"table {table!r} of {self.db.label} has been dropped, so the copy of {target.name!r} is incomplete",
                 remedy=("to load it again, ", self.schemas.context.refresh),
@@ -187,11 +209,15 @@ class Mirror(SinkPart):
         """Write what is in memory, and commit with the checkpoint `to` if there is one. Raises what a commit does."""
         try:
             transfers = await self._prepare_swaps()
-            if await self._write_steps(expected, search=False) and (refused := await self._write_steps(expected)):
+            refused = await self._write_steps(expected, search=False)
+            if refused:
+                refused = await self._write_steps(expected, search=True)
+            if refused:
                 describe = self.db.writer.describe_refusal
                 raise RecordsRefused(
-                    [RecordError(record.records[0], describe(why), code=why.code) for record, why in refused]
+                    [RecordError(write.records[0], describe(error), code=error.code) for write, error in refused]
                 )
+
             self._stored += self._held
             for target in self._steps:
                 await self._claim_rows(target)
@@ -205,6 +231,7 @@ class Mirror(SinkPart):
         except BaseException:
             await self.roll_back()
             raise
+
         for writer in self._writers.values():
             writer.report_changed_values()
             writer.copies = []
@@ -214,32 +241,49 @@ class Mirror(SinkPart):
         self._changes = 0
         self._size = 0
 
-    async def _write_steps(self, expected: Position, *, search: bool = True) -> list[RefusedWrite]:
+    async def _write_steps(self, expected: Position, *, search: bool) -> list[RefusedWrite]:
         """Write all steps, or none if rows are refused. `search`: find each of these; see `ShardWriter.write`."""
-        was_open = self._transaction is not None
-        writes = await (self._prepare_without_ddl if was_open else self._prepare_writes)(columnar=not search)
-        await (self.db.execute("SAVEPOINT collect_part") if was_open else self._begin_transaction(expected))
+        was_open = self._transaction is not None  # it has earlier parts, which a refusal must not undo
+        if was_open:
+            writes = await self._prepare_without_ddl(columnar=not search)
+            await self.db.execute("SAVEPOINT collect_part")
+        else:
+            writes = await self._prepare_writes(columnar=not search)
+            await self._begin_transaction(expected)
+
+        refusals = await self._apply_writes(writes, search=search)
+        if not refusals:
+            mover = next((writer for writer, part in writes if RowMove in map(type, part)), None)
+            if mover:
+                await mover.drop_scratch_table(MOVED_ROWS)
+        elif was_open:
+            await self.db.execute("ROLLBACK TO SAVEPOINT collect_part")
+        else:
+            await self.roll_back()
+
+        if was_open:
+            await self.db.execute("RELEASE SAVEPOINT collect_part")
+        return [refusal for _, refusal in refusals]
+
+    async def _apply_writes(self, writes: _Writes, *, search: bool) -> _Refusals:
+        """Apply the writes, and return the refused ones. Without `search`, it stops at the first refusal."""
         refusals: _Refusals = []
         for writer, part in writes:
             with self._names.blame(part[0].name if part else ""):
                 refusals += [(writer, refusal) for refusal in await writer.write(part, search=search)]
             if refusals and not search:
                 break
+
         if search:
             refusals = await self._retry_refusals(refusals)
             if await self._write_without_references(refusals):
                 refusals = await self._retry_refusals(refusals)
-        if not refusals and (mover := next((target for target, part in writes if RowMove in map(type, part)), None)):
-            await mover.drop_scratch_table(MOVED_ROWS)
-        if refusals:
-            await (self.db.execute("ROLLBACK TO SAVEPOINT collect_part") if was_open else self.roll_back())
-        if was_open:
-            await self.db.execute("RELEASE SAVEPOINT collect_part")
-        return [refusal for _, refusal in refusals]
+        return refusals
 
     async def _retry_refusals(self, refusals: _Refusals) -> _Refusals:
         """Repeat the refused writes for as long as one succeeds. A row may have needed one of another table."""
-        while 0 < len(before := refusals) < MAX_REFUSALS:
+        while 0 < len(refusals) < MAX_REFUSALS:
+            before = refusals
             refusals = []
             for writer, old in before:
                 with self._names.blame(old.write.name):
@@ -253,32 +297,39 @@ class Mirror(SinkPart):
 
         Returns whether it has stored any. Their writes must then succeed too, or the transaction must be rolled back.
         """
+        if len(refusals) >= MAX_REFUSALS:
+            return False
+
         has_stored = False
-        for writer, (write, _) in refusals if len(refusals) < MAX_REFUSALS else ():
+        for writer, (write, _) in refusals:
             if writer.staged or write.deleted or not writer.context.key:
                 continue
+
             keys = await self.schemas.find_foreign_keys(write.name, incoming=False)
             referring = {column for key in keys for column in key.columns}
             optional = [
                 field for field, column in write.columns.items() if column.nullable and column.name in referring
             ]
-            if nulls := {
-                field: [None] for field in optional if field in write.values and field not in writer.context.key
-            }:
-                has_stored |= not await writer.write([replace(write, values={**write.values, **nulls})], search=True)
+            nulls = {field: [None] for field in optional if field in write.values and field not in writer.context.key}
+            if nulls and not await writer.write([replace(write, values={**write.values, **nulls})], search=True):
+                has_stored = True
         return has_stored
 
     async def _prepare_without_ddl(self, *, columnar: bool) -> _Writes:
         """Prepare the writes within the open transaction. Raises Retryable if a table had to be changed for them."""
         self.schemas.may_alter = False
         try:
-            if all([await self.schemas.describe_table(self._name_table(step)) for step in self._steps if step.load]):
+            loads = [target for target in self._steps if target.load]
+            staging_tables = [await self.schemas.describe_table(self._name_table(target)) for target in loads]
+            if all(staging_tables):
                 return await self._prepare_writes(columnar=columnar)
         except Permanent as error:
             if error.code != "column":
                 raise
         finally:
             self.schemas.may_alter = True
+
+        # Change the tables outside of the transaction, so that the next attempt finds them ready.
         await self.roll_back()
         await self.ownership.reload_claims()
         with contextlib.suppress(RecordError, RecordsRefused):
@@ -293,41 +344,47 @@ class Mirror(SinkPart):
         for target in await self._order_targets():
             with self._names.blame(target.name):
                 writes = await self._prepare_target(target, columnar=columnar)
-            if writes and writes[0][1] and writes[0][1][0].deleted:  # children are deleted before their parents
-                first.insert(0, (writes[0][0], [writes[0][1].pop(0)]))
+            if writes:
+                first_writer, first_part = writes[0]
+                if first_part and first_part[0].deleted:  # children are deleted before their parents
+                    first.insert(0, (first_writer, [first_part.pop(0)]))
             rest += [(writer, part) for writer, part in writes if part]
         return first + rest
 
     async def _prepare_target(self, target: _Target, *, columnar: bool) -> _Writes:
-        name = target.name
+        """Make the table of a target fit its steps, and return the writes for each step."""
         steps = self._steps[target]
-        is_truncated = any(isinstance(step, Batch) and step.change and step.change.action for _, step in steps)
+        is_truncated = any(_is_truncation(step) for _, step in steps)
         if self.schemas.scope and not (target.load or is_truncated):
-            await self._require_scope_rows(name)
+            await self._require_scope_rows(target.name)
+
         while True:
-            writes: _Writes = []
             for writer, _ in steps:
                 writer.forget_changed_values()
-            for writer, step in steps:
-                await writer.open_destination(name)
-                if isinstance(step, NetChanges):
-                    writes.append((writer, await writer.prepare_changes(name, step)))
-                elif step.change and step.change.action:
-                    await self._require_own_rows(target)
-                    await self.schemas.track_table(self._name_table(target))
-                    writes.append((writer, [Truncation(name, [], {}, deleted=True)]))
-                else:
-                    writes.append((writer, await writer.prepare_page(name, step, columnar=columnar)))
+            writes = [
+                (writer, await self._prepare_step(target, writer, step, columnar=columnar)) for writer, step in steps
+            ]
+
+            # A later step may have changed the type of a column. Then the earlier ones are converted again.
             now = await self.schemas.describe_columns(self._name_table(target))
-            if all(
-                column.native == now[field].native
-                for _, part in writes
-                for w in part
-                for field, column in w.columns.items()
-            ):
-                return writes  # otherwise a later step has changed the type of a column
+            if all(have_current_types(part, now) for _, part in writes):
+                return writes
+
+    async def _prepare_step(
+        self, target: _Target, writer: ChangeWriter, step: NetChanges | Batch, *, columnar: bool
+    ) -> list[TableWrite]:
+        name = target.name
+        await writer.open_destination(name)
+        if isinstance(step, NetChanges):
+            return await writer.prepare_changes(name, step)
+        if _is_truncation(step):
+            await self._require_own_rows(target)
+            await self.schemas.track_table(self._name_table(target))
+            return [Truncation(name, [], {}, deleted=True)]
+        return await writer.prepare_page(name, step, columnar=columnar)
 
     async def _require_scope_rows(self, name: str) -> None:
+        """Raise Permanent if the scope had rows in the table, and all of them are gone."""
         has_rows = await self.schemas.describe_table(name) and await self.schemas.has_own_rows(name)
         if not has_rows and any(rows > 0 for (rows,) in await self.state.select_rows(COUNTS, "min_rows", name=name)):
             raise build_lost_rows_error(name, self.schemas.scope.noun, self.schemas.context.refresh)
@@ -344,9 +401,12 @@ class Mirror(SinkPart):
     async def _order_targets(self) -> list[_Target]:
         """Return the targets with steps, so that a table precedes those that refer to it."""
         targets = {self.schemas.quote_table(self._name_table(target)): target for target in self._steps}
-        for name, load in self._steps if len(targets) > 1 else ():
-            if not load and name not in self._parents and await self.schemas.describe_table(name):
-                self._parents[name] = [key.parent for key in await self.schemas.find_foreign_keys(name, incoming=False)]
+        if len(targets) > 1:
+            for name, load in self._steps:
+                if not load and name not in self._parents and await self.schemas.describe_table(name):
+                    keys = await self.schemas.find_foreign_keys(name, incoming=False)
+                    self._parents[name] = [key.parent for key in keys]
+
         graph = {quoted: set(self._parents.get(target.name, ())) - {quoted} for quoted, target in targets.items()}
         try:
             return [targets[quoted] for quoted in graphlib.TopologicalSorter(graph).static_order() if quoted in targets]
@@ -370,34 +430,46 @@ class Mirror(SinkPart):
             await self.ownership.refresh_claims(target.name)
 
     async def _advance_sequences(self, name: str) -> None:
-        """Leave out the columns that begin no index, because each commit would read the whole table."""
-        if name not in self._sequences and (table := await self.schemas.describe_table(name)):
+        """Advance the sequences of a table's indexed columns. For the others, each commit would read all rows."""
+        table = None if name in self._sequences else await self.schemas.describe_table(name)
+        if table:
             indexed = {*table.key[:1], *(column for index in table.indexes for column in index.columns[:1])}
             sequences = await self.db.catalog.read_sequences(self.schemas.schema, name)
             self._sequences[name] = [sequence for sequence in sequences if sequence.column in indexed]
         await advance_sequences(self.db, self.schemas, name, self._sequences.get(name, ()))
 
     async def _commit_transaction(self, to: Checkpoint, transfers: Sequence[tuple[RowTransfer, list[str]]]) -> None:
+        """Swap in the finished loads, store the checkpoint and commit. Then drop what the swaps have left over."""
         stale = dict[str, list[str]]()
         for transfer, names in transfers:
             loaded = {name: set(await self.schemas.describe_columns(self._name_staging(name))) for name in names}
             await self._swap_tables(transfer, names)
-            for name in names if transfer.starts_over else ():
-                stale[name] = await self._list_stale_columns(name, loaded[name])
+            if transfer.starts_over:
+                for name in names:
+                    stale[name] = await self._list_stale_columns(name, loaded[name])
+
         if self.schemas.scope:
-            verifier = SqlVerifier(self.db, self.state, self.schemas)
-            for name in sorted({*self._swaps, *(target.name for target in self._steps if not target.load)}):
-                await verifier.raise_count(name, MAX_VERIFIED_ROWS if name in self._swaps else MAX_COUNTED_ROWS)
+            await self._record_scope_counts()
         checkpoint = Checkpoint(to.position, self._stored)
         await self.state.write_checkpoint(self.context.run, self.context.shard, checkpoint, PUBLISHED)
+
+        # Where DROP TABLE would commit, it must wait until the transaction has ended.
         if self.db.transactional_ddl:
             await self._drop_staging_tables()
         await self._end_transaction()
         if not self.db.transactional_ddl:
             await self._drop_staging_tables()
+
         for name, columns in stale.items():
             for column in columns:
                 await self._editor.drop_column(name, column)
+
+    async def _record_scope_counts(self) -> None:
+        """Count the rows of the scope in each table that this commit swaps or changes; see `_require_scope_rows`."""
+        verifier = SqlVerifier(self.db, self.state, self.schemas)
+        changed = {target.name for target in self._steps if not target.load}
+        for name in sorted(changed.union(self._swaps)):
+            await verifier.raise_count(name, MAX_VERIFIED_ROWS if name in self._swaps else MAX_COUNTED_ROWS)
 
     async def _end_transaction(self) -> None:
         transaction = self._transaction
@@ -422,6 +494,7 @@ class Mirror(SinkPart):
         for error in errors:
             record = originals.get(id(error.record), error.record)
             refused[id(record)] = RecordError(record, error.reason, code=error.code)
+
         for writer, step in (step for steps in self._steps.values() for step in steps):
             writer.copies = []
             if isinstance(step, NetChanges):
@@ -438,9 +511,11 @@ class Mirror(SinkPart):
         self._forget_table(name)
         if alteration.changes_rows:
             await self._editor.require_alterable(name, alteration, keeps_deleted=self.on_delete != "delete")
+
         try:
             await self._begin_transaction(expected)  # another attempt may have taken over
             await self.roll_back()
+
             await self._editor.change_names(name, new_name, alteration)
             writer = await self._choose_writer(_Target(new_name, ""), ChangeStep(), alteration.schema.key)
             await writer.prepare_page(new_name, Batch("", [], None, None, schema=alteration.schema), columnar=False)
@@ -466,13 +541,13 @@ class Mirror(SinkPart):
                 await self._require_table(_Target(name, step.load))
             await self.ownership.refresh_claims(name)
             if await self._find_stored_key(self._name_staging(name)):
-                async with (
-                    self.db.transaction()
-                ):  # rows from elsewhere are safe, because an upsert has claimed `JOINED`
+                # Rows from elsewhere are safe, because an upsert has claimed `JOINED`.
+                async with self.db.transaction():
                     await self.ownership.add_claim(name, TableClaim.PUBLISHED)
                 await self.ownership.refresh_claims(name)
             merges = not self._replaces_rows(step) and bool(await self._find_stored_key(name))
             groups.setdefault(merges, []).append(name)
+
         transfers = []
         for merges, names in groups.items():
             transfer = RowTransfer(self.db, self.schemas, self.ownership, self._names)
@@ -502,6 +577,7 @@ class Mirror(SinkPart):
         return SqlCondition(PLACEHOLDER, (self.context.shard,))
 
     async def _swap_tables(self, transfer: RowTransfer, names: Sequence[str]) -> None:
+        """Replace the rows of these tables by those of their loads, or merge them and mark the missing rows."""
         keys = {name: await self._find_stored_key(self._name_staging(name)) for name in names}
         mover = RowMover(self.db, self.schemas)
         if transfer.starts_over:
@@ -514,6 +590,7 @@ class Mirror(SinkPart):
         else:
             await transfer.swap_tables(replaces=False, whole=False)
             await mover.move_rows(await transfer.plan_appends(self._shards, keys))
+
         for name in names:
             if await self.ownership.is_table_shared(name):
                 await self.schemas.context.alert(

@@ -74,6 +74,7 @@ class RowMover:
             if move.replaces or len(moves) > 1:
                 self._incoming[move.name] = await self.schemas.find_foreign_keys(move.name, incoming=True)
         steps = self._order_moves(moves, triggered)
+
         postponed = {}
         for step in reversed(steps):
             postponed[step] = await self._delete_replaced_rows(step)
@@ -83,6 +84,7 @@ class RowMover:
             await self._insert_staged_rows([move for move in step if move.staging])
         for step in reversed(steps):
             await delete_together(self.db, postponed[step])
+
         for move in moves:
             if move.filled_columns and not move.key:
                 self.schemas.context.warn(explain_lost_values(f"table {move.name}", move.filled_columns))
@@ -123,6 +125,8 @@ class RowMover:
             for writer in map(self.schemas.quote_table, triggered.get(move.name, ()))
             if writer in by_name
         ]
+
+        # Sort the steps. Each cycle that is found loses an edge of a trigger, or else becomes one step.
         steps: dict[TableMove, tuple[TableMove, ...]] = {move: (move,) for move in moves}
         while True:
             sorter = graphlib.TopologicalSorter[tuple[TableMove, ...]](dict.fromkeys(steps.values(), ()))
@@ -133,6 +137,7 @@ class RowMover:
                 return list(sorter.static_order())
             except graphlib.CycleError as error:
                 cycle = tuple(move for step in error.args[1][1:] for move in step)
+
             if within := [write for write in writes if set(write) <= set(cycle)]:  # a foreign key outranks a trigger
                 writes.remove(within[0])
             else:
@@ -152,14 +157,23 @@ class RowMover:
             if move.key and move.partitions:
                 await self._protect_other_partitions(move, move.partitions)
         deletions = [self._build_deletion(move, move.key) for move in moves]
-        if self._has_moved_referrers(deletions) and await find_blocking_key(self.db, deletions):
-            outside = [
-                deletion._replace(keys=[key for key in deletion.keys if key.child not in self._moved])
-                for deletion in deletions
-            ]
-            if all(move.key or not move.staging for move in moves) and not await find_blocking_key(self.db, outside):
-                return deletions
+        if await self._should_postpone(moves, deletions):
+            return deletions
         await delete_together(self.db, deletions)
+        return []
+
+    async def _should_postpone(self, moves: Sequence[TableMove], deletions: Sequence[Deletion]) -> bool:
+        """Check whether only rows of the moved tables block the deletions. Their update may end these references."""
+        if not self._has_moved_referrers(deletions) or not await find_blocking_key(self.db, deletions):
+            return False
+        if not all(move.key or not move.staging for move in moves):  # without a key, the old rows must go first
+            return False
+
+        outside = [
+            deletion._replace(keys=[key for key in deletion.keys if key.child not in self._moved])
+            for deletion in deletions
+        ]
+        return not await find_blocking_key(self.db, outside)
         return []
 
     async def _protect_other_partitions(self, move: TableMove, partitions: SqlCondition) -> None:
@@ -182,7 +196,10 @@ class RowMover:
         return redefine is not None and await redefine(self._incoming[move.name])
 
     async def _should_update_in_place(self, moves: Sequence[TableMove], deletions: Sequence[Deletion]) -> bool:
-        """With a second unique index, two rows could not swap their values in place. Only a reference justifies it."""
+        """Decide whether the rows that the run brings again are updated, instead of being deleted and inserted.
+
+        With a second unique index, two rows could not swap their values in place. Only a reference justifies it then.
+        """
         staged = [move for move in moves if move.staging]
         for move in staged:
             if move.has_other_columns and (await self.schemas.read_write_rules(move.name)).unique_indexes <= 1:
@@ -207,6 +224,8 @@ class RowMover:
             replaced = join_and([replaced, move.partitions])
         if not key:
             return Deletion(table, keys, replaced)
+
+        # A row also goes if a referenced column changes. Text is also compared exactly, whatever its collation.
         same = []
         referenced = {column for foreign_key in keys for column in foreign_key.referenced}
         for name in sorted({*key, *referenced} & set(move.columns)):
@@ -223,17 +242,21 @@ class RowMover:
         keys = [
             (move, key) for move in moves for key in await self.schemas.find_foreign_keys(move.name, incoming=False)
         ]
-        recursive = any(key.parent == key.child for _, key in keys)
-        checkable = all(set(key.columns) <= set(move.columns) for move, key in keys)
-        suspends = len(moves) > 1 or (recursive and checkable) or (keys and not db.enforces_foreign_keys)
+        is_cycle = len(moves) > 1
+        refers_to_itself = any(key.parent == key.child for _, key in keys)
+        are_keys_staged = all(set(key.columns) <= set(move.columns) for move, key in keys)
+        has_unenforced_keys = keys and not db.enforces_foreign_keys
+        suspends = is_cycle or (refers_to_itself and are_keys_staged) or has_unenforced_keys
         async with db.writer.suspend_foreign_keys() if suspends else contextlib.nullcontext() as suspended:
             await self._execute_inserts(moves, inserts)
-        for move, key in keys if suspended else ():
-            stored = SqlCondition(f"FROM {key.child} AS staged WHERE 1 = 1")
-            await check_foreign_key(db, key, move.staged if set(key.columns) <= set(move.columns) else stored)
+
+        if suspended:  # the database has not checked the foreign keys
+            for move, key in keys:
+                stored = SqlCondition(f"FROM {key.child} AS staged WHERE 1 = 1")
+                await check_foreign_key(db, key, move.staged if set(key.columns) <= set(move.columns) else stored)
 
     async def _execute_inserts(self, moves: Sequence[TableMove], inserts: Sequence[SqlCondition]) -> None:
-        """Rows that are updated in place may exchange the values of a unique index; see `unique_values`."""
+        """Insert the rows. Those that are updated in place may exchange unique values; see `unique_values`."""
         updating = [
             move for move in moves if move.key and (await self.schemas.read_write_rules(move.name)).unique_indexes > 1
         ]
@@ -256,6 +279,7 @@ class RowMover:
         referenced = {name for key in incoming for name in key.referenced}  # ON UPDATE CASCADE would pass a NULL on
         same = [f"staged.{move.columns[name].quoted} = {table}.{db.quote_name(name)}" for name in move.key]
         only = await self.schemas.quote_only(move.name)
+
         for name in await select_unique_columns(self.schemas, move.name, described, set(move.columns) - set(move.key)):
             column = described.columns[name]
             old = f"{table}.{column.quoted}"
@@ -308,11 +332,9 @@ async def select_unique_columns(
     rules = await schemas.read_write_rules(name)
     keys = {key for key in schemas.list_unique_keys(table) if set(key) <= set(table.columns)} if table else set()
     indexed = {column for key in keys for column in key}
-    return [
-        column
-        for column in sorted(columns)
-        if (column in indexed or len(keys) < rules.unique_indexes) and column not in rules.generated | rules.frozen
-    ]
+    has_unknown_index = len(keys) < rules.unique_indexes
+    updatable = [column for column in sorted(columns) if column not in rules.generated | rules.frozen]
+    return updatable if has_unknown_index else [column for column in updatable if column in indexed]
 
 
 def round_up_all(values: Sequence[Any]) -> int:

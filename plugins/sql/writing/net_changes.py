@@ -44,13 +44,14 @@ class NetChanges:
         self._count = 0
 
     def add_records(self, records: Sequence[Record]) -> None:
-        """Raises KeyError or TypeError, before it adds any, if a record has no usable key."""
+        """Apply changes in their order. Raises KeyError or TypeError, before it adds any, if one has no usable key."""
         rows = self.rows
         deleted = self.deleted
         key = self.schema.key
         keys = list(map(operator.itemgetter(*key), records)) if key else range(self._count, self._count + len(records))
-        hash(tuple(keys))
+        hash(tuple(keys))  # raises TypeError for a key that is a list or an object
         self._count += len(records)
+
         for identity, record in zip(keys, records, strict=True):
             if record.get(CHANGE) == "delete":
                 deleted[identity] = record
@@ -67,11 +68,13 @@ class NetChanges:
     def _fill_values(self, identity: Any, record: Record) -> None:
         """Take omitted values from the earlier version of the row, if this commit has one."""
         previous = record.get(PREVIOUS_KEY)
-        earlier = (
-            self.gone.get(operator.itemgetter(*self.schema.key)(previous)) if previous else self.rows.get(identity)
-        )
+        if previous:  # the key has changed, which is reported as a delete of the old key first
+            earlier = self.gone.get(operator.itemgetter(*self.schema.key)(previous))
+        else:
+            earlier = self.rows.get(identity)
         if earlier is None:
             return
+
         omitted = record.pop(UNCHANGED)
         record.pop(PREVIOUS_KEY, None)
         record.update({name: earlier[name] for name in omitted if name in earlier})
@@ -114,12 +117,13 @@ class ChangeWriter(ShardWriter):
         return self._destinations[name].table
 
     def validate_records(self, records: Sequence[Record]) -> int:
-        """One document with a name that is too long must not stop the log of all tables."""
-        limit = self.db.max_name_bytes
-        for name in () if isinstance(records, Columns) else set[str]().union(*records):
-            if len(name.encode()) > limit:
-                reason = f"the name {name!r} is longer than {limit} bytes; rename it with the transform `fields`"
-                raise RecordError(next(record for record in records if name in record), reason, code="column")
+        """Also refuse a record with a name that is too long, so that it does not stop the log of all tables."""
+        if not isinstance(records, Columns):
+            limit = self.db.max_name_bytes
+            for name in set[str]().union(*records):
+                if len(name.encode()) > limit:
+                    reason = f"the name {name!r} is longer than {limit} bytes; rename it with the transform `fields`"
+                    raise RecordError(next(record for record in records if name in record), reason, code="column")
         return super().validate_records(records)
 
     async def prepare_page(self, name: str, batch: Batch, *, columnar: bool) -> list[TableWrite]:
@@ -146,17 +150,22 @@ class ChangeWriter(ShardWriter):
         if not self._key and self.on_delete != "delete":  # no row can be marked, so the deletes are kept as rows
             merged = changes.rows | changes.deleted
             return await self._prepare_rows(name, self._copy_batch(schema, [merged[index] for index in sorted(merged)]))
+
+        # Deleted rows that stay in the table first get their last values.
         before = [] if self.on_delete == "delete" else await self._prepare_versions(name, schema, changes.gone.values())
         after = await self._prepare_versions(name, schema, rows)
         deletes = await self._prepare_deletions(name, self._copy_batch(schema, deleted)) if deleted else []
         if not self._key:
             return [*after, *deletes]
+
+        # The rows whose keys change are saved before any other write.
         moves = [write for write in (*before, *after) if _ORIGIN + self._key[0] in write.values]
         origins = {field: [value for write in moves for value in write.values[_ORIGIN + field]] for field in self._key}
         move = [RowMove(name, [], origins, columns=moves[0].columns)] if moves else []
         return [*move, *before, *deletes, *after]  # the database may take the key of a row for that of a deleted one
 
     async def _prepare_versions(self, name: str, schema: Schema, records: Iterable[Record]) -> list[TableWrite]:
+        """Return one insert for the complete records, and one update for each group that omits the same values."""
         groups: dict[tuple[Any, ...], list[Record]] = {(): []}
         complete = groups[()]
         for record in records:
@@ -164,6 +173,7 @@ class ChangeWriter(ShardWriter):
                 groups.setdefault((PREVIOUS_KEY in record, *record[UNCHANGED]), []).append(record)
             else:
                 complete.append(record)
+
         writes = await self._prepare_rows(name, self._copy_batch(schema, groups.pop(())))
         for (moved, *_), group in groups.items():
             batch = self._copy_batch(schema, group)
@@ -190,6 +200,7 @@ class ChangeWriter(ShardWriter):
             for name in dropped:
                 for record in copies:
                     record.pop(name, None)
+
         self.copies.append((copies, records))
         self.validate_records(copies)
         fields = tuple(field for field in schema.fields if field.name not in dropped)
@@ -262,6 +273,7 @@ class ChangeWriter(ShardWriter):
         if not isinstance(write, RowUpdate):
             await super()._apply_insert(write)
             return
+
         db = self.db
         table = self.schemas.quote_table(self.get_table(write.name))
         key_columns, keys = await self._encode_fields(write, self._key)
@@ -270,6 +282,7 @@ class ChangeWriter(ShardWriter):
             await self._restore_moved_rows(write.name, key_columns, map(operator.add, origins, keys))
         if not self.staged:  # during a load, a page will bring the missing row
             await self._require_rows(table, key_columns, keys)
+
         fields = [field for field in write.values if field not in self._key and not field.startswith(_ORIGIN)]
         columns, rows = await self._encode_fields(write, fields)
         only = await self.schemas.quote_only(self.get_table(write.name))

@@ -88,8 +88,14 @@ class TableOwnership(SinkPart):
         """Read the claims that were stored since the last call. `only`: a single table, which is faster."""
         table = self.state.quoted_claims
         statement = f"SELECT name, claim, field FROM {table} WHERE task IN ({PLACEHOLDER}, {PLACEHOLDER})"
-        names = [only] * bool(only) if STREAM_PLACEHOLDER in self.state.target else [self.state.target]
-        statement += f" AND name = {PLACEHOLDER}" * len(names)
+        names = []
+        if STREAM_PLACEHOLDER not in self.state.target:
+            names.append(self.state.target)
+        elif only:
+            names.append(only)
+        if names:
+            statement += f" AND name = {PLACEHOLDER}"
+
         for name, claim, field in await self.db.fetch_rows(statement, self.task, self.owner, *names):
             self._claims.setdefault((name, claim), set()).add(field)
 
@@ -185,6 +191,7 @@ class TableOwnership(SinkPart):
         added = [self.db.quote_name(columns[field].name) for field in others]
         if not added or next(iter(columns)) not in created:
             return False
+
         filled = " OR ".join(f"{column} IS NOT NULL" for column in added)
         return bool(await self.db.fetch_rows(f"SELECT 1 FROM {self.schemas.quote_table(name)} WHERE {filled} LIMIT 1"))
 
@@ -234,14 +241,18 @@ class TableOwnership(SinkPart):
         written = self.get_claimed_columns(name, TableClaim.WROTE)
         table = await self.schemas.describe_table(name)
         created = self.get_claimed_columns(name, TableClaim.CREATED)
-        if (written if table else written & created).issuperset(map(self.db.fold_case, fields)):
+        needs_no_claim = written if table else written & created
+        if needs_no_claim.issuperset(map(self.db.fold_case, fields)):
             return
+
         self.schemas.check_column_names(name, fields)
         if table is None and not written:
             await self._refuse_twin_table(name)
         missing = set(map(self.db.fold_case, fields)) - set(index_columns(self.db, table))
-        if self._select_new_fields(name, fields) - missing:
+        takes_existing_columns = self._select_new_fields(name, fields) - missing
+        if takes_existing_columns:
             await self._protect_added_values(name, fields, appends=appends)
+
         async with self.db.transaction():
             await self.add_claim(name, TableClaim.CREATED, missing)
             await self.add_claim(name, TableClaim.WROTE, fields)
@@ -254,10 +265,14 @@ class TableOwnership(SinkPart):
         return set(map(self.db.fold_case, fields)) - known - created
 
     async def _protect_added_values(self, name: str, fields: Collection[str], *, appends: bool) -> None:
-        """Apply `check_added_values`. An append does not record whether a table of the user had rows before it."""
+        """Apply `check_added_values` to the existing columns that the task is about to write for the first time.
+
+        An append does not record whether a table of the user had rows before it.
+        """
         if self.schemas.scope and not self.has_claim(name, TableClaim.WROTE):
             await self._record_inherited_rows(name)
         await self.refresh_claims(name)
+
         has_written = self.has_claim(name, TableClaim.WROTE)
         overwrites = has_written and self.has_claim(name, TableClaim.PUBLISHED) and not appends
         if self.schemas.scope:
@@ -266,6 +281,7 @@ class TableOwnership(SinkPart):
             is_own = (overwrites or await self.is_own_table(name)) and not await self.is_table_shared(name)
         if not (is_own or overwrites):
             return
+
         new = self._select_new_fields(name, fields) - {DELETED_AT}
         columns = [column.name for field, column in (await self.schemas.describe_columns(name)).items() if field in new]
         manual = await self._select_manual_columns(name, columns)
@@ -291,6 +307,7 @@ class TableOwnership(SinkPart):
         claimed = f"SELECT 1 FROM {self.state.quoted_claims} WHERE name = {PLACEHOLDER} LIMIT 1"
         schema, _ = self.db.locate_table(self.schemas.schema, name)
         await self.schemas.ensure_schema(name)
+
         for other in (self.schemas.name_sibling(name, table) for table in await self.db.catalog.list_tables(schema)):
             is_twin = other != name and other.casefold() == name.casefold()
             if is_twin and (is_file or not await self.db.fetch_rows(claimed, other)):
@@ -328,7 +345,8 @@ class TableOwnership(SinkPart):
 
         def has_own_type(column: Column) -> bool:
             claim = self._describe_type(column.field)
-            return claim in declared if claim.split()[0] in typed_columns else not _has_narrow_type(column)
+            has_declared_type = claim.split()[0] in typed_columns
+            return claim in declared if has_declared_type else not _has_narrow_type(column)
 
         columns = index_columns(self.db, table)
         return {field for field, column in columns.items() if field not in created or not has_own_type(column)}

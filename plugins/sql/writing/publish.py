@@ -59,6 +59,7 @@ class SqlPublisher(SinkPart):
         await self._check_staging_complete()
         if publication is Publication.DEFER:
             return None
+
         if run.bookmark or (last_published and last_published[0] != run.generation):
             await self.state.store_bookmarks(run)
         await self.state.update_shard_status(run.run, run.shards, STAGED, MOVING)
@@ -69,11 +70,14 @@ class SqlPublisher(SinkPart):
         run = self.run
         if run.complete:
             await self.transfer.add_missing_keys()
+
+        # A sweep with another `on_delete` no longer counts.
         for name, _ in self._tables:
             for earlier in self.ownership.get_claimed_columns(name, TableClaim.SWEPT) - {self.on_delete}:
                 await self.ownership.remove_claims(name, TableClaim.SWEPT, earlier)
         if run.replaces and run.complete and self.on_delete != "keep":
             await self._sweep_missing_rows()
+
         await self.state.update_shard_status(run.run, run.shards, MOVING, PUBLISHED)
         return await self.record_publication([name for name, _ in self._tables])
 
@@ -110,10 +114,14 @@ class SqlPublisher(SinkPart):
         names = {name for name, staging in self._tables if staging}
         where, values = self.state.build_where(run=run.run, published=MOVING)
         shards = SqlCondition(f"SELECT shard FROM {self.state.quoted_names[POSITIONS]} WHERE {where}", tuple(values))
+
+        # A staging table can only be swapped in if this publish takes all its rows, and is the first to take any.
         left = await self.state.select_rows(POSITIONS, "records", run=run.run, published=STAGED) if names else ()
         whole = run.complete and not any(records for (records,) in left)
-        whole = whole and not (names and await self.state.select_rows(POSITIONS, "1", run=run.run, published=PUBLISHED))
+        if whole and names:
+            whole = not await self.state.select_rows(POSITIONS, "1", run=run.run, published=PUBLISHED)
         swapped = await self.transfer.swap_tables(replaces=replaces, whole=whole)
+
         if replaces:
             staged = names or await self.db.fetch_rows(shards.text, *shards.values)  # a direct upsert replaces nothing
             if staged and run.complete and not first:
@@ -121,6 +129,7 @@ class SqlPublisher(SinkPart):
                 names |= {name for name in earlier if self.ownership.has_claim(name, TableClaim.PUBLISHED)}
             keys = dict.fromkeys(names, run.key)
             return await self.transfer.plan_replacements(sorted(names - swapped), shards, first=first, keys=keys)
+
         if field := self.schemas.context.options.replace_by:
             has_rows = await self.state.select_rows(POSITIONS, "1", " AND records > 0", run=run.run, published=MOVING)
             return await self.transfer.plan_partitions(shards, field) if has_rows else []
@@ -150,10 +159,13 @@ class SqlPublisher(SinkPart):
         run = self.run
         if run.replaces or last_published[0] != run.generation:
             return
+
         rows = await self.state.select_rows(POSITIONS, "shard, position, records, published", run=run.run)
-        lost = {
-            shard for shard, position, records, status in rows if position is None or (records and status == STAGED)
-        }
+        lost = set()
+        for shard, position, records, status in rows:
+            was_discarded = position is None
+            if was_discarded or (records and status == STAGED):
+                lost.add(shard)
         if not lost.isdisjoint(run.shards):
             raise build_superseded_error(run.run, last_published[1])
 
@@ -187,6 +199,7 @@ class SqlPublisher(SinkPart):
                 await self.ownership.drop_staging_table(name, staging)
         if not older:
             return
+
         async with self.db.transaction():
             for run in older:
                 if not self.run.replaces:

@@ -53,7 +53,8 @@ class TableCopy(SinkPart):
     on_delete: OnDelete
 
     def __post_init__(self) -> None:
-        self.on_delete = self.on_delete if self.copy.mode == "upsert" else "delete"
+        if self.copy.mode != "upsert":
+            self.on_delete = "delete"
 
     async def describe_copy(self, stored: StoredCopy) -> StoredCopy:
         """Complete what `Comparable.describe_copy` has found."""
@@ -64,31 +65,38 @@ class TableCopy(SinkPart):
                 f'on_delete = "delete" in the sink, and {refresh}',
                 code="not-comparable",
             )
+
         table = await self.schemas.describe_table(self.name)
         columns = await self.schemas.describe_columns(self.name)
         if table is None:
             return replace(stored, seeks=True, repair_obstacle=f"table {self.name!r} does not exist; {refresh}")
+
         written = set[str]()
         is_shared = False
         if await self.state.place.has_table(self.db, CLAIMS_TABLE):
             await self.ownership.refresh_claims()
             written = self.ownership.get_claimed_columns(self.name, TableClaim.WROTE)
             is_shared = await self.ownership.is_table_shared(self.name)
+
         key = [column.name for column in await self._find_key_columns()]
         if self.copy.key and not key:
             stored = replace(stored, repair_obstacle=f"table {self.name!r} lacks a column of the key; {refresh}")
+        keeps_old_rows = self.copy.mode == "append" or self.on_delete == "keep"
+        indexed = (*table.key[:1], *(index.columns[0] for index in table.indexes if index.columns))
+        stores_zero_dates = self.db.writer.can_store_special(types.Type("date"), "0000-00-00")
+
         schema = Schema(tuple(column.field for column in columns.values()))
+        added = tuple(column.name for folded, column in columns.items() if written and folded not in written)
         return replace(
             stored,
             schema=schema,
             has_columns=True,
             ignores_case=self.db.fold_case("A") == "a",
-            seeks=bool(key)
-            and key[0] in (*table.key[:1], *(index.columns[0] for index in table.indexes if index.columns)),
-            keeps_old_rows=stored.keeps_old_rows and (self.copy.mode == "append" or self.on_delete == "keep"),
-            added_fields=tuple(column.name for folded, column in columns.items() if written and folded not in written),
+            seeks=bool(key) and key[0] in indexed,
+            keeps_old_rows=stored.keeps_old_rows and keeps_old_rows,
+            added_fields=added,
             is_shared=is_shared,
-            nulled_values=() if self.db.writer.can_store_special(types.Type("date"), "0000-00-00") else ("zero date",),
+            nulled_values=() if stores_zero_dates else ("zero date",),
             binary_json_columns=tuple(field.name for field in schema.fields if self.db.writer.is_binary_json(field)),
         )
 
@@ -108,12 +116,15 @@ class TableCopy(SinkPart):
     async def read_rows(self, selection: RowSelection) -> AsyncGenerator[Batch, None]:
         from plugins.sql.arrow_pages import build_table
 
-        if (described := await self.schemas.describe_table(self.name)) is None:
+        described = await self.schemas.describe_table(self.name)
+        if described is None:
             return
+
         table = relation.build_relation(self.db, (self.schemas.schema, self.name), described, (), children=True)
         table = table.read_exactly(self.db, Schema(), self.schemas.context.count_changed_values, typed=True)
         is_paged = table.unique_with_nulls and not any(key.max_length for key in table.order)
         table = table.adapt_order(irregular=False, index_order=True)
+
         live = await self._select_live_rows()
         columns = list(table.columns.values())
         for selected in await self._select_rows(selection):
@@ -155,6 +166,8 @@ class TableCopy(SinkPart):
             return self._match_keys(key, selection.keys)
         if not key or key[0].value_type.kind not in types.INTEGER_RANGES:
             return [join_and([])]
+
+        # An integer key selects a range. The last range also has the rows whose key is NULL or no integer.
         name = key[0].quoted
         above = selection.above
         up_to = selection.up_to
@@ -197,16 +210,19 @@ class TableCopy(SinkPart):
         table = await self.schemas.describe_table(self.name)
         assert table is not None
         is_unique = not self.schemas.build_unique_index(self.name, table, [column.name for column in key])
+
         targets, run = await self._find_targets()
         await db.writer.enforce_constraints()
         writer, writes = await self._prepare_writes(repair.rows, run, is_unique=is_unique)
         written = [] if is_unique else [[record[field] for field in self.copy.key] for record in repair.rows.records]
+
         async with db.transaction():
             await db.fetch_rows(
                 f"SELECT 1 FROM {self.state.quoted_names[TARGETS]} WHERE {targets.text}{db.for_update}", *targets.values
             )
             if digest_rows([batch async for batch in self.read_rows(repair.selection)]) != repair.digest:
                 return False
+
             await db.writer.make_constraints_immediate()
             await self._remove_rows(key, repair.deleted, self.on_delete)
             await self._remove_rows(key, written, "delete")
@@ -238,10 +254,12 @@ class TableCopy(SinkPart):
             table_per_stream=False,
             on_delete=self.on_delete if self.copy.mode == "upsert" else "keep",
         )
+
         dropped = CHANGE_FIELDS if self.copy.changes else ()
         marks = {CHANGE: "read"} if dropped and CHANGE in await self.schemas.describe_columns(self.name) else {}
         records = [{name: value for name, value in row.items() if name not in dropped} | marks for row in rows.records]
         schema = Schema(tuple(field for field in rows.schema.fields if field.name not in dropped), tuple(key))
+
         try:
             writer.validate_records(records)
             pending = PendingRecords([Batch("", records, None, None, schema=schema)])

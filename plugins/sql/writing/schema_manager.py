@@ -120,7 +120,8 @@ class SchemaManager:
     def list_unique_keys(self, table: TableSchema) -> list[tuple[str, ...]]:
         """List the unique keys by which rows may be updated. A scope can only use those that include its column."""
         keys = [table.primary_key, *(index.columns for index in table.indexes if index.unique)]
-        return [key for key in keys if key and (self.scope.column in key or not self.scope)]
+        keys = [key for key in keys if key]
+        return [key for key in keys if self.scope.column in key] if self.scope else keys
 
     async def describe_columns(self, name: str) -> dict[str, Column]:
         """Return the columns of a table as `index_columns` does."""
@@ -166,12 +167,15 @@ class SchemaManager:
         if field.native is None:
             return field
         system, declaration = field.native
-        if system != (self._db.editor.choose_column(Field("", TEXT)).native or ("",))[0]:
+        own_system = (self._db.editor.choose_column(Field("", TEXT)).native or ("",))[0]
+        if system != own_system:
             return replace(field, native=None)
         if self.scope:
-            if (allowed := self._db.editor.restrict_declaration(declaration)) is None:
+            allowed = self._db.editor.restrict_declaration(declaration)
+            if allowed is None:
                 return replace(field, native=None)
             declaration = allowed
+
         if declaration not in self._declarations:
             self._declarations[declaration] = await self._db.editor.resolve_declaration(declaration)
         resolved = self._declarations[declaration]
@@ -192,6 +196,7 @@ class SchemaManager:
         for key, schema, other, child, parent, *is_partial in rows:
             quoted = self._db.quote_table(schema or own_schema, other)
             pairs.setdefault((key, quoted, any(is_partial)), []).append((child, parent))
+
         keys = []
         for (_, other, partial), parts in pairs.items():
             child, parent = (other, self.quote_table(name)) if incoming else (self.quote_table(name), other)
@@ -209,6 +214,7 @@ class SchemaManager:
         if not self.may_alter:
             raise Permanent(f"table {name}: would have to be changed", code="column")
         self.check_column_names(name, [column.name for column in columns])
+
         db = self._db
         quoted_name = self.quote_table(name)
         known = index_columns(self._db, table)
@@ -217,6 +223,7 @@ class SchemaManager:
                 await self.ensure_schema(name)
                 await db.execute(self.build_create_table(name, columns, key))
                 return True
+
             async with db.editor.lock_definition(quoted_name):
                 if not await self.is_table_current(name):
                     return False
@@ -252,12 +259,15 @@ class SchemaManager:
         }
         wanted[SHARD_COLUMN] = self._db.editor.choose_column(Field(SHARD_COLUMN, TEXT))
         for _ in range(MAX_ALTER_ATTEMPTS):
-            known = index_columns(self._db, table := await self.track_table(staging))
-            changes = [
-                replace(column, nullable=known[folded].nullable if folded in known else column.name not in key)
-                for folded, column in wanted.items()
-                if folded not in known or (known[folded].native != column.native and folded != SHARD_COLUMN)
-            ]
+            table = await self.track_table(staging)
+            known = index_columns(self._db, table)
+            changes = []
+            for folded, column in wanted.items():
+                if folded not in known:
+                    changes.append(replace(column, nullable=column.name not in key))
+                elif known[folded].native != column.native and folded != SHARD_COLUMN:
+                    changes.append(replace(column, nullable=known[folded].nullable))
+
             if not changes:
                 return
             await self.change_table(staging, table, changes, key)
@@ -316,27 +326,7 @@ class SchemaManager:
 
     async def ensure_key_table(self, name: str, keyed_table: str, key: Sequence[str], extra: str) -> None:
         """Create a table with the key columns of `keyed_table` and one more text column, or make it follow them."""
-        table = await self.track_table(name)
-        known = await self.describe_columns(keyed_table)
-        columns = index_columns(self._db, table)
-        wanted = {field: known[field] for field in map(self._db.fold_case, key)}
-        wider = [
-            replace(column.field, name=columns[field].name)
-            for field, column in wanted.items()
-            if field in columns and column.value_type != columns[field].value_type and self._db.typed
-        ]
-        follows = all(widen_type(columns[self._db.fold_case(new.name)].value_type, new.type) for new in wider)
-        if self.scope:  # other scopes have their keys there too, so it is never dropped
-            if wider and not (await self.is_table_current(keyed_table) and await self.change_table(name, table, wider)):
-                raise Retryable(
-                    f"table {keyed_table}: another {self.scope.noun} has changed its key columns", code="conflict"
-                )
-        elif columns and not (
-            follows and set(columns) == {*wanted, extra}
-        ):  # the task has started over with another key
-            await self.drop_table(name)
-        elif wider:
-            await self.change_table(name, table, wider)
+        await self._follow_key_columns(name, keyed_table, key, extra)
 
         def plan_ddl(table: TableSchema | None) -> list[str]:
             quoted_name = self.quote_table(name)
@@ -353,24 +343,49 @@ class SchemaManager:
 
         await self._apply_ddl(name, plan_ddl)
 
+    async def _follow_key_columns(self, name: str, keyed_table: str, key: Sequence[str], extra: str) -> None:
+        """Give an existing key table the types of the key columns. It is dropped if it was made for another key."""
+        table = await self.track_table(name)
+        known = await self.describe_columns(keyed_table)
+        columns = index_columns(self._db, table)
+        wanted = {field: known[field] for field in map(self._db.fold_case, key)}
+        wider = []
+        if self._db.typed:
+            for field, column in wanted.items():
+                if field in columns and column.value_type != columns[field].value_type:
+                    wider.append(replace(column.field, name=columns[field].name))
+        can_widen = all(widen_type(columns[self._db.fold_case(new.name)].value_type, new.type) for new in wider)
+        has_same_key = can_widen and set(columns) == {*wanted, extra}
+
+        if self.scope:  # other scopes have their keys there too, so it is never dropped
+            if wider and not (await self.is_table_current(keyed_table) and await self.change_table(name, table, wider)):
+                raise Retryable(
+                    f"table {keyed_table}: another {self.scope.noun} has changed its key columns", code="conflict"
+                )
+        elif columns and not has_same_key:  # the task has started over with another key
+            await self.drop_table(name)
+        elif wider:
+            await self.change_table(name, table, wider)
+
     def _name_index(self, table: str, suffix: str) -> str:
         return self._db.quote_name(f"{self._db.locate_table(self.schema, table)[1]}_{suffix}")
 
     async def _apply_ddl(self, name: str, plan_ddl: Callable[[TableSchema | None], list[str]]) -> TableSchema:
         """Execute the statements of `plan_ddl` until it returns no more, and return the table."""
-        for last in (*[False] * MAX_ALTER_ATTEMPTS, True):
+        for attempts_left in reversed(range(MAX_ALTER_ATTEMPTS + 1)):
             table = await self.describe_table(name)
             statements = plan_ddl(table)
             if table is not None and not statements:
                 return table
             if not self.may_alter:
                 break
+
             self.forget_table(name)
             try:
                 for statement in statements:
                     await self._db.execute(statement)
-            except CollectError as error:
-                if last or (isinstance(error, Retryable) and error.code != "conflict"):
+            except CollectError as error:  # another shard may have made the same change just now
+                if not attempts_left or (isinstance(error, Retryable) and error.code != "conflict"):
                     raise
         raise Permanent(f"table {name}: cannot be made to hold the rows", code="column")
 
@@ -378,7 +393,8 @@ class SchemaManager:
         self, name: str, columns: Sequence[Field], key: Sequence[str], *, if_missing: bool = True
     ) -> str:
         parts = list(map(self._db.editor.format_column, columns))
-        parts += [f"PRIMARY KEY ({self._db.quote_columns(key)})"] if key else []
+        if key:
+            parts.append(f"PRIMARY KEY ({self._db.quote_columns(key)})")
         create = "CREATE TABLE IF NOT EXISTS" if if_missing else "CREATE TABLE"
         return f"{create} {self.quote_table(name)} ({', '.join(parts)}){self._db.table_options}"
 
@@ -405,6 +421,7 @@ class SchemaManager:
                 f"{self._db.name} cannot tell such columns apart, so rename one with the transform `fields`",
                 code="column",
             )
+
         for name in (self._db.locate_table(self.schema, table)[1], *fields):
             if len(name.encode()) > self._db.max_name_bytes:
                 raise Permanent(

@@ -74,6 +74,7 @@ async def erase_scope_rows(ownership: TableOwnership, *, plan: bool) -> dict[str
         f"UNION SELECT target, '' FROM {state.quoted_names[IDENTITIES]} {of_task}"
     )
     written = await db.fetch_rows(statement, ownership.task, ownership.task)
+
     pattern = ".+".join(map(re.escape, state.target.split(STREAM_PLACEHOLDER)))  # leaves out the sinks before an edit
     counts = {}
     for name in sorted({state.target, *(name for name, _ in written)}):
@@ -82,6 +83,7 @@ async def erase_scope_rows(ownership: TableOwnership, *, plan: bool) -> dict[str
             [[counts[name]]] = await db.fetch_rows(count, *own_rows.values)
     if plan:
         return counts
+
     deletions = [deletion for name in counts for deletion in await _list_deletions(ownership, name)]
     for staging in filter(None, (staging for _, staging in written)):
         await schemas.drop_table(staging)

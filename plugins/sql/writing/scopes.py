@@ -32,8 +32,11 @@ async def admit_scope(ownership: TableOwnership, name: str) -> None:
         statement = f"SELECT {db.quote_name(scope.column)} FROM {schemas.quote_table(name)} WHERE {own.text} LIMIT 1"
         if any(value != scope.value for (value,) in await db.fetch_rows(statement, *own.values)):
             raise build_collation_error(name, scope)
+
     if ownership.has_claim(name, TableClaim.OPENED) or ownership.has_claim(name, TableClaim.SCOPED):
         return
+
+    # This is the first scope here, so look for other tasks that have opened the table.
     same = f"name = {PLACEHOLDER}" if db.fold_case("A") == "A" else f"LOWER(name) = LOWER({PLACEHOLDER})"
     claims = f"SELECT task FROM {ownership.state.quoted_claims} WHERE {same} AND claim = '{TableClaim.OPENED}'"
     main_task = name_main_task(ownership.task)
@@ -69,23 +72,29 @@ def check_scope_batch(scope: Scope, batch: Batch) -> None:
     check_scope_key(scope, batch.schema.key)
     if len(load) > MAX_NAME_LENGTH or not load.isprintable():
         raise Permanent(f"{load!r:.200} is not a valid id for a load", code="value")
+
     columns = records.table.column_names if isinstance(records, Columns) else ()
-    if (name := _find_invalid_name(scope, [*batch.schema.index_fields(), *columns])) is not None:
+    name = _find_invalid_name(scope, [*batch.schema.index_fields(), *columns])
+    if name is not None:
         raise Permanent(_explain_invalid_name(scope, name), code="column")
+
+    # Single records are only searched if one has an invalid name, or has more names in its previous key.
     names = set(columns) or set[str]().union(*records)
-    for record in records if PREVIOUS_KEY in names or _find_invalid_name(scope, names) is not None else ():
+    if PREVIOUS_KEY not in names and _find_invalid_name(scope, names) is None:
+        return
+    for record in records:
         previous = record.get(PREVIOUS_KEY)
-        if (
-            name := _find_invalid_name(scope, [*record, *(previous if isinstance(previous, dict) else ())])
-        ) is not None:
+        previous_names = previous if isinstance(previous, dict) else ()
+        name = _find_invalid_name(scope, [*record, *previous_names])
+        if name is not None:
             raise RecordError(record, _explain_invalid_name(scope, name), code="column")
 
 
 def _find_invalid_name(scope: Scope, names: Iterable[str]) -> str | None:
-    return next(
-        (name for name in names if name != scope.column and (name.lower() == scope.column or not is_column_name(name))),
-        None,
-    )
+    for name in names:
+        if name != scope.column and (name.lower() == scope.column or not is_column_name(name)):
+            return name
+    return None
 
 
 def _explain_invalid_name(scope: Scope, name: str) -> str:

@@ -14,7 +14,10 @@ async def advance_sequences(
     db: Database, schemas: SchemaManager, name: str, sequences: Iterable[TableSequence] | None = None
 ) -> None:
     """Advance the given sequences of a table, by default all. Warns of those that it may not. Needs a transaction."""
-    for sequence in await db.catalog.read_sequences(schemas.schema, name) if sequences is None else sequences:
+    if sequences is None:
+        sequences = await db.catalog.read_sequences(schemas.schema, name)
+
+    for sequence in sequences:
         try:
             async with db.savepoint():
                 await db.writer.advance_sequence(schemas.quote_table(name), sequence)

@@ -248,18 +248,22 @@ class SqlSink(
             self._admitted.add(name)
 
     async def _open_shard(self, db: Database, context: SinkContext) -> Checkpoint:
+        """Claim the target, decide whether the run is staged, and create its writer. Returns the stored checkpoint."""
         await self._verifier.restart_emptied_upsert(context, deletes=self._sweeps_rows)
         async with db.transaction():
             published = await self._state.claim_target(context)
+            # Even an append replaces the rows if it is the first run of a new generation.
             as_append = RunSummary(task=context.task, run=context.run, generation=context.generation)
             starts_over = decide_publication(as_append, published) is Publication.REPLACE
             staged = (context.mode != "upsert" or starts_over) and not context.changes
             self._status = STAGED if staged else PUBLISHED
             self._expects_new_keys = published is None and not (staged or context.changes or self.context.scope)
+
             stored = await self._state.read_checkpoint(context.run, context.shard)
             if stored is None:
                 stored = NEW_CHECKPOINT
                 await self._state.write_checkpoint(context.run, context.shard, stored, self._status)
+
         if not staged:
             await db.writer.enforce_constraints()
         if context.changes and context.mode == "upsert":
@@ -272,6 +276,7 @@ class SqlSink(
                 choose_on_delete(self.options.on_delete, changes=True),
             )
             return stored
+
         self._writer = ShardWriter(
             db,
             self._state,
@@ -291,6 +296,7 @@ class SqlSink(
     async def write(self, batch: Batch) -> None:
         if batch.change is not None and not (batch.records or batch.schema.fields or batch.change.action):
             return  # a checkpoint
+
         name = self._name_table(batch)
         if self.context.scope:
             check_scope_batch(self.context.scope, batch)
@@ -298,16 +304,27 @@ class SqlSink(
         if self._mirror is not None:
             await self._mirror.add_batch(name, batch)
             return
+
         if batch.change is not None:
             self._names.add_table(name, batch.stream)
         size = self._writer.validate_batch(batch)
-        if batch.schema.fields and not batch.records and (batch.start == batch.end or batch.change):
+        has_only_schema = batch.schema.fields and not batch.records
+        if has_only_schema and (batch.start == batch.end or batch.change):  # the source table is empty
             await self._writer.create_empty_table(name, batch.schema)
         self._pending.setdefault(name, PendingRecords()).add_batch(batch)
-        self._count += 0 if batch.removes else len(batch.records)
-        limit = self._writer.db.column_commit_bytes if isinstance(batch.records, Columns | EncodedRows) else 0
-        self._bulk_count += len(batch.records) if limit else 0
-        self._size += size * MAX_BYTES_PER_COMMIT // limit if limit else size
+        self._count_batch(batch, size)
+
+    def _count_batch(self, batch: Batch, size: int) -> None:
+        """Add a batch to the counts behind `needs_commit`. For bulk rows, the database may have a limit of its own."""
+        if not batch.removes:
+            self._count += len(batch.records)
+
+        bulk_limit = self._writer.db.column_commit_bytes if isinstance(batch.records, Columns | EncodedRows) else 0
+        if bulk_limit:
+            self._bulk_count += len(batch.records)
+            self._size += size * MAX_BYTES_PER_COMMIT // bulk_limit
+        else:
+            self._size += size
 
     def _name_table(self, batch: Batch) -> str:
         if STREAM_PLACEHOLDER in self.options.table and not batch.stream:
@@ -345,18 +362,20 @@ class SqlSink(
             return
         if not (self._count or self._size) and is_same_position(to.position, expected):
             return
+
         conflicts = 0
         search = False
         while True:
             try:
                 await self._try_commit(expected, to, search=search)
             except _RolledBack as rolled_back:
-                if search:
+                if search:  # each refusal is a single row now
                     errors = [
                         RecordError(write.records[0], self._writer.db.writer.describe_refusal(error), code=error.code)
                         for write, error in rolled_back.refusals
                     ]
                     raise self._discard_refused_records(errors) from None
+                # Plain inserts may only have met an existing key, so they are repeated as upserts before any search.
                 search = not any(write.expects_new_keys for write, _ in rolled_back.refusals)
                 self._expects_new_keys = False
             except RecordsRefused as refused:
@@ -429,25 +448,37 @@ class SqlSink(
         name = self.options.table
         if self._lacks_file:
             return SinkContent()
+
         async with await connect_sink_reader(self.context, allow_hidden_rows=True) as db:
-            table = await db.catalog.describe_table(schema, name)
-            where = f"WHERE {table.user_rows}" if table and table.user_rows else ""
-            values: Sequence[Any] = ()
-            if table and self.context.scope.column in table.columns:
-                own = SchemaManager(db, self.context).own_rows
-                where = f"WHERE {own.text}"
-                values = own.values
-            first_row = f"SELECT 1 FROM {db.quote_table(schema, name)} {where} LIMIT 1"  # noqa: S608 -- quoted
-            has_rows = table is not None and bool(await db.fetch_rows(first_row, *values))
+            has_rows = await self._has_user_rows(db)
             place = await locate_state(db, schema)
             if not await place.has_table(db, CLAIMS_TABLE):  # the state tables must not be created yet
                 return SinkContent(has_records=has_rows, is_foreign=has_rows)
+
         history = await self.read_history(task)
         ownership = self._ownership
-        is_own = ownership.has_claim(name, TableClaim.PUBLISHED) and not await self._verifier.has_other_count(name)
-        is_own = is_own and not await ownership.has_added_values(name)
-        is_foreign = await ownership.is_table_shared(name) or (has_rows and not is_own)
+        is_as_published = (
+            ownership.has_claim(name, TableClaim.PUBLISHED)
+            and not await self._verifier.has_other_count(name)
+            and not await ownership.has_added_values(name)
+        )
+        is_foreign = await ownership.is_table_shared(name) or (has_rows and not is_as_published)
         return SinkContent(history=history, has_records=has_rows, is_foreign=is_foreign)
+
+    async def _has_user_rows(self, db: Database) -> bool:
+        """Check whether the table has rows, other than those of an extension or of another scope."""
+        schema = self.options.schema
+        name = self.options.table
+        table = await db.catalog.describe_table(schema, name)
+        where = f"WHERE {table.user_rows}" if table and table.user_rows else ""
+        values: Sequence[Any] = ()
+        if table and self.context.scope.column in table.columns:
+            own = SchemaManager(db, self.context).own_rows
+            where = f"WHERE {own.text}"
+            values = own.values
+
+        first_row = f"SELECT 1 FROM {db.quote_table(schema, name)} {where} LIMIT 1"  # noqa: S608 -- quoted
+        return table is not None and bool(await db.fetch_rows(first_row, *values))
 
     async def compute_fingerprint(self, task: str, previous: str) -> str:  # noqa: ARG002 -- the contract's
         """Leave out the columns that others have added: `read_content` notices their values."""
@@ -499,6 +530,7 @@ class SqlSink(
         if self._lacks_file:
             yield None
             return
+
         if writes:
             db = await connect_database(self.context, target=name_target(options.schema, options.table))
         else:
@@ -522,20 +554,23 @@ class SqlSink(
     async def discard_unpublished(self, task: str) -> None:
         if not (await self.read_content(task)).history.identity:
             return
+
         db = await self._ensure_connected(task)
         state = self._state
         for run, name, staging in await state.select_rows(TABLES, "run, name, staging"):
             if staging and not await state.select_rows(POSITIONS, "shard", run=run, published=PUBLISHED):
                 await self._ownership.drop_staging_table(name, staging)
                 async with db.transaction():
-                    for table in (POSITIONS, TABLES) if run != self._history.run else ():
-                        await state.modify_rows(table, "DELETE FROM {table} WHERE 1 = 1", run=run)
+                    if run != self._history.run:
+                        for table in (POSITIONS, TABLES):
+                            await state.modify_rows(table, "DELETE FROM {table} WHERE 1 = 1", run=run)
 
     async def read_history(self, task: str) -> SinkHistory:
         if self._db is None:
             await self._ensure_connected(task)
         else:
             await self._load_history(self._db)
+
         others = {} if self._history.identity or self.context.scope else await self._state.list_other_writers()
         if others and await self._schemas.describe_table(self.options.table):
             return msgspec.structs.replace(self._history, others=others)
@@ -565,8 +600,9 @@ class SqlSink(
     async def find_remains(self, erasure: Erasure) -> list[str]:
         await self._ensure_connected(erasure.task)
         rows = await self._state.select_rows(POSITIONS, "run, position, high")
-        stored = ([msgspec.json.decode(text or "null") for text in row] for run, *row in rows if run)
-        occurs = any(erasure.occurs_in_checkpoint(*row) for row in stored)
+        checkpoints = (texts for run, *texts in rows if run)  # the row without a run has the bookmarks
+        decoded = ([msgspec.json.decode(text or "null") for text in texts] for texts in checkpoints)
+        occurs = any(erasure.occurs_in_checkpoint(*checkpoint) for checkpoint in decoded)
         return [f"the table {POSITIONS}"] if occurs or occurs_in_bookmarks(erasure, self._history.bookmarks) else []
 
     async def read_scopes(self, task: str, digests: range) -> Sequence[tuple[str, str]]:
@@ -617,34 +653,39 @@ class SqlSink(
                 raise Permanent("it left a transaction open, which was rolled back; add COMMIT", code="query")
 
     async def _ensure_connected(self, task: str) -> Database:
-        if self._db is None:
-            options = self.options
-            if self.context.scope.column not in ("", TARGET) and options.schema == ALL_SCHEMAS:
-                raise Permanent(
-                    f"{self.context.scope.noun}s may not choose the schema of a table; name one in `schema`",
-                    code="options",
-                )
-            self._db = await connect_database(self.context, target=name_target(options.schema, options.table))
-            self._db.hides_details = bool(self.context.scope)
-            self._schemas = SchemaManager(self._db, self.context)
+        """Connect at the first call, and load the state of the task. Creates the state tables if they are missing."""
+        if self._db is not None:
+            return self._db
+
+        options = self.options
+        if self.context.scope.column not in ("", TARGET) and options.schema == ALL_SCHEMAS:
+            raise Permanent(
+                f"{self.context.scope.noun}s may not choose the schema of a table; name one in `schema`",
+                code="options",
+            )
+
+        self._db = await connect_database(self.context, target=name_target(options.schema, options.table))
+        self._db.hides_details = bool(self.context.scope)
+        self._schemas = SchemaManager(self._db, self.context)
+        place = await locate_state(self._db, options.schema)
+        if place.lacks_schema and options.schema:
+            await self._db.editor.ensure_schema(options.schema)
             place = await locate_state(self._db, options.schema)
-            if place.lacks_schema and options.schema:
+        self._state = StateTables(self._db, place, task, options.table, scope=self.context.scope)
+        self._ownership = TableOwnership(self._db, self._state, self._schemas, task)
+        self._verifier = SqlVerifier(self._db, self._state, self._schemas)
+
+        try:
+            await self._load_state(self._db)
+        except Permanent as error:
+            await self._state.refuse_older_tables()
+            if error.code != "source-missing":
+                raise
+            if options.schema:
                 await self._db.editor.ensure_schema(options.schema)
-                place = await locate_state(self._db, options.schema)
-            self._state = StateTables(self._db, place, task, options.table, scope=self.context.scope)
-            self._ownership = TableOwnership(self._db, self._state, self._schemas, task)
-            self._verifier = SqlVerifier(self._db, self._state, self._schemas)
-            try:
-                await self._load_state(self._db)
-            except Permanent as error:
-                await self._state.refuse_older_tables()
-                if error.code != "source-missing":
-                    raise
-                if options.schema:
-                    await self._db.editor.ensure_schema(options.schema)
-                await self._state.ensure_tables()
-                await self._ownership.ensure_claims_table()
-                await self._load_state(self._db)
+            await self._state.ensure_tables()
+            await self._ownership.ensure_claims_table()
+            await self._load_state(self._db)
         return self._db
 
     async def _load_state(self, db: Database) -> None:
@@ -669,9 +710,10 @@ class SqlSink(
         context = self._context
         state = self._state
         db = await self._ensure_connected(self._context.task)
+
         self._writer.forget_changed_values()
         writes: dict[str, list[TableWrite]] = {}  # a history has no foreign keys, so each table is written by itself
-        overwritten = []
+        overwritten = []  # pairs of another task's key table, and a write whose keys must be marked there
         for name, pending in self._pending.items():
             with self._names.blame(name):
                 key_tables = await list_other_key_tables(self._ownership, name) if context.mode == "upsert" else []
@@ -680,12 +722,14 @@ class SqlSink(
                 if self._expects_new_keys:
                     prepared = await self._writer.expect_new_keys(name, prepared)
             writes.setdefault(name if context.changes else "", []).extend(prepared)
+
         async with db.transaction():
             if search:
                 await state.select_rows(TARGETS, "run", db.for_update)
             await state.check_fence(context)
             stored = await state.read_checkpoint(context.run, context.shard) or NEW_CHECKPOINT
             require_position(stored.position, expected)
+
             await db.writer.make_constraints_immediate()
             for name, part in writes.items():
                 with self._names.blame(name):
@@ -694,6 +738,7 @@ class SqlSink(
                     raise _RolledBack(refusals)
             for table, write in overwritten:
                 await self._writer.mark_overwritten_keys(table, write)
+
             stored = Checkpoint(to.position, (stored.committed_records or 0) + self._count, to.max_cursor)
             await state.write_checkpoint(context.run, context.shard, stored, self._status)
 
@@ -705,7 +750,8 @@ class SqlSink(
             if refused := [reasons[id(record)] for record in batch.records if id(record) in reasons]:
                 batch.records = [record for record in batch.records if id(record) not in reasons]
                 errors += refused
-                self._count -= 0 if batch.removes else len(refused)
+                if not batch.removes:
+                    self._count -= len(refused)
         return RecordsRefused(errors)
 
     def _clear_pending_records(self) -> None:
@@ -728,6 +774,7 @@ def _group_sinks(sinks: Sequence[Sink[Any]]) -> Iterator[list[SqlSink]]:
     for sink in sinks:
         if isinstance(sink, SqlSink) and not (sink.context.scope or STREAM_PLACEHOLDER in sink.options.table):
             alike.setdefault(msgspec.json.encode(msgspec.structs.asdict(sink.options) | {"table": ""}), []).append(sink)
+
     for members in alike.values():
         uses = Counter(sink.options.table for sink in members)
         single = [sink for sink in members if uses[sink.options.table] == 1]

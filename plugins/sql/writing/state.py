@@ -91,16 +91,18 @@ class StateTables:
     async def ensure_tables(self) -> None:
         """Create the tables if they are missing. Other shards may do so at the same moment."""
         refusal = None
-        for last in (*[False] * MAX_CREATE_ATTEMPTS, True):
+        for attempts_left in reversed(range(MAX_CREATE_ATTEMPTS + 1)):
             try:
                 await self._db.fetch_rows(f"SELECT 1 FROM {', '.join(self.quoted_names.values())} LIMIT 0")
             except Permanent as error:
                 if error.code != "source-missing":
                     raise
-                if last:
+                if not attempts_left:
                     raise refusal or error from None
             else:
                 return
+
+            # An error may only mean that another shard was faster. The next round finds that out.
             try:
                 async with self._db.combine_statements():
                     if self.place.schema == STATE_SCHEMA:
@@ -115,10 +117,14 @@ class StateTables:
         """Claim the target for this run. Returns the run published last. Raises Permanent if a newer run has it."""
         await self.upsert_row(TARGETS, {})  # so that there is a row to lock
         [row] = await self.select_rows(TARGETS, "generation, run, published_generation, published", self._db.for_update)
-        if row[1] is not None:
-            require_current_run((context.generation, context.run), row[:2])
+        opened_generation, opened_run, published_generation, published_run = row
+        if opened_run is not None:
+            require_current_run((context.generation, context.run), (opened_generation, opened_run))
         await self.upsert_row(TARGETS, {"generation": context.generation, "run": context.run})
-        return await self._find_predecessor(context.generation) if row[3] is None else (row[2], row[3])
+
+        if published_run is None:
+            return await self._find_predecessor(context.generation)
+        return published_generation, published_run
 
     async def _find_predecessor(self, generation: int) -> tuple[int, str] | None:
         """Return a run older than any other if an earlier generation has filled the table under another target.
@@ -128,6 +134,7 @@ class StateTables:
         """
         if not generation:
             return None
+
         task = self._scope["task"]
         target = self._scope["target"]
         where = f"task = {PLACEHOLDER} AND target <> {PLACEHOLDER}"

@@ -29,14 +29,19 @@ async def plan_swap(
     await ownership.refresh_claims(name)
     if read_standalone_key(ownership, name, staging) is not None:
         return True
-    if exists:
+    if exists:  # another shard or attempt has decided against it
         return False
-    if (table := await schemas.describe_table(name)) is not None:
-        if not (replaces and await ownership.is_own_table(name)) or await ownership.is_table_shared(name):
+
+    table = await schemas.describe_table(name)
+    if table is not None:
+        replaces_own_table = replaces and await ownership.is_own_table(name)
+        if not replaces_own_table or await ownership.is_table_shared(name):
             return False
         same_key = not table.primary_key or set(table.primary_key) == set(key)
         if not (starts_over or (same_key and await is_swappable(ownership, name))):
             return False
+
+    # One claim marks the staging table, and one more names each column of the key.
     async with db.transaction():
         parts = [f"{staging} {index:03} {field}" for index, field in enumerate(["", *key])]
         await ownership.add_claim(name, TableClaim.STANDALONE, parts)
@@ -67,11 +72,13 @@ async def try_swap(ownership: TableOwnership, name: str, staging: str, key: Sequ
     exists = await schemas.describe_table(name) is not None
     if exists and not (await is_swappable(ownership, name) and await db.editor.wait_for_readers()):
         return False
+
     refusal = await add_primary_key(ownership, staging, key)
     if not await db.editor.swap_tables(schemas.schema, name, staging, dropped_column=SHARD_COLUMN):
         return False
     if await ownership.state.find_other_writer(name):
         raise Retryable(f"another task has just begun to fill the table {name}", code="conflict")
+
     for table in (name, staging):
         schemas.forget_table(table)
     await report_missing_key(ownership, name, key, refusal)

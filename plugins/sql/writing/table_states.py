@@ -116,31 +116,31 @@ class StoredTargets:
         counts = await self._select_rows(COUNTS, "min_rows", known, lock)
         staging = await self._select_rows(TABLES, "staging", known, " AND staging <> ''")
         identities = await self._select_rows(IDENTITIES, "identity", keys)
+        claims = await self._select_claims(keys, has_scopes=has_scopes)
+        writers = group_rows([]) if has_scopes else await self._select_writers({name for _, name in keys})
+
+        states = {}
+        for key in keys:
+            task, name = key
+            history = _build_settled_history(targets[key], identities[key], positions[key])
+            has_other_target = any(target != name for target, *_ in writers[name])
+            if history is None or has_other_target:
+                continue
+            states[key] = StoredTarget(
+                history,
+                _group_claims(name, claims[key]),
+                staging=[table for (table,) in staging[key]],
+                min_rows=counts[key][0][0] if counts[key] else None,
+                has_other_writer=any(set(tasks) != {task} for _, *tasks in writers[name]),
+            )
+        return states
+
+    async def _select_claims(self, keys: Collection[Target], *, has_scopes: bool) -> Mapping[Target, list[Row]]:
         owners = {(task, name): (name_shared_owner(task), name) for task, name in keys} if has_scopes else {}
         claims = await self._select_rows(CLAIMS_TABLE, "claim, field", [*keys, *owners.values()])
         for key, owner in owners.items():
             claims[key].extend(claims[owner])
-        writers = group_rows([]) if has_scopes else await self._select_writers({name for _, name in keys})
-        states = {}
-        for key in keys:
-            task, name = key
-            [(*opened, generation, run, state_format)] = targets[key] or [(None, None, 0, "", STATE_FORMAT)]
-            [(identity,)] = identities[key] or [("",)]
-            shards = {row[:2] for row in positions[key] if row[0]}
-            bookmarks = next((row[2] for row in positions[key] if not row[0]), "")
-            is_published = opened in ([None, None], [generation, run]) and shards <= {(run, PUBLISHED)}
-            is_readable = state_format == STATE_FORMAT and not is_compact(identity)
-            if is_published and is_readable and all(target == name for target, *_ in writers[name]):
-                states[key] = StoredTarget(
-                    SinkHistory(
-                        identity=identity or "", generation=generation or 0, run=run or "", bookmarks=bookmarks
-                    ),
-                    {(name, kind): {field for (field,) in rows} for kind, rows in group_rows(claims[key]).items()},
-                    staging=[table for (table,) in staging[key]],
-                    min_rows=counts[key][0][0] if counts[key] else None,
-                    has_other_writer=any(set(tasks) != {task} for _, *tasks in writers[name]),
-                )
-        return states
+        return claims
 
     async def _select_writers(self, names: Collection[str]) -> Mapping[str, list[Row]]:
         """For each table, select the targets that fill it, each with the first and the last of its tasks."""
@@ -177,7 +177,10 @@ class StoredTargets:
             await self.db.execute(f"DELETE {rows}{condition}", *values)
 
     def add_row(self, table: str, *row: Any, is_new: bool = False) -> None:
-        """`is_new`: the database must refuse the row if another executor has stored one with its key meanwhile."""
+        """Add a row for a state table.
+
+        `is_new`: the database must refuse the row if another executor has stored one with its key meanwhile.
+        """
         self._rows.setdefault((table, is_new), set()).add(row)
 
     def add_run(self, key: Target, run: tuple[int, str], shards: Mapping[str, Checkpoint], *, is_first: bool) -> None:
@@ -212,6 +215,26 @@ class StoredTargets:
                 await writer.insert_rows(self.place.schema, table + self.place.suffix, columns, on_conflict)
 
 
+def _build_settled_history(
+    targets: Sequence[Row], identities: Sequence[Row], positions: Sequence[Row]
+) -> SinkHistory | None:
+    """Build the history of a target from its rows in three state tables. None: it is not settled, or not readable."""
+    [(*opened, generation, run, state_format)] = targets or [(None, None, 0, "", STATE_FORMAT)]
+    [(identity,)] = identities or [("",)]
+    shards = {(shard_run, status) for shard_run, status, _ in positions if shard_run}
+    bookmarks = next((high for shard_run, _, high in positions if not shard_run), "")
+
+    is_published = opened in ([None, None], [generation, run]) and shards <= {(run, PUBLISHED)}
+    is_readable = state_format == STATE_FORMAT and not is_compact(identity)
+    if not (is_published and is_readable):
+        return None
+    return SinkHistory(identity=identity or "", generation=generation or 0, run=run or "", bookmarks=bookmarks)
+
+
+def _group_claims(name: str, rows: Sequence[Row]) -> Claims:
+    return {(name, kind): {field for (field,) in fields} for kind, fields in group_rows(rows).items()}
+
+
 def is_compact(identity: str | None) -> bool:
     return (identity or "").startswith(COMPACT_PREFIX)
 
@@ -227,6 +250,7 @@ async def expand_state(ownership: TableOwnership, name: str) -> None:
                 targets.add_run((ownership.task, name), (state.generation, state.run), shards, is_first=False)
                 targets.add_row(IDENTITIES, ownership.task, name, state.identity)
                 await targets.flush_rows()
+
                 for claim in (TableClaim.OPENED, TableClaim.JOINED, TableClaim.PUBLISHED):
                     await ownership.add_claim(name, claim)
                 await ownership.add_claim(name, TableClaim.WROTE, state.fields)

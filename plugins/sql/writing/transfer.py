@@ -66,25 +66,35 @@ class RowTransfer:
                 self._schemas.forget_table(table)
             staged = await self._schemas.describe_columns(staging) if staging else {}
             written = self._ownership.get_claimed_columns(name, TableClaim.WROTE)
-            if columns := [column for field, column in staged.items() if field in written and SHARD_COLUMN in staged]:
-                self._staged[name] = (staging, columns)
-                if (key := swap.read_standalone_key(self._ownership, name, staging)) is not None:
-                    self._keys[name] = [staged[field].name for field in key if field in staged]
-                if not (self._db.swaps_tables and name in self._keys):
-                    with self._names.blame(name):
-                        await self._fit_table(name)
+            columns = [column for field, column in staged.items() if field in written]
+            if not columns or SHARD_COLUMN not in staged:
+                continue
+
+            self._staged[name] = (staging, columns)
+            key = swap.read_standalone_key(self._ownership, name, staging)
+            if key is not None:
+                self._keys[name] = [staged[field].name for field in key if field in staged]
+
+            is_left_to_swap = self._db.swaps_tables and name in self._keys
+            if not is_left_to_swap:
+                with self._names.blame(name):
+                    await self._fit_table(name)
 
     async def swap_tables(self, *, replaces: bool, whole: bool) -> set[str]:
         """Swap in the standalone staging tables where that is possible, and return the names of these tables.
 
         `whole`: the publish takes all staged rows, and no more will come. The other tables are changed to hold them.
         """
+        if not self._db.swaps_tables:
+            return set()
+
         swapped = set()
-        for name, key in self._keys.items() if self._db.swaps_tables else ():
+        for name, key in self._keys.items():
             may_swap = whole and (replaces or await self._schemas.describe_table(name) is None)
             if await self._ownership.lock_writers(name):  # one of them may have created the table just now
                 self._schemas.forget_table(name)
                 may_swap = False
+
             if may_swap and await swap.try_swap(self._ownership, name, self._staged[name][0], key):
                 swapped.add(name)
                 del self._staged[name]
@@ -98,16 +108,14 @@ class RowTransfer:
         for _ in range(MAX_ALTER_ATTEMPTS):
             table = await self._schemas.track_table(name)
             staged = [column.field for column in self._staged[name][1]]
-            if (
-                table
-                and self.starts_over
-                and name in self._keys
-                and self._ownership.has_claim(name, TableClaim.PUBLISHED)
-            ):
+            may_redefine = table and self.starts_over and name in self._keys
+            if may_redefine and self._ownership.has_claim(name, TableClaim.PUBLISHED):
                 await self._plan_redefinition(name, staged)
+
             columns = staged if table is None else await self._list_changes(name, staged)
             if not columns:
                 return
+
             await self._ownership.claim_types(name, columns)
             staging = await self._schemas.describe_table(self._staged[name][0])
             await self._schemas.change_table(name, table, columns, staging.primary_key if staging and not table else ())
@@ -120,25 +128,35 @@ class RowTransfer:
         changes = []
         for column in staged:
             field = self._db.fold_case(column.name)
-            if (old := existing.get(field)) is None:
+            old = existing.get(field)
+            if old is None:
                 changes.append(column)
             elif self._schemas.scope:  # the table was fitted first, so it is at least as wide
-                if await self._schemas.would_round_integers(self._staged[name][0], old.field):
-                    problem = (
-                        f"another {self._schemas.scope.noun} has made the column {old.name} of table {name} a float"
-                    )
-                    raise Permanent(f"{problem}, which would round integers; make it a decimal", code="schema-changed")
+                await self._refuse_rounded_integers(name, old)
             elif field not in fixed and name not in self._redefined:
-                # A column of integers that gets fractions becomes a float, or text if no number can hold both.
-                is_mixed = column.type in (types.FLOAT64, types.TEXT) and old.value_type.kind in types.INTEGER_RANGES
-                is_wider = is_mixed or types.widen_type(old.value_type, column.type) == column.type
-                if not is_wider and await self._would_change_values(name, column, old.field):
-                    problem = f"another task has made the column {old.name} of table {name} {old.value_type}"
-                    raise Permanent(f"{problem}, which cannot hold {column.type}; run again", code="schema-changed")
-                nullable = old.nullable or (column.nullable and field not in await self._list_key_fields(name))
-                new = replace(column if is_wider else old.field, name=old.name, nullable=nullable)
-                changes += [new] if (new.native, new.nullable) != (old.native, old.nullable) else []
+                new = await self._widen_column(name, old, column)
+                if (new.native, new.nullable) != (old.native, old.nullable):
+                    changes.append(new)
         return changes
+
+    async def _refuse_rounded_integers(self, name: str, stored: Column) -> None:
+        """Raise Permanent if a column that scopes share has become a float that cannot hold the staged integers."""
+        if await self._schemas.would_round_integers(self._staged[name][0], stored.field):
+            problem = f"another {self._schemas.scope.noun} has made the column {stored.name} of table {name} a float"
+            raise Permanent(f"{problem}, which would round integers; make it a decimal", code="schema-changed")
+
+    async def _widen_column(self, name: str, old: Column, staged: Field) -> Field:
+        """Return the form that a column needs for its staged values. Raises Permanent if it would change them."""
+        # A column of integers that gets fractions becomes a float, or text if no number can hold both.
+        is_mixed = staged.type in (types.FLOAT64, types.TEXT) and old.value_type.kind in types.INTEGER_RANGES
+        is_wider = is_mixed or types.widen_type(old.value_type, staged.type) == staged.type
+        if not is_wider and await self._would_change_values(name, staged, old.field):
+            problem = f"another task has made the column {old.name} of table {name} {old.value_type}"
+            raise Permanent(f"{problem}, which cannot hold {staged.type}; run again", code="schema-changed")
+
+        field = self._db.fold_case(staged.name)
+        nullable = old.nullable or (staged.nullable and field not in await self._list_key_fields(name))
+        return replace(staged if is_wider else old.field, name=old.name, nullable=nullable)
 
     async def _would_change_values(self, name: str, staged: Field, stored: Field) -> bool:
         """Check for a column that another task has created or widened since these rows were staged."""
@@ -159,20 +177,20 @@ class RowTransfer:
         new = {self._db.fold_case(column.name): column for column in staged}
         existing = await self._schemas.describe_columns(name)
         fixed = await self._ownership.find_fixed_columns(name)
-        key = (
-            None if await self._list_key_fields(name) == list(map(db.fold_case, self._keys[name])) else self._keys[name]
-        )
-        columns = [
-            replace(column, name=old.name)
-            for field, old in existing.items()
-            for column in [new.get(field) or replace(old.field, nullable=True)]
-            if field not in fixed and (column.native, column.nullable) != (old.native, old.nullable)
-        ]
-        if (columns or key is not None) and new.keys() <= existing.keys():
+        keeps_key = await self._list_key_fields(name) == list(map(db.fold_case, self._keys[name]))
+        key = None if keeps_key else self._keys[name]
+
+        columns = []
+        for field, old in existing.items():
+            column = new.get(field) or replace(old.field, nullable=True)  # a column without staged values gets NULL
+            if field not in fixed and (column.native, column.nullable) != (old.native, old.nullable):
+                columns.append(replace(column, name=old.name))
+
+        if not new.keys() <= existing.keys():
+            self._redefined[name] = TableChange(())  # the new columns come first
+        elif columns or key is not None:
             await self._ownership.claim_types(name, columns)
             self._redefined[name] = TableChange(columns, key, empty=True)
-        elif not new.keys() <= existing.keys():
-            self._redefined[name] = TableChange(())  # the new columns come first
         else:
             self._redefined.pop(name, None)
 
@@ -181,6 +199,7 @@ class RowTransfer:
         filled = await self._ownership.list_filled_columns(name) if name in self._staged else []
         if not filled or await self._ownership.is_table_shared(name):
             return []
+
         has_one_key = (await self._schemas.read_write_rules(name)).unique_indexes <= 1
         has_key = bool(self._schemas.list_unique_keys(await self._describe_existing_table(name)))
         return [] if has_key and has_one_key and name not in self._redefined else filled
@@ -193,7 +212,10 @@ class RowTransfer:
         """
         db = self._db
         schemas = self._schemas
-        for name, change in [] if db.transactional_ddl else list(self._redefined.items()):
+        if db.transactional_ddl:
+            return
+
+        for name, change in list(self._redefined.items()):
             staging, columns = self._staged[name]
             references = [await schemas.find_foreign_keys(name, incoming=incoming) for incoming in (True, False)]
             if any(references) or await db.catalog.read_triggers(schemas.schema, name):
@@ -202,15 +224,18 @@ class RowTransfer:
                     "run the task, and create them again",
                     code="schema-changed",
                 )
+
             new = f"{staging}_new"
             old = f"{staging}_old"
             target, copy, gone = map(schemas.quote_table, (name, new, old))
             await db.execute(f"DROP TABLE IF EXISTS {copy}, {gone}")
             await db.execute(f"CREATE TABLE {copy} LIKE {target}")
             await schemas.alter_table(new, await self._describe_existing_table(name), change)
+
             listed = db.quote_columns(column.name for column in columns)
             rows = self._build_staged_from_clause(name, shards)
             await db.execute(f"INSERT INTO {copy} ({listed}) SELECT {listed} {rows}", *shards.values)
+
             await db.execute(f"RENAME TABLE {target} TO {gone}, {copy} TO {target}")
             await schemas.drop_table(old)
             schemas.forget_table(name)
@@ -223,7 +248,9 @@ class RowTransfer:
 
     async def add_missing_keys(self) -> None:
         """Give the tables whose rows were moved the primary keys that their staging tables did not have yet."""
-        for name, key in self._keys.items() if self._db.swaps_tables else ():
+        if not self._db.swaps_tables:
+            return
+        for name, key in self._keys.items():
             if name in self._staged and await self._ownership.is_own_table(name):
                 refusal = await swap.add_primary_key(self._ownership, name, key)
                 await swap.report_missing_key(self._ownership, name, key, refusal)
@@ -241,6 +268,7 @@ class RowTransfer:
             move.partitions = await self._match_partitions(move, field)
             move.has_other_columns = await self._has_other_columns(move.name)
             move.filled_columns = await self._ownership.list_filled_columns(move.name, move.partitions)
+
             rows = f"FROM {self._schemas.quote_table(move.name)} WHERE {move.partitions.text}"
             [[count]] = await self._db.fetch_rows(f"SELECT COUNT(*) {rows}", *move.partitions.values)
             await self._ownership.state.record_deletions(move.name, int(count))
@@ -252,10 +280,12 @@ class RowTransfer:
         if column is None or column.name not in move.columns:
             problem = f"replace_by names {field!r}, but the run has no values for such a column of table {move.name!r}"
             raise Permanent(f"{problem}; choose one of {', '.join(move.columns)}", code="field")
+
         staged = f"staged.{move.columns[column.name].quoted}"
         pairs = [(column.quoted, staged)]
         if column.kind == "text":  # a collation may ignore case
             pairs.append((db.exact_text.format(column.quoted), db.exact_text.format(staged)))
+
         rows = move.staged
         same = join_and(
             [SqlCondition(f"{old} IN (SELECT DISTINCT {new} {rows.text})", rows.values) for old, new in pairs]
@@ -273,26 +303,31 @@ class RowTransfer:
         there, so it updates the rows with the same key and deletes none.
         """
         moves = []
-        for name in [name for name in names if await self._schemas.describe_table(name) is not None]:
-            if (key := keys.get(name)) and await self._ownership.is_table_shared(name):
-                moves.append(await self._plan_move(name, shards, key))
-                continue
-            is_new = first or not self._ownership.has_claim(name, TableClaim.PUBLISHED)
-            is_shared = not self._schemas.scope and await self._ownership.state.find_other_writer(name)
-            if is_new and is_shared:  # none of the rows are its own
-                moves.append(await self._plan_move(name, shards, ()))
-                continue
-            if is_new or is_shared:
-                with self._names.blame(name):
-                    await self._check_table_empty(name)
-            move = await self._plan_move(name, shards, ())
-            move.replaces = True
-            move.has_other_columns = name in self._staged and await self._has_other_columns(name)
-            move.filled_columns = await self._ownership.list_filled_columns(name) if name in self._staged else []
-            if name in self._redefined:
-                move.redefine = functools.partial(self._try_redefine_table, name, upserts=bool(key))
-            moves.append(move)
+        existing = [name for name in names if await self._schemas.describe_table(name) is not None]
+        for name in existing:
+            moves.append(await self._plan_replacement(name, shards, first=first, key=keys.get(name, ())))
         return moves
+
+    async def _plan_replacement(self, name: str, shards: SqlCondition, *, first: bool, key: Sequence[str]) -> TableMove:
+        """Plan one move of `plan_replacements`. Raises Permanent if it would delete rows from elsewhere."""
+        if key and await self._ownership.is_table_shared(name):
+            return await self._plan_move(name, shards, key)
+
+        is_new = first or not self._ownership.has_claim(name, TableClaim.PUBLISHED)
+        is_shared = not self._schemas.scope and await self._ownership.state.find_other_writer(name)
+        if is_new and is_shared:  # none of the rows are its own
+            return await self._plan_move(name, shards, ())
+        if is_new or is_shared:
+            with self._names.blame(name):
+                await self._check_table_empty(name)
+
+        move = await self._plan_move(name, shards, ())
+        move.replaces = True
+        move.has_other_columns = name in self._staged and await self._has_other_columns(name)
+        move.filled_columns = await self._ownership.list_filled_columns(name) if name in self._staged else []
+        if name in self._redefined:
+            move.redefine = functools.partial(self._try_redefine_table, name, upserts=bool(key))
+        return move
 
     async def _plan_move(self, name: str, shards: SqlCondition, key: Sequence[str]) -> TableMove:
         if name not in self._staged:
@@ -311,6 +346,7 @@ class RowTransfer:
         table = await self._describe_existing_table(name)
         if change.key and self._db.swaps_tables and not upserts:
             change = change._replace(key=())  # see `add_missing_keys`
+
         try:
             with self._names.blame(name):
                 async with self._db.savepoint():
@@ -318,12 +354,9 @@ class RowTransfer:
                     if change.columns or change.key or table.primary_key:
                         await self._schemas.alter_table(name, table, change)
         except Permanent as error:
-            pairs = [(table.columns[new.name].field, new) for new in change.columns]
-            holds = all(
-                types.widen_type(old.type, new.type) == old.type and old.nullable >= new.nullable for old, new in pairs
-            )
+            old_types_hold = all(_can_hold(table.columns[new.name].field, new) for new in change.columns)
             keeps_key = change.key is None or not table.primary_key
-            if error.code not in ("refused", "schema-changed") or not (holds and keeps_key):
+            if error.code not in ("refused", "schema-changed") or not (old_types_hold and keeps_key):
                 raise
             self._schemas.context.report_schema_change(
                 f"table {name} keeps its wider types, because a view or another table depends on it"
@@ -333,21 +366,23 @@ class RowTransfer:
 
     async def sweep_missing_rows(self, names: Sequence[str], run: RunSummary, on_delete: OnDelete) -> None:
         """Delete or mark the rows that earlier runs wrote and this run has not seen."""
-        own = self._schemas.own_rows if self._schemas.scope else EVERY_ROW  # it also applies to the table of keys
         key_names = {name: name_key_table(self._ownership, name, run.key) for name in names}
         key_tables = {name: table for name in names if (table := await self._schemas.describe_table(key_names[name]))}
         existing = [name for name in key_tables if await self._schemas.describe_table(name) is not None]
-        for name, references in reversed((await find_incoming_foreign_keys(self._schemas, existing)).items()):
+        incoming = await find_incoming_foreign_keys(self._schemas, existing)
+
+        for name, references in reversed(incoming.items()):  # children before their parents
             quoted_name, key_table = map(self._schemas.quote_table, (name, key_names[name]))
+            if not self._schemas.scope:
+                await self._forget_overwritten_keys(name, key_table)
+
             key = [column.quoted for column in key_tables[name].columns.values() if column.name != RUN_COLUMN]
             same = " AND ".join(f"{key_table}.{column} = {quoted_name}.{column}" for column in key)
+            own = self._schemas.own_rows if self._schemas.scope else EVERY_ROW  # it also applies to the table of keys
             old = join_and([own, SqlCondition(f"{self._db.quote_name(RUN_COLUMN)} <> {PLACEHOLDER}", (run.run,))])
-            overwritten = f"FROM {key_table} WHERE {self._db.quote_name(RUN_COLUMN)} = '{OVERWRITTEN}'"
-            if not self._schemas.scope and await self._db.fetch_rows(f"SELECT 1 {overwritten} LIMIT 1"):
-                self._schemas.context.warn(explain_kept_rows(f"table {name!r}"))
-                await self._db.execute(f"DELETE {overwritten}")
             unseen = SqlCondition(f"EXISTS (SELECT 1 FROM {key_table} WHERE {same} AND {old.text})", old.values)
             where = join_and([own, unseen])
+
             if on_delete == "delete":
                 await delete_rows(self._db, quoted_name, references, where)
             else:
@@ -355,12 +390,20 @@ class RowTransfer:
                 await self._db.execute(*build_soft_delete(self._db, only, where.text), *where.values)
             await self._db.execute(f"DELETE FROM {key_table} WHERE {old.text}", *old.values)
 
+    async def _forget_overwritten_keys(self, name: str, key_table: str) -> None:
+        """Remove the keys that another task has written since from a quoted key table, so that their rows stay."""
+        overwritten = f"FROM {key_table} WHERE {self._db.quote_name(RUN_COLUMN)} = '{OVERWRITTEN}'"
+        if await self._db.fetch_rows(f"SELECT 1 {overwritten} LIMIT 1"):
+            self._schemas.context.warn(explain_kept_rows(f"table {name!r}"))
+            await self._db.execute(f"DELETE {overwritten}")
+
     async def report_missed_deletes(self, name: str, run: RunSummary, on_delete: OnDelete) -> None:
         """After a sweep, warn of the rows whose keys were never recorded. They may be anybody's, so they stay."""
         keys = await self._count_live_rows(name_key_table(self._ownership, name, run.key), on_delete)
         if run.records and not keys:  # the source reports its deletes itself
             return
-        if (missed := await self._count_live_rows(name, on_delete) - keys) > 0:
+        missed = await self._count_live_rows(name, on_delete) - keys
+        if missed > 0:
             context = self._schemas.context
             remedy = str(context.refresh)
             if await self._ownership.is_table_shared(name):  # a refresh spares the rows of such a table
@@ -398,35 +441,55 @@ class RowTransfer:
         return f"FROM {staging} AS staged WHERE staged.{self._db.quote_name(SHARD_COLUMN)} IN ({shards.text})"
 
 
+def _can_hold(old: Field, new: Field) -> bool:
+    """Check that a column of the `old` form can hold all values of the `new` one."""
+    return types.widen_type(old.type, new.type) == old.type and old.nullable >= new.nullable
+
+
 async def erase_rows(ownership: TableOwnership, erasure: Erasure) -> int:
     """Delete records from the tables, the staging tables and the lists of keys. Returns the number of rows."""
-    db = ownership.db
     state = ownership.state
     schemas = ownership.schemas
+    field = ownership.db.fold_case(erasure.field)
     tables = await state.select_rows(TABLES, "name, staging")
-    for name, _ in tables if erasure.spares_shared else ():
-        if await state.find_other_writer(name) and db.fold_case(erasure.field) in await schemas.describe_columns(name):
-            raise build_shared_expiry_error(f"table {name!r}")
+    if erasure.spares_shared:
+        for name, _ in tables:
+            if await state.find_other_writer(name) and field in await schemas.describe_columns(name):
+                raise build_shared_expiry_error(f"table {name!r}")
+
     key_tables = {name_key_table(ownership, name) for name, _ in tables}
+    record_tables = {name for row in tables for name in row if name}
     total = 0
-    for name in sorted(key_tables | {name for row in tables for name in row if name}):
-        if (column := (await schemas.describe_columns(name)).get(db.fold_case(erasure.field))) is None:
+    for name in sorted(key_tables | record_tables):
+        column = (await schemas.describe_columns(name)).get(field)
+        if column is None:
             continue
-        where = _where_erasure_age(db, column, erasure) if erasure.before else _where_erasure_value(db, column, erasure)
-        rows = f"FROM {schemas.quote_table(name)} WHERE {where.text}"
-        async with db.transaction():
-            [[count]] = await db.fetch_rows(f"SELECT COUNT(*) {rows}", *where.values)
-            if count and not erasure.plan:
-                await _subtract_erased_rows(db, state, name, SqlCondition(rows, where.values), int(count))
-                if erasure.before:  # retention must not cascade into other tables
-                    references = await schemas.find_foreign_keys(name, incoming=True)
-                    await delete_rows(db, schemas.quote_table(name), references, where)
-                else:
-                    await db.execute(f"DELETE {rows}", *where.values)
-                if not await db.fetch_rows(f"SELECT 1 FROM {schemas.quote_table(name)} LIMIT 1 OFFSET {count:d}"):
-                    await ownership.add_claim(name, TableClaim.ERASED)
-        total += 0 if name in key_tables else int(count)
+        count = await _erase_table_rows(ownership, name, column, erasure)
+        if name not in key_tables:
+            total += count
     return total
+
+
+async def _erase_table_rows(ownership: TableOwnership, name: str, column: Column, erasure: Erasure) -> int:
+    """Count the rows of one table that an erasure selects, and delete them unless it is only a plan."""
+    db = ownership.db
+    schemas = ownership.schemas
+    where = _where_erasure_age(db, column, erasure) if erasure.before else _where_erasure_value(db, column, erasure)
+    rows = f"FROM {schemas.quote_table(name)} WHERE {where.text}"
+    async with db.transaction():
+        [[count]] = await db.fetch_rows(f"SELECT COUNT(*) {rows}", *where.values)
+        if count and not erasure.plan:
+            await _subtract_erased_rows(db, ownership.state, name, SqlCondition(rows, where.values), int(count))
+            if erasure.before:  # retention must not cascade into other tables
+                references = await schemas.find_foreign_keys(name, incoming=True)
+                await delete_rows(db, schemas.quote_table(name), references, where)
+            else:
+                await db.execute(f"DELETE {rows}", *where.values)
+
+            keeps_most = await db.fetch_rows(f"SELECT 1 FROM {schemas.quote_table(name)} LIMIT 1 OFFSET {count:d}")
+            if not keeps_most:
+                await ownership.add_claim(name, TableClaim.ERASED)
+    return int(count)
 
 
 async def _subtract_erased_rows(db: Database, state: StateTables, table: str, rows: SqlCondition, count: int) -> None:

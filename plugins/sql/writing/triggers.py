@@ -5,9 +5,9 @@ changed it, the staged rows are written once more, as an ordinary update. What d
 """
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
-from plugins.sql.database import Database, find_assigned_columns
+from plugins.sql.database import Database, Row, find_assigned_columns
 from plugins.sql.writing.moves import RowMover, TableMove
 from plugins.sql.writing.schema_manager import SchemaManager
 
@@ -34,28 +34,43 @@ async def move_past_triggers(mover: RowMover, moves: Sequence[TableMove]) -> lis
     db = mover.db
     schemas = mover.schemas
     triggers = {move.name: await db.catalog.read_triggers(schemas.schema, move.name) for move in moves}
-    written = {name: find_written_tables("\n".join(code for _, code in rows)) for name, rows in triggers.items()}
-    writers = {name: [other for other in written if strip_schema(name) in written[other]] for name in triggers}
+    writers = _find_trigger_writers(triggers)
     triggered = {name: others for name in writers if (others := set(writers[name]) - {name})}
     await mover.move_rows(moves, triggered)
     if not any(triggers.values()):
         return []
+
     compared = [move for move in moves if move.replaces and move.staging]
-    if changed := [move for move in compared if await _has_changed_values(db, schemas, move, move.columns)]:
+    changed = await _select_changed_tables(db, schemas, compared)
+    if changed:
         for move in changed:
             await mover.restore_values(move)
+        # These updates fire triggers too, so the tables that triggers write into are filled once more.
         again = [move for move in moves if move.replaces and move.name in triggered]
         await RowMover(db, schemas).move_rows(again, triggered)
-        changed = [move for move in compared if await _has_changed_values(db, schemas, move, move.columns)]
+        changed = await _select_changed_tables(db, schemas, compared)
+
     warnings = []
     for move in changed:
-        columns = [name for name in move.columns if await _has_changed_values(db, schemas, move, [name])]
-        names = sorted({name for table in (move.name, *writers[move.name]) for name, _ in triggers[table]})
-        culprit = f"the trigger {' or '.join(names)}" if names else "a trigger of another table"
-        warnings.append(
-            f"table {move.name} differs from its source in {', '.join(columns)} because of {culprit}; {_REMEDY}"
-        )
+        names = {name for table in (move.name, *writers[move.name]) for name, _ in triggers[table]}
+        warnings.append(await _explain_difference(db, schemas, move, sorted(names)))
     return warnings
+
+
+def _find_trigger_writers(triggers: Mapping[str, Sequence[Row]]) -> dict[str, list[str]]:
+    """Map each table to the tables whose triggers appear to write into it. `triggers`: their names and their code."""
+    written = {name: find_written_tables("\n".join(code for _, code in rows)) for name, rows in triggers.items()}
+    return {name: [other for other in written if strip_schema(name) in written[other]] for name in triggers}
+
+
+async def _select_changed_tables(db: Database, schemas: SchemaManager, moves: Sequence[TableMove]) -> list[TableMove]:
+    return [move for move in moves if await _has_changed_values(db, schemas, move, move.columns)]
+
+
+async def _explain_difference(db: Database, schemas: SchemaManager, move: TableMove, triggers: Sequence[str]) -> str:
+    columns = [name for name in move.columns if await _has_changed_values(db, schemas, move, [name])]
+    culprit = f"the trigger {' or '.join(triggers)}" if triggers else "a trigger of another table"
+    return f"table {move.name} differs from its source in {', '.join(columns)} because of {culprit}; {_REMEDY}"
 
 
 async def _has_changed_values(db: Database, schemas: SchemaManager, move: TableMove, names: Collection[str]) -> bool:

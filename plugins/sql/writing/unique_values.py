@@ -35,12 +35,13 @@ class MirrorWriter(ChangeWriter):
     """A `ChangeWriter` whose rows may take the unique values that other rows of the same writes give up."""
 
     async def write(self, writes: Sequence[TableWrite], *, search: bool) -> list[RefusedWrite]:
-        start = max(
-            (index + 1 for index, write in enumerate(writes) if write.deleted or type(write) is RowMove), default=0
-        )
+        """Do what `ShardWriter.write` does. A search first tries to make room for the upserts that end the writes."""
+        after_deletes = (index + 1 for index, write in enumerate(writes) if write.deleted or type(write) is RowMove)
+        start = max(after_deletes, default=0)
         upserts = writes[start:]
         if not (search and self._key and upserts and await self._has_other_unique_index(upserts[0].name)):
             return await super().write(writes, search=search)
+
         refusals = await super().write(writes[:start], search=True)
         for make_room in (None, self._park_values, self._insert_rows_again):
             async with self._attempt():
@@ -49,6 +50,7 @@ class MirrorWriter(ChangeWriter):
                 if refused := await super().write(upserts, search=False):
                     raise refused[0].error
                 return refusals
+
         await self._park_values(upserts)  # the caller repeats the refused writes, or else rolls back
         return refusals + await super().write(upserts, search=True)
 
@@ -119,14 +121,17 @@ class MirrorWriter(ChangeWriter):
         described = await self.schemas.describe_table(name)
         if described is None or described.has_hidden_columns or described.inherited:
             return
-        if await self.schemas.find_foreign_keys(name, incoming=True) or await db.catalog.read_triggers(
-            self.schemas.schema, name
-        ):
+        if await self.schemas.find_foreign_keys(name, incoming=True):
             return
+        if await db.catalog.read_triggers(self.schemas.schema, name):
+            return
+
         table = self.schemas.quote_table(name)
         generated = (await self.schemas.read_write_rules(writes[0].name)).generated
         listed = db.quote_columns([column for column in described.columns if column not in generated])
         await self._create_scratch_table(_TAKEN_ROWS, f"{listed} FROM {table}")
+
+        # Move the rows into the scratch table, and update them there.
         for write in writes:
             fields = await self._find_columns(name, write.values)
             others = [field for field in fields if field not in self._key and fields[field].name not in generated]
@@ -137,11 +142,12 @@ class MirrorWriter(ChangeWriter):
                 selected = f"({key_names}) IN (SELECT {', '.join(staged[: len(key)])} FROM {STAGED_VALUES})"
                 await db.execute(f"INSERT INTO {_TAKEN_ROWS} SELECT {listed} FROM {table} WHERE {selected}")
                 await db.writer.delete_where({table: SqlCondition(selected)})
-                if assigned := {
-                    column.quoted: value for column, value in list(zip(columns, staged, strict=True))[len(key) :]
-                }:
+                staged_columns = list(zip(columns, staged, strict=True))
+                assigned = {column.quoted: value for column, value in staged_columns[len(key) :]}
+                if assigned:
                     condition = join_on_key(_TAKEN_ROWS, key, staged)
                     await db.execute(db.writer.build_joined_update(_TAKEN_ROWS, STAGED_VALUES, condition, assigned))
+
         await db.execute(f"{db.writer.build_insert_prefix(table, listed)} SELECT {listed} FROM {_TAKEN_ROWS}")
         await self.drop_scratch_table(_TAKEN_ROWS)
 

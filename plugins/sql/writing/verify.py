@@ -89,8 +89,9 @@ class SqlVerifier(SinkPart):
         )
 
     async def _describe_problem(self, name: str, problem: str) -> str:
-        problem = problem if await self.schemas.describe_table(name) else "does not exist"
-        return problem and f"table {name!r} of {self.db.label} {problem}"
+        if not await self.schemas.describe_table(name):
+            problem = "does not exist"
+        return f"table {name!r} of {self.db.label} {problem}"
 
     async def _count_rows(self, name: str, limit: int = MAX_VERIFIED_ROWS) -> int:
         if await self.schemas.describe_table(name) is None:
@@ -107,15 +108,18 @@ class SqlVerifier(SinkPart):
         async with self.db.transaction():
             await self.state.read_last_published_run()  # locks out commits, and a publish that drops the staging tables
             rows = await self.state.select_rows(POSITIONS, "shard, position, records, published", run=context.run)
-            staged_counts = {row[0]: row[2] for row in rows if row[0] in wanted and row[2] and row[3] == STAGED}
-            positions = {row[0]: msgspec.json.decode(row[1]) for row in rows if row[0] in wanted and row[1]}
+            rows = [row for row in rows if row[0] in wanted]
+            staged_counts = {shard: records for shard, _, records, status in rows if records and status == STAGED}
+            positions = {shard: msgspec.json.decode(position) for shard, position, _, _ in rows if position}
             if context.mode == "upsert" or not staged_counts:  # records with one key share a row: counts prove nothing
                 return positions
+
             staging = list(map(self.schemas.quote_table, await self._list_written_tables(context.run)))
             staged = await self._count_staged_rows(staging)
             damaged = {shard for shard, count in staged_counts.items() if shard in positions and staged[shard] != count}
-            for shard in sorted(damaged) if discard else ():
-                await self._discard_shard(context.run, shard, staging)
+            if discard:
+                for shard in sorted(damaged):
+                    await self._discard_shard(context.run, shard, staging)
         return {shard: position for shard, position in positions.items() if shard not in damaged}
 
     async def restart_emptied_upsert(self, context: SinkContext, *, deletes: bool) -> None:
@@ -126,6 +130,7 @@ class SqlVerifier(SinkPart):
         """
         if context.mode != "upsert" or context.consumed or context.changes:
             return
+
         run, values = self.state.build_where(run=context.run)
         committed = f"FROM {self.state.quoted_names[POSITIONS]} WHERE {run} AND records > 0 AND position IS NOT NULL"
         if not await self.db.fetch_rows(f"SELECT 1 {committed} LIMIT 1", *values):
@@ -133,6 +138,7 @@ class SqlVerifier(SinkPart):
         for table in await self._list_written_tables(context.run):
             if deletes or await self.schemas.has_own_rows(table):
                 return
+
         async with self.db.transaction():
             if await self.state.read_last_published_run() != (context.generation, context.run):
                 await self.db.execute(f"DELETE {committed}", *values)

@@ -98,12 +98,20 @@ def _is_same_kind(first: Batch, second: Batch) -> bool:
 
 
 class TableWrite(msgspec.Struct, frozen=True):
-    """Rows for one statement. `values`: the `records` by field; or `table`: as Arrow columns; or `encoded_fields`:
-    the records are `EncodedRows` with these fields.
+    """The rows for one statement, in one of three forms: `values`, `table` or `encoded_fields`.
 
-    `deleted`: they report deleted rows. `tracks_keys`: the keys also go into the key table. `columns`: those that the
-    values were converted for. `removes`: the rows are deleted even if the sink keeps those that the source deletes.
-    `expects_new_keys`: the rows of an upsert are only inserted, so the database refuses a key that it has.
+    Attributes:
+        name: The user's table.
+        records: The records that the rows were made from.
+        values: The converted values, by field.
+        deleted: The records report deleted rows.
+        tracks_keys: The keys also go into the key table.
+        table: The converted values, as Arrow columns.
+        columns: The columns that the values were converted for.
+        removes: The rows are deleted even if the sink keeps those that the source deletes.
+        encoded_fields: If not empty, the records are `EncodedRows` with these fields.
+        expects_new_keys: The rows of an upsert are only inserted, so the database refuses a key that it has.
+
     """
 
     name: str
@@ -177,6 +185,7 @@ class ShardWriter(SinkPart):
             if field.native and not is_column_name(field.name):
                 remedy = "rename it in the source, or with `rename` of the transform `fields`"
                 raise Permanent(f"{field.name!r} is not a valid column name; {remedy}", code="column")
+
         if isinstance(batch.records, EncodedRows) and self._has_valid_fields(batch.schema):
             return batch.bytes
         return self.validate_records(decode_batch(batch).records)
@@ -184,23 +193,26 @@ class ShardWriter(SinkPart):
     def _has_valid_fields(self, schema: Schema) -> bool:
         fields = schema.index_fields()
         keys = [fields.get(name) for name in self.context.key]
-        keyed = all(field and not field.nullable and field.type.kind not in ("list", "json") for field in keys)
-        return keyed and all(map(is_column_name, fields))
+        has_key = all(field and not field.nullable and field.type.kind not in ("list", "json") for field in keys)
+        return has_key and all(map(is_column_name, fields))
 
     def validate_records(self, records: Sequence[Record]) -> int:
         """Do what `validate_batch` does, for a list or `Columns`."""
         if isinstance(records, Columns) and self._has_valid_columns(records.table):
             return int(records.table.nbytes)
+
+        # Check all records at once. Only if that finds something are they checked one by one.
         try:
             text = to_json(list(records))
         except (TypeError, ValueError, OverflowError):
             text = b""
         names = set[str]().union(*records)
-        keys = {type(record.get(field)) for field in self.context.key for record in records}
-        suspect = keys & {list, dict, type(None)} or not all(map(is_column_name, names))
-        if not text or suspect or self.db.writer.may_refuse_values(records, text):
+        key_types = {type(record.get(field)) for field in self.context.key for record in records}
+        is_suspect = key_types & {list, dict, type(None)} or not all(map(is_column_name, names))
+        if not text or is_suspect or self.db.writer.may_refuse_values(records, text):
             for record in records:
                 self._validate_record(record)
+
         return len(text) or sum(len(str(record)) for record in records)
 
     def _has_valid_columns(self, table: "pa.Table") -> bool:
@@ -216,6 +228,7 @@ class ShardWriter(SinkPart):
             if isinstance(record.get(field), list | dict | None):
                 reason = f"the key field {field!r} is missing, null, a list or an object"
                 raise RecordError(record, reason, code="key")
+
         for name, value in record.items():
             if not is_column_name(name):
                 raise RecordError(record, f"{name!r} is not a valid column name", code="column")
@@ -229,32 +242,49 @@ class ShardWriter(SinkPart):
 
     async def open_destination(self, name: str) -> Destination:
         """Return the table that this run fills for a table of the user. Raises Permanent if another task owns it."""
-        if name not in self._destinations:
-            task = self.context.task
-            run = self.context.run
-            staging = name_staging_table(self.schemas, task, run, name) if self.staged else ""
-            self.schemas.check_column_names(name, ())
-            if self._key and not self.schemas.scope:
-                await self.ownership.record_existing_rows(name)
-            needs_rollback = self.context.changes or not self._key
-            if needs_rollback and (reason := await self.db.catalog.explain_missing_rollback(self.schemas.schema, name)):
-                risk = "leave a transaction half applied" if self._key else "store rows twice"
-                self.schemas.context.warn(f"a crash can {risk}: {reason}")
-            may_join = self.context.mode == "append" and not (self.context.changes or self.table_per_stream)
-            if not self.schemas.scope and await self.state.find_other_writer(name):
-                await self._forget_lost_rows(name)
-                if not (may_join or self._key) and (other := await self.state.find_other_writer(name)):
-                    raise build_taken_error(f"table {name!r} of {self.db.label}", other, task)
-            async with self.db.transaction():
-                if self._key and self.on_delete != "keep" and not (self.context.changes or self.schemas.scope):
-                    await self.ownership.add_claim(name, TableClaim.TRACKS)
-                if self.schemas.scope and not self.context.changes:
-                    await self.ownership.add_claim(name, TableClaim.SCOPED)
-                await self.ownership.add_claim(name, TableClaim.OPENED)
-                row = {"run": run, "name": name, "staging": staging}
-                await self.state.upsert_row(TABLES, row, "run", "name")
-            self._destinations[name] = Destination(staging or name)
+        if name in self._destinations:
+            return self._destinations[name]
+
+        context = self.context
+        staging = name_staging_table(self.schemas, context.task, context.run, name) if self.staged else ""
+        self.schemas.check_column_names(name, ())
+        if self._key and not self.schemas.scope:
+            await self.ownership.record_existing_rows(name)
+        await self._warn_of_missing_rollback(name)
+        if not self.schemas.scope and await self.state.find_other_writer(name):
+            await self._join_shared_table(name)
+
+        async with self.db.transaction():
+            await self._claim_table(name)
+            await self.state.upsert_row(TABLES, {"run": context.run, "name": name, "staging": staging}, "run", "name")
+        self._destinations[name] = Destination(staging or name)
         return self._destinations[name]
+
+    async def _warn_of_missing_rollback(self, name: str) -> None:
+        """Warn if the table cannot roll a transaction back. A plain upsert does not need that: it can be repeated."""
+        if self._key and not self.context.changes:
+            return
+        if reason := await self.db.catalog.explain_missing_rollback(self.schemas.schema, name):
+            risk = "leave a transaction half applied" if self._key else "store rows twice"
+            self.schemas.context.warn(f"a crash can {risk}: {reason}")
+
+    async def _join_shared_table(self, name: str) -> None:
+        """Raise Permanent if another task fills the table, unless this run is an upsert or a plain append."""
+        await self._forget_lost_rows(name)
+        is_plain_append = self.context.mode == "append" and not (self.context.changes or self.table_per_stream)
+        if is_plain_append or self._key:
+            return
+        if other := await self.state.find_other_writer(name):
+            raise build_taken_error(f"table {name!r} of {self.db.label}", other, self.context.task)
+
+    async def _claim_table(self, name: str) -> None:
+        """Record that the task writes into a table, and in which way. Needs a transaction."""
+        if not self.context.changes:
+            if self.schemas.scope:
+                await self.ownership.add_claim(name, TableClaim.SCOPED)
+            elif self._key and self.on_delete != "keep":
+                await self.ownership.add_claim(name, TableClaim.TRACKS)
+        await self.ownership.add_claim(name, TableClaim.OPENED)
 
     async def _forget_lost_rows(self, name: str) -> None:
         """If a shared table was dropped or emptied, forget its other tasks. New rows would hide the loss from them."""
@@ -263,6 +293,7 @@ class ShardWriter(SinkPart):
         idle = await self.state.list_idle_writers()
         if await self._has_rows(name):  # one of them has just published
             return
+
         async with self.db.transaction():
             await self.ownership.remove_claims(name, TableClaim.PUBLISHED, "")
             idle &= await self.state.list_idle_writers(self.db.for_update)
@@ -278,8 +309,8 @@ class ShardWriter(SinkPart):
         """Give an empty stream its table, or its new types. If types are missing, the first record must choose them."""
         await self.open_destination(name)
         names = [field.name for field in schema.fields]
-        typed = all(field.type != NULL or self.db.editor.choose_column(field).native for field in schema.fields)
-        if typed and set(self._key) <= set(names) and all(map(is_column_name, names)):
+        has_types = all(field.type != NULL or self.db.editor.choose_column(field).native for field in schema.fields)
+        if has_types and set(self._key) <= set(names) and all(map(is_column_name, names)):
             await self._fit_batch(name, Batch("", [], None, None, schema=schema))
 
     async def prepare_writes(self, name: str, pending: PendingRecords, *, columnar: bool = True) -> list[TableWrite]:
@@ -293,9 +324,11 @@ class ShardWriter(SinkPart):
         while True:
             self._changed_values = before.copy()
             writes = await self._prepare_batches(name, pending.batches, columnar=columnar)
+
+            # A later batch may have changed the type of a column. Then the earlier ones are converted again.
             now = await self.schemas.describe_columns(destination.table) if writes else {}
-            if all(column.native == now[field].native for write in writes for field, column in write.columns.items()):
-                return writes  # otherwise a later batch has changed the type of a column
+            if have_current_types(writes, now):
+                return writes
 
     async def expect_new_keys(self, name: str, writes: list[TableWrite]) -> list[TableWrite]:
         """Turn the upserts into a table into inserts, if that is faster. If they are refused, upsert after all."""
@@ -318,15 +351,19 @@ class ShardWriter(SinkPart):
         return bool(self._changed_values)
 
     async def _prepare_batches(self, name: str, batches: Sequence[Batch], *, columnar: bool) -> list[TableWrite]:
-        """Whether `EncodedRows` pass depends only on their schema, so it is decided once for a series of them."""
+        """Return the writes for the batches of one table.
+
+        Whether `EncodedRows` can be written as they are depends only on their schema, so it is decided once for a
+        series of them.
+        """
         writes = list[TableWrite]()
-        passed = None
+        passing_schema = None
         for batch in batches:
-            if isinstance(batch.records, EncodedRows) and batch.schema == passed:
+            if isinstance(batch.records, EncodedRows) and batch.schema == passing_schema:
                 writes.append(replace(writes[-1], records=batch.records))
             else:
                 prepared = await self._prepare_batch(name, batch, columnar=columnar)
-                passed = batch.schema if prepared and prepared[-1].encoded_fields else None
+                passing_schema = batch.schema if prepared and prepared[-1].encoded_fields else None
                 writes += prepared
         return writes
 
@@ -335,16 +372,23 @@ class ShardWriter(SinkPart):
             return await self._prepare_removals(name, batch)
         if not self.context.reports_deletes:
             return await self._prepare_rows(name, batch, columnar=columnar)
+
         earlier, deleted, current = _sort_changes(batch.records, self._key)
-        writes = [] if self.on_delete == "delete" else await self._prepare_rows(name, replace(batch, records=earlier))
-        deletes = deleted and self.on_delete != "keep" and not (self.staged or self.schemas.scope)
-        if deletes and await self.state.find_other_writer(name):
-            self.schemas.context.warn(explain_kept_rows(f"table {name!r}"))
-        elif deleted:
-            writes += await self._prepare_deletions(name, replace(batch, records=deleted))
+        writes = list[TableWrite]()
+        if self.on_delete != "delete":  # a deleted row stays, so it needs its last values
+            writes += await self._prepare_rows(name, replace(batch, records=earlier))
+
+        if deleted:
+            may_hit_other_tasks = self.on_delete != "keep" and not (self.staged or self.schemas.scope)
+            if may_hit_other_tasks and await self.state.find_other_writer(name):
+                self.schemas.context.warn(explain_kept_rows(f"table {name!r}"))
+            else:
+                writes += await self._prepare_deletions(name, replace(batch, records=deleted))
+
         return writes + await self._prepare_rows(name, replace(batch, records=current), columnar=columnar)
 
     async def _prepare_removals(self, name: str, batch: Batch) -> list[TableWrite]:
+        """Return the writes for a batch that `removes` rows. In a shared table the rows stay, with a warning."""
         if not batch.records or await self.schemas.describe_table(self._destinations[name].table) is None:
             return []
         if not self.staged and await self.ownership.is_table_shared(name):
@@ -379,6 +423,7 @@ class ShardWriter(SinkPart):
                 return []
             if not self.staged:
                 destination.references = await self.schemas.find_foreign_keys(name, incoming=True)
+
         values = (await self._fit_batch(name, batch, partial=True)).values
         columns = await self.schemas.describe_columns(destination.table)
         return [TableWrite(name, batch.records, values, deleted=True, columns=columns, removes=batch.removes)]
@@ -399,6 +444,7 @@ class ShardWriter(SinkPart):
                 await self._bisect_write(write, refusals)
             elif error := await self._try_write(write, undo=False):
                 return [RefusedWrite(write, error)]
+
         while 0 < len(refusals) < MAX_REFUSALS:
             before = refusals
             refusals = []
@@ -414,6 +460,7 @@ class ShardWriter(SinkPart):
         columns = dict(await self.schemas.describe_columns(key_table))
         if not columns.pop(RUN_COLUMN, None):
             return
+
         quoted = self.schemas.quote_table(key_table)
         update = f"UPDATE {quoted} SET {db.quote_name(RUN_COLUMN)} = '{OVERWRITTEN}'"
         if columns.keys() != set(map(db.fold_case, self._key)):
@@ -437,37 +484,53 @@ class ShardWriter(SinkPart):
         """
         if not batch.records:
             return []
+
         table = self._destinations[name].table
         fitted = await self._fit_batch(name, batch, columnar=columnar)
-        names = fitted.table.column_names if fitted.table is not None else list(fitted.values)
-        names = list(batch.schema.index_fields()) if fitted.passes_through else names
-        if (
-            tracks_keys := bool(self._key)
-            and self.on_delete != "keep"
-            and not (self.context.changes or (self.context.reports_deletes and CHANGE in names))
-        ):
+        names = fitted.list_fields(batch.schema)
+        tracks_keys = self._should_track_keys(names)
+        if tracks_keys:
             key_table = name_key_table(self.ownership, name, self._key)
             await self.schemas.ensure_key_table(key_table, name if self.schemas.scope else table, self._key, RUN_COLUMN)
+
+        # The statement sets all columns that the task has ever written, not only those of this batch.
         rules = await self.schemas.read_write_rules(name)
         columns = await self.schemas.describe_columns(table)
-        given = {self.db.fold_case(field): field for field in names}
-        written = self.ownership.get_claimed_columns(name, TableClaim.WROTE)
-        fields = {given.get(field, column.name): column for field, column in columns.items() if field in written}
-        write = TableWrite(name, batch.records, {}, tracks_keys=tracks_keys, columns=columns)
+        fields = self._match_written_columns(name, columns, names)
         optional = [field for field, column in fields.items() if column.name in rules.not_null & rules.defaulted]
+        write = TableWrite(name, batch.records, {}, tracks_keys=tracks_keys, columns=columns)
+
+        # Use the fastest form that can do so: encoded rows, then an Arrow table, then lists of values.
         if fitted.passes_through:
             if fields.keys() == set(names) and not tracks_keys:
                 return [replace(write, encoded_fields=names)]
             return await self._prepare_rows(name, decode_batch(batch), columnar=True)
+
         if fitted.table is not None:
-            if set(optional) <= set(names) and (rows := self._complete_table(fitted.table, fields)) is not None:
+            needs_defaults = not set(optional) <= set(names)
+            rows = None if needs_defaults else self._complete_table(fitted.table, fields)
+            if rows is not None:
                 return [replace(write, table=rows)]
             return await self._prepare_rows(name, batch)
-        write = replace(
-            write, values={field: fitted.values.get(field, [None] * len(batch.records)) for field in fields}
-        )
-        write = _keep_last_record_per_key(write, self._key) if self._key else write
+
+        values = {field: fitted.values.get(field, [None] * len(batch.records)) for field in fields}
+        write = replace(write, values=values)
+        if self._key:
+            write = _keep_last_record_per_key(write, self._key)
         return _split_write_by_fields(write, [field for field in optional if None in write.values[field]])
+
+    def _should_track_keys(self, fields: Collection[str]) -> bool:
+        """Whether only the key table can tell which rows have vanished, because the source does not report deletes."""
+        reports_deletes = self.context.changes or (self.context.reports_deletes and CHANGE in fields)
+        return bool(self._key) and self.on_delete != "keep" and not reports_deletes
+
+    def _match_written_columns(
+        self, name: str, columns: Mapping[str, Column], fields: Iterable[str]
+    ) -> dict[str, Column]:
+        """Return the columns that the task writes, by name. A name is spelled as in `fields` if it occurs there."""
+        spellings = {self.db.fold_case(field): field for field in fields}
+        written = self.ownership.get_claimed_columns(name, TableClaim.WROTE)
+        return {spellings.get(folded, column.name): column for folded, column in columns.items() if folded in written}
 
     def _complete_table(self, table: "pa.Table", fields: Mapping[str, Column]) -> "pa.Table | None":
         """Return the Arrow columns for these fields, or None if the database does not take them as they are."""
@@ -483,44 +546,80 @@ class ShardWriter(SinkPart):
     ) -> FittedBatch:
         """Change the destination to hold a batch, and return its converted values."""
         destination = await self.open_destination(name)
-        records = batch.records
-        known = await (self.schemas.describe_table if self.staged else self.schemas.track_table)(name)
+        if self.staged:
+            known = await self.schemas.describe_table(name)
+        else:
+            known = await self.schemas.track_table(name)
         if known is None:
             self.schemas.assume_missing(name)
-        given = list_batch_fields(replace(batch, schema=Schema()))
+
         extra = [Field(DELETED_AT, Type("timestamp"))] if self.on_delete == "soft_delete" else []
-        computed = set(map(self.db.fold_case, (await self.schemas.read_write_rules(name)).generated))
-        names = {*given, *(field.name for field in (*batch.schema.fields, *extra) if is_column_name(field.name))}
-        written = [field for field in names if self.db.fold_case(field) not in computed]
-        await self.ownership.claim_fields(name, written, appends=not (self._key or self.replaces))
-        if known and not (self.replaces and self.staged) and any(field.native for field in batch.schema.fields):
+        names = await self._claim_fields(name, batch, extra)
+        # The publish of a staged replacement compares the rows afterwards instead; see `triggers`.
+        is_compared_later = self.replaces and self.staged
+        if known and not is_compared_later and any(field.native for field in batch.schema.fields):
             await self._check_triggers(name, names)
-        constrained = self.context.mode != "append" and not self.context.mixes_streams
-        key = tuple(self.context.key or batch.schema.key) if constrained else tuple(self._key)
-        key = key if set(key) <= names else ()
-        if key and not self.context.key and not isinstance(records, Columns | EncodedRows):
-            _refuse_null_keys(records, key)
-        if constrained and known is not None and (self.schemas.scope or not self.starts_over):
+
+        key = self._choose_key(batch, names)
+        keeps_old_key = self.schemas.scope or not self.starts_over
+        if self._is_constrained and known is not None and keeps_old_key:
             await self._require_same_key(name, known, key)
+
         if self.staged and not (destination.prepared or self.schemas.scope):
             await self._prepare_staging(name, known, key)
-        plan = TablePlan(
-            name=name,
-            table=destination.table,
-            key=key,
-            unique=bool(self._key),
-            defers_key=self.staged and not self._key and (self.db.swaps_tables or not destination.standalone),
-            standalone=destination.standalone,
-            constrained=constrained,
-            inherits=self.staged and not (self.starts_over and destination.standalone),
-            extra=(*extra, *([Field(SHARD_COLUMN, TEXT)] if self.staged else [])),
-        )
+        plan = self._plan_table(name, key, extra)
         fit = self._fit_shared_table if self.staged and self.schemas.scope else self._fit_table
         fitted = await fit(plan, batch, columnar=columnar, partial=partial)
         if self.staged and not destination.prepared:
             await self._choose_staging_check(name)
+
         self._changed_values += fitted.changed
         return fitted
+
+    @property
+    def _is_constrained(self) -> bool:
+        """Whether a new table gets the primary key and the NOT NULL of the source."""
+        return self.context.mode != "append" and not self.context.mixes_streams
+
+    async def _claim_fields(self, name: str, batch: Batch, extra: Sequence[Field]) -> set[str]:
+        """Record that the task writes these fields, except for generated columns. Returns the names of all fields."""
+        given = list_batch_fields(replace(batch, schema=Schema()))
+        computed = set(map(self.db.fold_case, (await self.schemas.read_write_rules(name)).generated))
+        names = {*given, *(field.name for field in (*batch.schema.fields, *extra) if is_column_name(field.name))}
+        written = [field for field in names if self.db.fold_case(field) not in computed]
+        await self.ownership.claim_fields(name, written, appends=not (self._key or self.replaces))
+        return names
+
+    def _choose_key(self, batch: Batch, fields: set[str]) -> tuple[str, ...]:
+        """Choose the primary key: that of the sink, or else that of the source. Empty if one of its fields is missing.
+
+        Raises RecordsRefused for records that lack a value for the key of the source.
+        """
+        key = tuple(self.context.key or batch.schema.key) if self._is_constrained else tuple(self._key)
+        if not set(key) <= fields:
+            return ()
+        is_source_key = key and not self.context.key
+        if is_source_key and not isinstance(batch.records, Columns | EncodedRows):
+            _refuse_null_keys(batch.records, key)
+        return key
+
+    def _plan_table(self, name: str, key: tuple[str, ...], extra: Sequence[Field]) -> TablePlan:
+        destination = self._destinations[name]
+        if self.staged:
+            extra = [*extra, Field(SHARD_COLUMN, TEXT)]
+        defers_key = self.staged and not self._key and (self.db.swaps_tables or not destination.standalone)
+        gets_new_types = self.starts_over and destination.standalone
+        return TablePlan(
+            name=name,
+            table=destination.table,
+            key=key,
+            unique=bool(self._key),
+            defers_key=defers_key,
+            standalone=destination.standalone,
+            constrained=self._is_constrained,
+            inherits=self.staged and not gets_new_types,
+            extra=tuple(extra),
+        )
 
     async def _check_triggers(self, name: str, fields: Collection[str]) -> None:
         """Warn once if triggers may change the rows of a source that is a database."""
@@ -546,10 +645,13 @@ class ShardWriter(SinkPart):
         extra = tuple(field for field in plan.extra if field.name != SHARD_COLUMN)
         plan = replace(plan, table=name, defers_key=False, inherits=False, extra=extra)
         fitted = await self._fit_table(plan, batch, columnar=columnar, partial=partial)
-        if not self._destinations[name].prepared and (table := await self.schemas.describe_table(name)):
+
+        table = None if self._destinations[name].prepared else await self.schemas.describe_table(name)
+        if table:
             await self._copy_table(name, table)
             if not await self.schemas.is_table_current(name):  # the copy may have wider types
                 fitted = await self._fit_table(plan, batch, columnar=columnar, partial=partial)
+
         written = self.ownership.get_claimed_columns(name, TableClaim.WROTE)
         await self.schemas.follow_table(name, staging, written, self._key)
         return fitted
@@ -567,6 +669,7 @@ class ShardWriter(SinkPart):
         return Permanent(f"table {name}: {error.message}", code=error.code, remedy=remedy)
 
     async def _require_same_key(self, name: str, table: TableSchema, key: Sequence[str]) -> None:
+        """Raise Permanent if the key has changed, and the table is one that the task has created and does not share."""
         old = table.primary_key
         differs = old and key and set(map(self.db.fold_case, old)) != set(map(self.db.fold_case, key))
         if differs and await self.ownership.is_own_table(name) and not await self.ownership.is_table_shared(name):
@@ -602,9 +705,11 @@ class ShardWriter(SinkPart):
         """
         rules = await self.schemas.read_write_rules(name)
         unwritten = self._find_unwritten_columns(name, table)
-        if not (rules.has_triggers and (unwritten & rules.not_null) - rules.defaulted - rules.generated):
-            corrected = [column for column in set(table.columns) - unwritten if column.lower() in rules.assigned]
-            await self.schemas.copy_table_definition(name, self._destinations[name].table, corrected)
+        needs_trigger_values = rules.has_triggers and (unwritten & rules.not_null) - rules.defaulted - rules.generated
+        if needs_trigger_values:
+            return
+        corrected = [column for column in set(table.columns) - unwritten if column.lower() in rules.assigned]
+        await self.schemas.copy_table_definition(name, self._destinations[name].table, corrected)
 
     async def _choose_staging_check(self, table: str) -> None:
         """Choose the checks that the staging table cannot make itself."""
@@ -614,12 +719,15 @@ class ShardWriter(SinkPart):
         if destination.standalone or staging is None or await self.schemas.describe_table(table) is None:
             destination.prepared = True
             return
+
+        # Triggers and defaults give some columns other values than the staged ones, so these cannot be checked.
         final = {column for column in staging.columns if column.lower() not in rules.assigned}
+        defaulted = self._find_unwritten_columns(table, staging) & (rules.defaulted - rules.generated)
         destination.check = await plan_staging_check(
             self.schemas,
             table,
             destination.table,
-            columns=final - (self._find_unwritten_columns(table, staging) & rules.defaulted - rules.generated),
+            columns=final - defaulted,
             appends=not (self.replaces or self.schemas.context.options.replace_by),
             is_filled=self._may_receive_rows,
         )
@@ -641,7 +749,10 @@ class ShardWriter(SinkPart):
         """Apply a write, or return the reason why it is refused. Without `undo`, the caller must then roll back."""
         try:
             async with self.db.savepoint() if undo else contextlib.nullcontext():
-                await (self._apply_delete(write) if write.deleted else self._apply_insert(write))
+                if write.deleted:
+                    await self._apply_delete(write)
+                else:
+                    await self._apply_insert(write)
         except Permanent as error:
             if error.code not in ("value", "refused"):
                 raise
@@ -649,9 +760,15 @@ class ShardWriter(SinkPart):
         return None
 
     async def _bisect_write(self, write: TableWrite, refusals: list[RefusedWrite]) -> None:
-        if len(refusals) >= MAX_REFUSALS or (error := await self._try_write(write)) is None:
+        """Apply a write, in halves if it is refused. Adds the single rows that are refused to `refusals`."""
+        if len(refusals) >= MAX_REFUSALS:
             return
-        if (count := len(write.records)) == 1:
+        error = await self._try_write(write)
+        if error is None:
+            return
+
+        count = len(write.records)
+        if count == 1:
             refusals.append(RefusedWrite(write, error))
         else:
             await self._bisect_write(write.select_rows(range(count // 2)), refusals)
@@ -677,20 +794,24 @@ class ShardWriter(SinkPart):
         destination = self._destinations[write.name]
         if self._key and self.context.version_field in write.values:
             await self._require_latest_version(write)
+
         batch = random.getrandbits(63)
         constants = dict[str, Any]()
         if self.staged:
             constants[SHARD_COLUMN] = self.context.shard
         if destination.check is not None:
             constants[BATCH_COLUMN] = batch
+
         rules = await self.schemas.read_write_rules(write.name)
         written = self.ownership.get_claimed_columns(write.name, TableClaim.WROTE)
         reset = [column for column in rules.not_null & rules.defaulted if self.db.fold_case(column) in written]
         names = await self._insert_values(destination.table, write, constants, reset=reset, frozen=rules.frozen)
+
         if destination.check is not None:
             await destination.check.verify_batch(
                 self.db, batch, await self._find_publishable_columns(write.name, names)
             )
+
         if write.tracks_keys:
             if write.table is None:
                 keys = replace(write, values={field: write.values[field] for field in self._key})
@@ -732,19 +853,23 @@ class ShardWriter(SinkPart):
         names = [column.name for column in columns.values()]
         defaults = await self._find_columns(table, reset)
         updated = [name for name in dict.fromkeys([*names, *defaults]) if name not in frozen]
+
         schema = self.schemas.schema
         upserts = self._key and not write.expects_new_keys
         on_conflict = self.db.writer.build_changing_upsert_clause(schema, table, updated, self._key) if upserts else ""
+
         if write.encoded_fields:
             assert isinstance(write.records, EncodedRows)
             lines = ExtendedLines(write.records.rows, [value for field, value in constants.items() if field in columns])
             await self.db.writer.insert_lines(schema, table, names, lines, on_conflict)
             return names
+
         if rows is None:
             values = {**write.values, **{field: [value] * count for field, value in constants.items()}}
             encoded = {column.name: self._encode_column(column, values[field]) for field, column in columns.items()}
             await self.db.writer.insert_rows(self.schemas.schema, table, encoded, on_conflict)
             return names
+
         import pyarrow as pa
 
         for field, value in constants.items():
@@ -761,6 +886,8 @@ class ShardWriter(SinkPart):
         quoted_name = self.schemas.quote_table(destination.table)
         only = await self.schemas.quote_only(destination.table)
         on_delete = self._choose_on_delete(removes=write.removes)
+
+        # Rows that get the same values in the change fields share their statements.
         change_fields = [field for field in (CHANGE, CHANGED_AT) if field in write.values and on_delete == "keep"]
         columns = await self._find_columns(destination.table, [*self._key, *change_fields])
         encoded = {field: self._encode_column(column, write.values[field]) for field, column in columns.items()}
@@ -768,6 +895,7 @@ class ShardWriter(SinkPart):
         for row in (dict(zip(encoded, values, strict=True)) for values in zip(*encoded.values(), strict=True)):
             changes = tuple((field, row[field]) for field in change_fields if row.get(field) is not None)
             groups.setdefault(changes, []).append([row[field] for field in self._key])
+
         for changes, keys in groups.items():
             for chunk in chunk_by_count(keys, ROWS_PER_STATEMENT):
                 where = db.writer.match_encoded_keys([columns[field] for field in self._key], chunk)
@@ -796,6 +924,11 @@ class ShardWriter(SinkPart):
             raise Permanent(
                 f"the column {column.name!r} is {column.declaration or 'untyped'}: {error}", code="value"
             ) from None
+
+
+def have_current_types(writes: Iterable[TableWrite], columns: Mapping[str, Column]) -> bool:
+    """Check that the values of the writes were converted for the types that these columns have."""
+    return all(column.native == columns[field].native for write in writes for field, column in write.columns.items())
 
 
 def name_key_table(ownership: TableOwnership, table: str, key: Sequence[str] = ()) -> str:
@@ -838,12 +971,17 @@ def _sort_changes(records: Sequence[Record], key: Sequence[str]) -> tuple[list[R
         return [], [], records
     if not key or "delete" not in map(operator.methodcaller("get", CHANGE), records):
         return [], [], records
+
     rows: dict[Any, Record] = {}
     deleted: dict[Any, Record] = {}
     for record in records:
         identity = tuple(record[field] for field in key)
         deleted.pop(identity, None)
-        (deleted if record.get(CHANGE) == "delete" else rows)[identity] = record
+        if record.get(CHANGE) == "delete":
+            deleted[identity] = record
+        else:
+            rows[identity] = record
+
     earlier = [rows.pop(identity) for identity in deleted if identity in rows]
     return earlier, list(deleted.values()), list(rows.values())
 
@@ -852,9 +990,11 @@ def _split_write_by_fields(write: TableWrite, optional: Sequence[str]) -> list[T
     """Divide a write so that each part leaves out the optional fields that its records lack."""
     if not optional:
         return [write]
+
     groups: dict[tuple[str, ...], list[int]] = {}
     for index, record in enumerate(write.records):
         groups.setdefault(tuple(field for field in optional if field not in record), []).append(index)
+
     parts = []
     for missing, indexes in groups.items():
         values = {field: column for field, column in write.values.items() if field not in missing}
@@ -877,6 +1017,7 @@ def _keep_last_record_per_key(write: TableWrite, key: Sequence[str]) -> TableWri
     with contextlib.suppress(TypeError, ArithmeticError):
         if all(map(operator.lt, identities, identities[1:])):  # as most sources give them
             return write
+
     last = {identity: index for index, identity in enumerate(identities)}
     try:
         return write.select_rows([last[identity] for identity in sorted(last)])
