@@ -91,6 +91,7 @@ def _pack_rows(rows: Sequence[Row], columns: Sequence[Column]) -> pa.Table:
         return rows.table
     if isinstance(rows, TextRows):
         return parse_text_rows(rows, range(len(columns)))
+
     if type(rows[0]) is not tuple or len(rows[0]) > len(columns):  # parts of the key may follow
         rows = [row[: len(columns)] for row in rows]
     for index, column in enumerate(columns):
@@ -118,6 +119,7 @@ def parse_text_rows(rows: TextRows, indexes: Sequence[int]) -> pa.Table:
             strings_can_be_null=True,
         ),
     )
+
     has_escapes = b"\\" in block
     columns = []
     for name, values in zip(table.column_names, table.columns, strict=True):
@@ -146,14 +148,19 @@ def find_extreme_rows(values: pa.ChunkedArray) -> list[int]:
 
 
 def _convert_column(values: pa.ChunkedArray, column: Column) -> pa.Array | pa.ChunkedArray:
+    """Give a column its declared type, with Arrow alone if possible. Raises an error for a value that does not fit."""
     own = column.value_type
     target = arrow.to_arrow_type(own)
     if pa.types.is_time64(values.type) and (pc.max(values).value or 0) * types.NANOSECONDS[own.unit] >= times.DAY:
         raise ValueError("Arrow has no 24:00:00")
     if values.type == target or (column.inferred and own.kind in ("date", *types.TIMED_KINDS, "uuid")):
         return values
-    if (own.kind == "boolean" or not column.inferred) and (parsed := _parse_column(values, own, target)) is not None:
-        return parsed
+
+    if own.kind == "boolean" or not column.inferred:
+        parsed = _parse_column(values, own, target)
+        if parsed is not None:
+            return parsed
+
     decode = column.to_json or _keep_value
     convert = build_converter(own, _require_plain_value)
     return arrow.build_array([None if value is None else convert(decode(value)) for value in values.to_pylist()], own)
@@ -167,9 +174,8 @@ def _parse_column(values: pa.ChunkedArray, own: Type, target: pa.DataType) -> pa
         case "decimal" | "date" | "datetime" | "float32":
             return values.cast(target)
         case "timestamp":
-            has_offset = pc.any(
-                pc.or_(pc.ends_with(values, "+00"), pc.ends_with(values, "Z"))
-            ).as_py()  # MySQL writes none
+            # MySQL writes no offset.
+            has_offset = pc.any(pc.or_(pc.ends_with(values, "+00"), pc.ends_with(values, "Z"))).as_py()
             return (values if has_offset else values.cast(pa.timestamp(own.unit))).cast(target)
         case "time":
             return pc.binary_join_element_wise("1970-01-01", values, " ").cast(pa.timestamp(own.unit)).cast(target)
@@ -190,6 +196,8 @@ def _parse_arrays(literals: pa.Array, item: Type) -> pa.Array | None:
     is_flat = pc.and_not(pc.starts_with(literals, "{"), pc.starts_with(literals, "{{"))
     if not ((item.kind in _ITEM_KINDS or pa.types.is_decimal(target)) and pc.all(is_flat, min_count=0).as_py()):
         return None
+
+    # Remove the braces, and split the items.
     listed = pc.binary_replace_slice(pc.binary_replace_slice(literals, -1, 2**31, ""), 0, 1, "")
     listed = pc.if_else(pc.equal(literals, "{}"), None, listed)  # splitting would find one empty item
     has_quotes = pc.any(pc.match_substring(listed, '"')).as_py()
@@ -200,13 +208,16 @@ def _parse_arrays(literals: pa.Array, item: Type) -> pa.Array | None:
     items = pc.if_else(pc.equal(split.values, "NULL"), None, split.values)
     if has_quotes:
         items = pc.replace_substring_regex(items, _ARRAY_QUOTING, r"\1")
+
     if item.kind == "boolean":
         parsed = pc.equal(items, "t")
     elif item.kind in ("uuid", "timestamp"):
         parsed = _parse_column(pa.chunked_array([items]), item, target)
     else:
         parsed = items.cast(target)
-    parsed = parsed.combine_chunks() if isinstance(parsed, pa.ChunkedArray) else parsed
+    if isinstance(parsed, pa.ChunkedArray):
+        parsed = parsed.combine_chunks()
+
     list_type = arrow.to_arrow_type(types.build_list_type(item))
     return pa.ListArray.from_arrays(split.offsets, parsed, list_type, mask=literals.is_null())
 

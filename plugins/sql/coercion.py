@@ -27,7 +27,9 @@ def build_fraction_check(column: Field) -> ValueCheck | None:
     item_type = column.type
     while item_type.kind == "list":
         item_type = item_type.children[0].type
-    if numbers and (item_type.kind == "interval" or (item_type.kind in types.TIMED_KINDS and numbers[0] % 3)):
+
+    has_digits_between_units = item_type.kind in types.TIMED_KINDS and numbers and numbers[0] % 3
+    if has_digits_between_units or (numbers and item_type.kind == "interval"):
         extra_digits = re.compile(rf"\.\d{{{numbers[0]}}}0*[1-9]")
         return lambda value: not extra_digits.search(str(to_json_value(value)))
     return None

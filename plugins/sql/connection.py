@@ -84,9 +84,11 @@ class SqlOptions(PluginOptions, kw_only=True):
             raise InvalidOption(
                 "url", "is missing", allowed=list_example_urls(), remedy="add url, or path for an SQLite file"
             )
+
         engines = [dialect.schemes[0] for dialect in load_dialects() if not dialect.port]
         if self.engine and not (self.path and self.engine in engines):
             raise InvalidOption("engine", "needs path, and must be a database that is a file", allowed=engines)
+
         try:
             if self.url:
                 parse_database_url(self.url)
@@ -186,10 +188,15 @@ async def connect_database(
     url = options.parsed_url
     if is_command(context.network) and not url.connect_timeout:
         url = replace(url, connect_timeout=COMMAND_CONNECT_TIMEOUT)
+    if options.tls == "verify":
+        url = replace(url, is_chain_enough=False)
+
+    password = "" if context.password else options.password or ""  # a pool outlasts a renewed password
+    allow_hidden_rows = allow_hidden_rows or bool(target) or options.accepts_hidden_rows
     settings = ConnectionSettings(
-        url=replace(url, is_chain_enough=False) if options.tls == "verify" else url,
+        url=url,
         file=context.roots.resolve(url.path) if url.path else Path(),
-        password="" if context.password else options.password or "",  # a pool outlasts a renewed password
+        password=password,
         renewed_password=context.password,
         tls=options.tls,
         timeout=options.timeout,
@@ -198,20 +205,29 @@ async def connect_database(
         route=get_route(context.network),
         replication=replication,
         alert=context.alert if url.path else None,
-        allow_hidden_rows=allow_hidden_rows or bool(target) or options.accepts_hidden_rows,
+        allow_hidden_rows=allow_hidden_rows,
         excludes_child_rows=context.has_sibling_streams,
     )
-    if not (pooled and url.host and isinstance(db := settings.create_database(), ServerDatabase)):
-        return await _open_connection(settings, context.network)
-    connect = functools.partial(_open_connection, settings, context.network)
-    if context.shared is None:
-        return await connect()
+
+    db = settings.create_database() if pooled and url.host else None
+    if isinstance(db, ServerDatabase) and context.shared is not None:
+        return await db.use_pool(_get_pool(context, settings, db.label))
+    return await _open_connection(settings, context.network)
+
+
+def _get_pool(context: PluginContext, settings: ConnectionSettings, label: str) -> ConnectionPool:
+    """Return the pool of this process for the settings, and create it if it is missing."""
+    assert context.shared is not None
+    is_writer = bool(settings.target)
     common = replace(settings, target="", inspected_target="", excludes_child_rows=False)
-    key = (ConnectionPool, context.network, common, bool(target))
+    key = (ConnectionPool, context.network, common, is_writer)
     if key not in context.shared:
-        linger = SCOPE_LINGER if context.scope and not (target or inspected_target) else None
-        context.shared[key] = ConnectionPool(connect, db.label, bounded=bool(target), linger=linger)
-    return await db.use_pool(context.shared[key])
+        connect = functools.partial(_open_connection, settings, context.network)
+        is_source = not (settings.target or settings.inspected_target)
+        linger = SCOPE_LINGER if context.scope and is_source else None
+        context.shared[key] = ConnectionPool(connect, label, bounded=is_writer, linger=linger)
+    pool: ConnectionPool = context.shared[key]
+    return pool
 
 
 async def connect_sink_reader(context: PluginContext, *, allow_hidden_rows: bool = False) -> Database:
@@ -225,6 +241,7 @@ async def _open_connection(settings: ConnectionSettings, network: Network | None
     url = settings.url
     if not (url.other_servers or url.roles):
         return await _open_server(settings, network)
+
     failures = dict[str, str]()
     for role in url.roles or (None,):
         for server in url.split_servers():
@@ -234,6 +251,7 @@ async def _open_connection(settings: ConnectionSettings, network: Network | None
                 failures[server.server] = f"{server.server} is not a {role}"
             except Retryable as error:
                 failures[server.server] = str(error)
+
     wanted = " or ".join(url.roles) or "server"
     raise Retryable(f"found no {wanted} in the URL: {'. Also, '.join(failures.values())}", code="unreachable")
 
@@ -263,5 +281,6 @@ async def _open_server(settings: ConnectionSettings, network: Network | None) ->
         )
     if url.socket and settings.route.tunnel:
         raise Permanent("an SSH tunnel cannot lead to a Unix socket; name a host in the URL", code="options")
+
     address = "" if url.path or url.socket or settings.route.tunnel else await resolve_host(network, url.host, url.port)
     return await replace(settings, address=address).create_database().connect()

@@ -519,7 +519,11 @@ class Database(abc.ABC):
         if self._in_block:
             yield
             return
-        await (self.begin_snapshot() if snapshot else self.begin_transaction(read_only=read_only))
+
+        if snapshot:
+            await self.begin_snapshot()
+        else:
+            await self.begin_transaction(read_only=read_only)
         self._in_block = True
         try:
             yield
@@ -831,9 +835,8 @@ class DatabaseEditor(DatabaseRole[D_co]):
     def format_column(self, column: Field) -> str:
         """Return the definition of a column from `choose_column` or from the catalogue."""
         assert column.native is not None
-        return f"{self._db.quote_name(column.name)} {column.native[1]}".rstrip() + (
-            "" if column.nullable else " NOT NULL"
-        )
+        definition = f"{self._db.quote_name(column.name)} {column.native[1]}".rstrip()
+        return definition if column.nullable else f"{definition} NOT NULL"
 
     @abc.abstractmethod
     async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
@@ -932,7 +935,8 @@ class DatabaseWriter(DatabaseRole[D_co]):
         """Delete one of the rows that have these values from `encode_column`. Returns False if there is none."""
         where = join_and(self._match_value(column, value) for column, value in row)
         selected = f"SELECT {self._row_address} FROM {table} WHERE {where.text} LIMIT 1"  # noqa: S608 -- quoted
-        if not (rows := await self._db.fetch_rows(selected, *where.values)):
+        rows = await self._db.fetch_rows(selected, *where.values)
+        if not rows:
             return False
         await self._delete_found_row(table, where, rows[0])
         return True
@@ -944,7 +948,7 @@ class DatabaseWriter(DatabaseRole[D_co]):
         return SqlCondition(f"{column.quoted} = {placeholder}", (parameter,))
 
     async def _delete_found_row(self, table: str, where: SqlCondition, address: Row) -> None:
-        """`address`: the row's `_row_address`."""
+        """Delete the one row that `delete_one_row` has found. `address`: its `_row_address`."""
         if self._db.rowid_column:
             await self._db.execute(f"DELETE FROM {table} WHERE {self._db.rowid_column} = {PLACEHOLDER}", *address)  # noqa: S608
         else:
@@ -1083,7 +1087,8 @@ def digest_file_versions(database: Path, log_suffix: str) -> str:
     for file in (database, Path(f"{database}{log_suffix}")):
         with contextlib.suppress(OSError):
             status = file.stat()
-            version += [status.st_ino, status.st_size, status.st_mtime_ns] if status.st_size else []
+            if status.st_size:
+                version += [status.st_ino, status.st_size, status.st_mtime_ns]
     return hashlib.blake2b(repr(version).encode(), digest_size=8).hexdigest()
 
 

@@ -21,6 +21,7 @@ async def is_same_table(source: PluginContext, sink: PluginContext, names: tuple
     sink_schema = sink.options.schema
     if schema == ALL_SCHEMAS and not names[0]:  # it includes every schema of the sink
         sink_schema = ALL_SCHEMAS
+
     source_url = source.options.parsed_url
     sink_url = sink.options.parsed_url
     if source_url.path and sink_url.path:
@@ -29,6 +30,7 @@ async def is_same_table(source: PluginContext, sink: PluginContext, names: tuple
             return is_same_file and _find_file_schema(schema, names[0]) == _find_file_schema(sink_schema, names[1])
     if source_url.path or sink_url.path or source_url.dialect.port != sink_url.dialect.port:
         return False
+
     with blame_endpoint("source"):
         identity = await _identify_table(source, schema, names[0])
     return bool(identity) and identity == await _identify_table(sink, sink_schema, names[1])
@@ -44,11 +46,14 @@ async def is_other_place(source: PluginContext, sink: PluginContext) -> bool:
     sink_url = sink.options.parsed_url
     if source_url.path or sink_url.path or source_url.dialect.port != sink_url.dialect.port:
         return False  # `is_same_table` needs no statement
+
     with blame_endpoint("source"):
         read = await _identify_table(source, source.options.schema, "")
     written = await _identify_table(sink, sink.options.schema, "")
     if not (read and written):
         return False
+
+    # The last part of an identity is the schema. It only tells the two apart if both options name one.
     names_schemas = {source.options.schema, sink.options.schema}.isdisjoint({None, ALL_SCHEMAS})
     return read != written if names_schemas else read[:-1] != written[:-1]
 

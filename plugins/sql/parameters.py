@@ -61,8 +61,10 @@ def bind_query(query: str, scheme: str, placeholder: re.Pattern[str], get_value:
         get_value: Returns the value for the text of a placeholder. It must not contain NUL.
 
     """
-    if (syntax := _SYNTAXES.get(scheme)) is None:
+    syntax = _SYNTAXES.get(scheme)
+    if syntax is None:
         raise ValueError(f"a query of {scheme} cannot have placeholders")
+
     tokens = re.compile(f"{placeholder.pattern}|{syntax.token}", re.DOTALL)
     parts = []
     offset = 0
@@ -70,16 +72,18 @@ def bind_query(query: str, scheme: str, placeholder: re.Pattern[str], get_value:
         start = match.start()
         end = _find_comment_end(query, start) if match.lastgroup == "nests" else match.end()
         token = query[start:end]
+
         if inner := placeholder.search(token):
-            if token not in (inner[0], f"'{inner[0]}'") or _PART_OF_NAME.search(
-                query[start - 1] + query[end : end + 1]
-            ):
+            is_whole_token = token in (inner[0], f"'{inner[0]}'")
+            neighbours = query[start - 1] + query[end : end + 1]
+            if not is_whole_token or _PART_OF_NAME.search(neighbours):
                 raise ValueError(
                     f"{inner[0]} is a parameter, so it cannot be a part of a string, a name or a comment; "
                     f"write it as a value, such as WHERE customer = {inner[0]}"
                 )
             value = get_value(inner[0])
             token = _format_literal(value if token == inner[0] else str(value), syntax)
+
         parts += [query[offset:start], token]
         offset = end
     return "".join([*parts, query[offset:]])
@@ -95,7 +99,7 @@ def _find_comment_end(query: str, start: int) -> int:
 
 
 def _format_literal(value: Scalar, syntax: _Syntax) -> str:
-    """Without parentheses, SQLite and DuckDB would take a text after FROM for the name of a table."""
+    """Return the SQL for a value. A text gets parentheses, or SQLite and DuckDB would read it after FROM as a table."""
     if isinstance(value, str):
         return f"({syntax.quote_text(value)})"
     return f"({value})" if str(value).startswith("-") else f" {value} "

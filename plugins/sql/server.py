@@ -120,6 +120,7 @@ class ServerDatabase(Database):
         seconds = seconds or self._settings.timeout + min(TIMEOUT_GRACE, self._settings.timeout)
         deadline = asyncio.timeout(seconds)
         errors: tuple[type[BaseException], ...] = (asyncio.CancelledError, OSError, *self._driver_errors)
+
         try:
             async with deadline:
                 yield
@@ -130,10 +131,7 @@ class ServerDatabase(Database):
             if isinstance(error, asyncio.CancelledError):
                 raise
             if deadline.expired():
-                remedy = "check the network and the server, or raise timeout if a statement needs longer"
-                if not self._has_answered:
-                    remedy = f"check that {self.name} runs at this host and port, or raise connect_timeout in the URL"
-                raise Retryable(f"{self.label}: no answer within {seconds:g} s; {remedy}", code="unreachable") from None
+                raise self._build_deadline_error(seconds) from None
             raise self._explain_handshake_error(error) or self._translate_error(error) from error
         else:
             self._interrupted = False
@@ -141,15 +139,26 @@ class ServerDatabase(Database):
         finally:
             self._return_between_transactions()
 
+    def _build_deadline_error(self, seconds: float) -> Retryable:
+        remedy = "check the network and the server, or raise timeout if a statement needs longer"
+        if not self._has_answered:
+            remedy = f"check that {self.name} runs at this host and port, or raise connect_timeout in the URL"
+        return Retryable(f"{self.label}: no answer within {seconds:g} s; {remedy}", code="unreachable")
+
     def _explain_handshake_error(self, error: BaseException) -> CollectError | None:
-        """With TLS 1.3 a server refuses a client certificate after the handshake, which drivers report as any error."""
+        """Return a clearer error for a login that has failed, if there is one.
+
+        With TLS 1.3 a server refuses a client certificate after the handshake, which drivers report as any error.
+        """
         if self._has_answered:
             return None
+
         files = self._settings.route.tls
         has_certificate = files is not None and bool(files.cert)
         if "closed in the middle" in str(error) or (has_certificate and re.search("reset by|Broken pipe", str(error))):
             text = f"the server broke off the login; check that {self.name} runs at this host and port"
-            text += ", and that it trusts the client certificate" if has_certificate else ""
+            if has_certificate:
+                text += ", and that it trusts the client certificate"
             return Retryable(f"{self.label}: {text}", code="unreachable")
         return explain_certificate_error(self.label, error) if "verify failed" not in str(error) else None
 

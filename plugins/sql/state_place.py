@@ -41,6 +41,7 @@ async def locate_state(db: Database, schema: str | None) -> StatePlace:
     survey = await db.catalog.survey_schema(schema)
     if survey is None:
         return StatePlace(schema)
+
     suffix = "" if survey.is_default else _build_suffix(survey.name)
     is_apart = STATE_MARKER + suffix in survey.markers or (survey.exists and survey.may_keep_apart)
     if survey.has_marker or not is_apart:

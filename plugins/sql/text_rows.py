@@ -61,12 +61,12 @@ def split_lines(
     offsets = list(itertools.accumulate(map(len, lines), initial=0))
     parts = []
     start = 0
-    while (
-        start < (end := min(start + max_lines, bisect.bisect_left(offsets, offsets[start] + max_bytes))) <= len(lines)
-    ):
+    while True:
+        end = min(start + max_lines, bisect.bisect_left(offsets, offsets[start] + max_bytes))
+        if not start < end <= len(lines):
+            return parts, lines[start:]
         parts.append(lines[start:end])
         start = end
-    return parts, lines[start:]
 
 
 def encode_rows(rows: Sequence[Row], kinds: Sequence[str]) -> TextRows:

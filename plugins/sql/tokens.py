@@ -98,7 +98,8 @@ def split_tokens(sql: str, *, is_mysql: bool) -> list[Token]:
     """Return the tokens outside of all parentheses."""
     levels: list[tuple[int, list[Token]]] = [(0, [])]
     for match in (_MYSQL if is_mysql else _SQLITE).finditer(sql):
-        if (kind := _KINDS.get(match.lastgroup)) is None:
+        kind = _KINDS.get(match.lastgroup)
+        if kind is None:  # a comment
             continue
         if match[0] == "(":
             levels.append((match.start(), []))

@@ -115,7 +115,8 @@ def load_dialects() -> tuple[Dialect, ...]:
     dialects = []
     for point in read_entry_points(ENTRY_POINTS):
         try:
-            if not isinstance(dialect := point.load(), Dialect):
+            dialect = point.load()
+            if not isinstance(dialect, Dialect):
                 raise TypeError(f"{point.value} is not a Dialect")
             dialects.append(dialect)
         except Exception as error:  # noqa: BLE001 -- a broken package must not disable the other dialects
@@ -178,14 +179,20 @@ def parse_database_url(url: str) -> DatabaseUrl:
     if not colon or dialect is None:
         *others, last = (dialect.prefix for dialect in load_dialects())
         raise ValueError(f"must begin with {', '.join(others)} or {last}")
-    if not dialect.port:
-        if not rest or rest.startswith("/"):
-            raise ValueError(f"must name a file{Phrase('node-only', ' below a root')}, as {dialect.example_url}")
-        return DatabaseUrl(dialect=dialect, path=rest)
+
+    if dialect.port:
+        return _parse_server_url(url, dialect)
+    if not rest or rest.startswith("/"):
+        raise ValueError(f"must name a file{Phrase('node-only', ' below a root')}, as {dialect.example_url}")
+    return DatabaseUrl(dialect=dialect, path=rest)
+
+
+def _parse_server_url(url: str, dialect: Dialect) -> DatabaseUrl:
     form = "must have the form scheme://user@host:port/database"
     parts = urlsplit(url)
     if parts.password is not None:
         raise PasswordInUrl
+
     try:
         listed = [urlsplit(f"//{server}") for server in parts.netloc.rpartition("@")[2].split(",")]
         servers = [(server.hostname or "", server.port or dialect.port) for server in listed]
@@ -195,11 +202,14 @@ def parse_database_url(url: str) -> DatabaseUrl:
         raise ValueError(form)
     if not parts.username:
         raise ValueError(f"must name the user, as in {dialect.example_url}")
+
     parameters, tls = _read_parameters(parts.query)
     modes = {value.lower() for name, value in parameters.items() if _TLS_PARAMETERS.get(name) is _MODES}
-    roles = _ROLES[parameters.get("target_session_attrs", "primary" if servers[1:] else "any")]
-    if (servers[1:] or roles) and not dialect.has_standbys:
+    has_several_servers = len(servers) > 1
+    roles = _ROLES[parameters.get("target_session_attrs", "primary" if has_several_servers else "any")]
+    if (has_several_servers or roles) and not dialect.has_standbys:
         raise ValueError("must name one host; only PostgreSQL allows several, and target_session_attrs")
+
     return DatabaseUrl(
         dialect=dialect,
         host=servers[0][0],
@@ -224,7 +234,8 @@ def _read_parameters(query: str) -> tuple[dict[str, str], Tls]:
         if name == "password":
             raise PasswordInUrl
         if name in _TLS_PARAMETERS:
-            if (wanted := _TLS_PARAMETERS[name].get(value.lower())) is None:
+            wanted = _TLS_PARAMETERS[name].get(value.lower())
+            if wanted is None:
                 raise InvalidParameter(f"allows only these values for {name}: {', '.join(_TLS_PARAMETERS[name])}")
             tls = choose_tls_mode(tls, wanted)
         elif name not in _OTHER_PARAMETERS:
@@ -310,8 +321,10 @@ def build_unreachable_error(settings: ConnectionSettings, error: BaseException) 
     """Build the error for a server that does not answer, or does not meet the `tls` setting."""
     url = settings.url
     where = url.server
-    if (untrusted := explain_certificate_error(where, error, _UNTRUSTED_REMEDY)) is not None:
+    untrusted = explain_certificate_error(where, error, _UNTRUSTED_REMEDY)
+    if untrusted is not None:
         return untrusted
+
     if "SSL" in str(error) and settings.tls in ("on", "verify"):
         reason = "it does not encrypt connections"
         remedy = str(Phrase("tls-required", f'the task asks for it with tls = "{settings.tls}", or in its URL'))

@@ -43,6 +43,7 @@ class BatchReader(msgspec.Struct, frozen=True):
         rows, end, row_filter = prepare_scan(self.db, self.relation, context)
         rows.guard_page = self.guard_page or rows.guard_page
         rows.single_page = single_page
+
         position = context.resume
         max_bytes = context.batch_bytes if context.accepts_columns else 0
         encoding = self.db.row_encoding if self.db.row_encoding == context.accepts_encoding else ""
@@ -51,10 +52,13 @@ class BatchReader(msgspec.Struct, frozen=True):
             async for page, last in slices:
                 batch = Batch(self.stream, [], position, last, schema=self.schema)
                 is_filled = encoding and _fill_encoded_rows(batch, rows, page, row_filter, encoding)
-                if not (is_filled or (context.accepts_columns and _fill_columns(batch, rows, page, row_filter))):
+                if not is_filled and context.accepts_columns:
+                    is_filled = _fill_columns(batch, rows, page, row_filter)
+                if not is_filled:
                     _fill_records(batch, rows, page, row_filter)
                 yield batch
                 position = last
+
         if position is None and context.shard.start is None:  # no row: a sink can still create an empty copy
             yield Batch(self.stream, [], None, None, schema=self.schema)
 
@@ -62,8 +66,10 @@ class BatchReader(msgspec.Struct, frozen=True):
         """Read a shard without bounds as one batch. None: a row is invalid, or see `KeysetScan.read_all_rows`."""
         rows, _, row_filter = prepare_scan(self.db, self.relation, context)
         rows.guard_page = self.guard_page or rows.guard_page
-        if (page := await rows.read_all_rows()) is None:
+        page = await rows.read_all_rows()
+        if page is None:
             return None
+
         batch = Batch(self.stream, [], None, "end" if page.rows else None, schema=self.schema)
         encoding = self.db.row_encoding if self.db.row_encoding == context.accepts_encoding else ""
         if page.rows and encoding and _fill_encoded_rows(batch, rows, page, row_filter, encoding):
@@ -93,6 +99,7 @@ def _fill_encoded_rows(
         return False
     kinds = [column.driver_kind for column in rows.columns.values()]
     text = page.rows if isinstance(page.rows, TextRows) else encode_rows(page.rows, kinds)
+
     if row_filter is not None:
         if not _is_worth_columns(page, row_filter):
             return False
@@ -103,6 +110,7 @@ def _fill_encoded_rows(
         table = arrow_pages.build_table(cursors, [rows.columns[row_filter.field]])
         if table is None or not _accept_all_rows(batch, rows, page, row_filter, table):
             return False
+
     batch.records = EncodedRows(encoding, text.lines, functools.partial(_decode_lines, rows, kinds))
     batch.bytes = measure_lines(text.lines)
     return True
@@ -116,7 +124,8 @@ def _decode_lines(rows: KeysetScan, kinds: Sequence[str], lines: Sequence[bytes]
 
 def _fill_columns(batch: Batch, rows: KeysetScan, page: RowPage, row_filter: RowFilter | None) -> bool:
     """Give the batch its rows as columns. Returns False if they need a closer look, or are too few to gain by it."""
-    if (table := _build_table(rows, page, row_filter)) is None:
+    table = _build_table(rows, page, row_filter)
+    if table is None:
         return False
     if row_filter is not None and not _accept_all_rows(batch, rows, page, row_filter, table):
         return False

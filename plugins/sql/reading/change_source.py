@@ -75,9 +75,11 @@ class SqlChangesOptions(SqlOptions):
         self.check_schema(self.schema)
         if self.schema is None and not self.table:
             self.select_all_schemas()
-        for option in ("tables", "exclude") if self.table else ():
-            if getattr(self, option):
-                raise InvalidOption(option, "cannot be used with table", remedy="remove one of them")
+
+        if self.table:
+            for option in ("tables", "exclude"):
+                if getattr(self, option):
+                    raise InvalidOption(option, "cannot be used with table", remedy="remove one of them")
         if self.stream and not self.table:
             raise InvalidOption("stream", "would give all tables one name", remedy="remove it, or set table")
 
@@ -144,6 +146,7 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
             names = list((await db.catalog.survey_tables(with_extensions=False)).tables)
         else:
             names = list(await db.catalog.list_tables(self.options.schema))
+
         own = set[str]()
         if self._task:
             with contextlib.suppress(Permanent):  # the state tables belong to another user
@@ -202,10 +205,12 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
         return await relation.describe_table(db, self.options.schema, table, (), children=False)
 
     async def prepare_load(self, table: str) -> list[Any]:
-        """A range is the pair of positions between which it lies."""
+        """Cut a table into ranges for its load. A range is the pair of positions between which it lies."""
         self._relations.pop(table, None)
-        if (pages := self._snapshots.pop(table, None)) is not None:
+        pages = self._snapshots.pop(table, None)
+        if pages is not None:
             await pages.aclose()
+
         async with self.borrow_connection() as db:
             described = await self._get_relation(db, table)
             await has_irregular_key(db, described)  # refuses a key that cannot be sorted
@@ -228,13 +233,16 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
                     _require_free_names(described, (TABLE, SEQUENCE))
                 if not described.keyless:
                     rows = KeysetScan(db, described, described.order)
-                    size = context.batch_bytes * context.accepts_columns
+                    size = context.batch_bytes if context.accepts_columns else 0
                     async with self._join_snapshot(db, table, described):
                         page, following = await rows.read_page(part[0], part[1], context.batch_records, size)
                     rest = None if following is None else [following, part[1]]
                     return self._convert_page(described, rows, page, context)._replace(rest=rest)
             self._snapshots[table] = self._read_snapshot(table, described, context)
-        if (result := await anext(self._snapshots[table])).rest is None:
+
+        # A table without a key is read in one statement, whose next page this is.
+        result = await anext(self._snapshots[table])
+        if result.rest is None:
             await self._snapshots.pop(table).aclose()
         return result
 
@@ -300,9 +308,7 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
             yield
 
     async def begin_snapshot(self, db: Any, table: str) -> None:  # noqa: ARG002 -- for others
-        """Give the open transaction one snapshot, and leave the changes that it contains out of the log
-        of the table.
-        """
+        """Give the open transaction one snapshot, and leave the changes that it contains out of the table's log."""
         raise Permanent(
             f"table {table} has no primary key, so its changes cannot be followed",
             code="key",

@@ -56,9 +56,11 @@ async def find_native_maxima(db: Database, cursors: Sequence[tuple[Relation, Col
 
 
 def _decode_maximum(relation: Relation, column: Column, value: Any, max_time: str) -> Any:
-    value = value if value is None or column.to_json is None else column.to_json(value)
+    if value is not None and column.to_json is not None:
+        value = column.to_json(value)
     if value is None or (column.kind in TIME_KINDS and not is_usable_time(value, max_time)):
         return None
+
     if ordering.get_domain(value) in (None, ordering.STRING):
         is_number = str(value).lower().lstrip("-") in ("nan", "inf", "infinity")
         shown = repr(value) if is_number else "text"  # the task may hide the column
@@ -84,13 +86,16 @@ async def find_boundary_rows(
         keys = await scan.list_positions(boundary.MAX_KEYS + 1)
         return KeyList(keys, len(keys) if len(keys) <= boundary.MAX_KEYS else await scan.count_rows())
 
-    if native := is_natively_ordered(column):
+    native = is_natively_ordered(column)
+    if native:
         result.null_cursor = await find_keys(KeyGroup(None, None))
     if native and not result.has_overlap:
         result.at_bound = KeyList() if bound is None else await find_keys(result.bound_group)
         same = cursor is None or ordering.to_sort_key(cursor) == ordering.to_sort_key(bound)
         result.at_cursor = replace(result.at_bound) if same else await find_keys(result.cursor_group)
         return
+
+    # Otherwise the value of each row decides where its key belongs.
     where = [join_or(_where_in_group(db, column, group, max_time) for group in result.groups)] if native else []
     row_filter = _make_filter(request, max_time, bound)
     async for rows in KeysetScan(db, relation.select_column(column), relation.order, where).read_column(column):

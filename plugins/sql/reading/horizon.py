@@ -45,10 +45,12 @@ class Horizon(NamedTuple):
 
 
 class OpenWriters:
-    """The open transactions that may still commit rows below the bounds of one or more streams."""
+    """The open transactions that may still commit rows below the bounds of one or more streams.
+
+    `sources`: the SQL after FROM of each relation that the streams read.
+    """
 
     def __init__(self, db: Database, sources: Sequence[str]) -> None:
-        """`sources`: the SQL after FROM of each relation that the streams read."""
         self._db = db
         self._sources = sources
         self._blocking: list[OpenTransaction] = []
@@ -57,11 +59,13 @@ class OpenWriters:
     async def wait(self, bounds: Sequence[Any]) -> None:
         """Wait a moment for them to end. `bounds`: the highest cursor values, which were read before this call."""
         times = {_to_time(bound) for bound in bounds if bound is not None}
+        transactions = await self._db.reader.find_open_transactions(self._sources) if times else ()
         blocking = [
             transaction
-            for transaction in (await self._db.reader.find_open_transactions(self._sources) if times else ())
+            for transaction in transactions
             if any(_may_commit_below_time(transaction, time) for time in times)
         ]
+
         for pause in POLL_DELAYS:
             if blocking:
                 await asyncio.sleep(pause)
@@ -93,24 +97,30 @@ def _to_time(bound: Any) -> int | None:
 
 
 def _compute_horizon(blocking: Sequence[OpenTransaction], bound: Any, pending: PendingBound | None) -> Horizon:
+    """Compute the limit that the `blocking` transactions set; see the module's docstring."""
     time = _to_time(bound)
     processes = [transaction.process for transaction in blocking if transaction.process]
     starts = [_estimate_transaction_start(transaction, time) for transaction in blocking]
     unit = DAY if len(str(bound)) == len("2024-01-31") else SECOND  # the column may round its times
     limits = [ordering.from_sort_key((ordering.INSTANT, start - start % unit)) for start in starts if start is not None]
+
+    # The transactions whose start is unknown may commit any value.
     writers = [transaction.id for transaction, start in zip(blocking, starts, strict=True) if start is None]
     if not writers:
         return Horizon(min(limits), processes, None)
-    if pending is not None and set(pending.transactions) & set(writers):
+    if pending is None:
+        return Horizon(None, processes, PendingBound(bound, writers))
+    if set(pending.transactions) & set(writers):  # the noted bound is not safe yet
         return Horizon(None, processes, pending)
-    value = (
-        None if pending is None else min([pending.value, *limits], key=lambda limit: ordering.to_sort_key(limit) or ())
-    )
+    value = min([pending.value, *limits], key=lambda limit: ordering.to_sort_key(limit) or ())
     return Horizon(value, processes, PendingBound(bound, writers))
 
 
 def _may_commit_below_time(transaction: OpenTransaction, time: int | None) -> bool:
-    """Count a transaction that has not written yet too, because `now()` stays at the time when it began."""
+    """Check whether a transaction may commit a cursor value below `time`, which is None if the cursor is no time.
+
+    One that has not written yet counts too if its start is known, because `now()` stays at that time.
+    """
     start = _estimate_transaction_start(transaction, time)
     return transaction.writes if start is None or time is None else start < time
 

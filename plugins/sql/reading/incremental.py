@@ -44,6 +44,7 @@ class IncrementalPlanner:
             }
             fallbacks = (column.fallback[1] for column in columns if column.fallback and column.name in known)
             return Schema((*fields.values(), *fallbacks))
+
         if (probed := await probe_fields(self.db, table, is_final=False)).fields:
             self.source_state[key] = msgspec.to_builtins(probed)
         return probed
@@ -57,31 +58,42 @@ class IncrementalPlanner:
     ) -> UpperBound:
         """Fix the upper bound. `highest`: the highest cursor value in `sources`, the SQL after FROM of each table."""
         since = self.since
-        if (top := self.keep_overlap(highest)) is None:
+        top = self.keep_overlap(highest)
+        if top is None:
             return UpperBound(since.value, max_time)
-        if not since.lag and since.value is None and (reason := await writers.explain_hidden_transactions()):
-            self.plugin.warn(
-                f"later runs can miss a row that is committed after one with a higher {since.field!r}, because "
-                f'{reason}; set incremental.lag to the duration of your longest transaction, such as "5m"'
-            )
+        if not since.lag and since.value is None:  # warn only in the first run
+            await self._warn_of_hidden_transactions(writers)
+
         pending = msgspec.convert(self.request.source_state.get(PENDING_BOUND_KEY), PendingBound | None)
         horizon = await writers.find_horizon(sources, top, pending)
-        if (still_pending := horizon and horizon.pending) != pending:
+        still_pending = None if horizon is None else horizon.pending
+        if still_pending != pending:
             self.source_state[PENDING_BOUND_KEY] = msgspec.to_builtins(still_pending)
         if horizon is None:
             return UpperBound(top, max_time)
+
         safe = ordering.pick_higher(since.value, horizon.value)
         if since.keyed:  # rows may come again, so collect them all and hold back only the cursor
-            safe = MIN_CURSORS.get(ordering.get_domain(top)) if safe is None else safe
+            if safe is None:
+                safe = MIN_CURSORS.get(ordering.get_domain(top))
             if safe is not None:
                 return UpperBound(top, max_time, horizon=safe)
-        if safe == since.value and ordering.build_cursor_filter(safe)(top):
+
+        is_stuck = safe == since.value and ordering.build_cursor_filter(safe)(top)
+        if is_stuck:
             await self.plugin.alert(
                 f"{self.db.label}: new rows are not collected until open transactions end (process ids: "
                 f"{list(horizon.processes)}), because these may still commit rows with a lower {since.field!r}",
                 recurring=True,
             )
         return UpperBound(safe, max_time)
+
+    async def _warn_of_hidden_transactions(self, writers: OpenWriters) -> None:
+        if reason := await writers.explain_hidden_transactions():
+            self.plugin.warn(
+                f"later runs can miss a row that is committed after one with a higher {self.since.field!r}, because "
+                f'{reason}; set incremental.lag to the duration of your longest transaction, such as "5m"'
+            )
 
     async def plan_shards(self, table: Relation, bound: UpperBound, *, splits: bool = True) -> list[ShardPlan]:
         """Return the shards of one table. `splits`: cut many rows into ranges of the key."""

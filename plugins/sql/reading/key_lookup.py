@@ -49,16 +49,19 @@ async def read_selection(
 ) -> AsyncGenerator[Batch, None]:
     """Yield at least the selected rows. `empty` has their stream and their schema, and comes first."""
     yield empty
-    selection = selection if table.is_ordered_by_primary_key else ALL_ROWS
-    if (keys := selection.keys) is not None and not any(None in key for key in keys):
+    if not table.is_ordered_by_primary_key:
+        selection = ALL_ROWS
+
+    keys = selection.keys
+    if keys is not None and not any(None in key for key in keys):  # `=` would not find a NULL
         async for records, rejected in read_keyed_rows(db, table, keys):
             yield replace(empty, records=records, rejected=rejected)
         return
+
     is_whole = selection.above is None and selection.up_to is None
     ordered = table.adapt_order(irregular=await has_irregular_key(db, table), index_order=is_whole)
     context = replace(context, shard=ShardPlan(key="0", start=selection.above, end=selection.up_to))
-    async with contextlib.aclosing(
-        BatchReader(db, ordered, empty.stream, empty.schema).read_batches(context)
-    ) as batches:
+    reader = BatchReader(db, ordered, empty.stream, empty.schema)
+    async with contextlib.aclosing(reader.read_batches(context)) as batches:
         async for batch in batches:
             yield batch

@@ -44,8 +44,10 @@ class SnapshotScan(scan.KeysetScan):
         statement = f"SELECT {self._select} FROM {self._relation.source} WHERE {where.text}"
         self._rows = self._checksum = 0
         async with self.guard_page(), self._db.open_cursor(statement, where.values) as fetch:
-            while low is not None and (left := int(low.partition("x")[0]) - self._rows) > 0:
-                if not (await self._fetch_page(fetch, min(left, count), max_bytes)).rows:
+            # Skip the rows that the sink has already. They must have the same checksum as before.
+            stored_rows = 0 if low is None else int(low.partition("x")[0])
+            while self._rows < stored_rows:
+                if not (await self._fetch_page(fetch, min(stored_rows - self._rows, count), max_bytes)).rows:
                     break
             if low not in (None, self._get_end(())):
                 raise Permanent(
@@ -54,6 +56,7 @@ class SnapshotScan(scan.KeysetScan):
                     "the option key names columns that order the rows",
                     code="source-changed",
                 )
+
             while (page := await self._fetch_page(fetch, count, max_bytes)).rows:
                 yield page
 
@@ -63,9 +66,13 @@ class SnapshotScan(scan.KeysetScan):
         size = 0
         wanted = min(count, scan.FIRST_ROWS)
         invalid_text = python_values = False
-        while wanted > 0 and (part := await fetch(wanted)).rows:
+        while wanted > 0:
+            part = await fetch(wanted)
+            if not part.rows:
+                break
+
             encoded = _encode_rows(part.rows)
-            self._rows = self._rows + len(part.rows)
+            self._rows += len(part.rows)
             self._checksum = zlib.crc32(encoded, self._checksum)
             rows += part.rows
             size += len(encoded)

@@ -65,12 +65,15 @@ class Keyset:
         """
         pairs = self._pair_with_keys(position)
         signs = ["<" if key.descending == forward else ">" for key, _ in pairs]
-        last_sign = signs[-1] + "=" * inclusive
-        plain = all(value is not None and not (key.nullable or key.operators or key.collated) for key, value in pairs)
-        if len(pairs) > 1 and self.db.row_comparisons and plain and len(set(signs)) == 1:
+        last_sign = f"{signs[-1]}=" if inclusive else signs[-1]
+        is_plain = all(value is not None and _is_plain_key(key) for key, value in pairs)
+        has_one_direction = len(set(signs)) == 1
+        if len(pairs) > 1 and self.db.row_comparisons and is_plain and has_one_direction:
             placeholders, values = zip(*(key.bind(value) for key, value in pairs), strict=True)
             columns = ", ".join(_format_operand(key) for key, _ in pairs)
             return SqlCondition(f"({columns}) {last_sign} ({', '.join(placeholders)})", values)
+
+        # Nest the comparisons, from the last column to the first.
         condition = self._compare_column(pairs[-1][0], last_sign, pairs[-1][1])
         for (key, value), sign in reversed(list(zip(pairs[:-1], signs, strict=False))):
             tied = join_and([self._compare_column(key, "=", value), condition])
@@ -86,8 +89,14 @@ class Keyset:
             if sign != "=" and not towards_null:
                 parts.append(SqlCondition(f"NOT ({self.where_null(key).text})"))
             return join_or(parts) if parts else _NO_ROWS
+
         condition = _compare_value(key, sign, value)
         return join_or([condition, self.where_null(key)]) if key.nullable and towards_null else condition
+
+
+def _is_plain_key(key: SortKey) -> bool:
+    """Check that a key may be part of a comparison of rows."""
+    return not (key.nullable or key.operators or key.collated)
 
 
 def _format_operand(key: SortKey) -> str:

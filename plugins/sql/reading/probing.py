@@ -41,7 +41,8 @@ class _Evidence:
         new = [value for value in values if value is not None]
         if not new or _choose_type(declared, new) == self.type:
             return False
-        if (needed := _choose_type(declared, [*self.values, *new])) == self.type:
+        needed = _choose_type(declared, [*self.values, *new])
+        if needed == self.type:
             return False
         self.type = needed
         self.values += new
@@ -93,11 +94,13 @@ async def _read_sample(db: Database, relation: Relation) -> tuple[list[_Evidence
     evidence = [_Evidence(column, column.value_type) for column in relation.columns.values() if column.inferred]
     if not evidence:
         return [], True
+
     listed = ", ".join(entry.column.select for entry in evidence)
     async with db.transaction(read_only=True):
         page = await db.fetch_page(
             f"SELECT {listed} FROM {relation.source} LIMIT {SAMPLE_ROWS}", (), (), MAX_PAGE_BYTES
         )
+
     for index, entry in enumerate(evidence):
         entry.values = [row[index] for row in page.rows if row[index] is not None]
         if entry.values:
@@ -127,7 +130,9 @@ def _list_changed_fields(evidence: Sequence[_Evidence]) -> list[Field]:
         column = entry.column
         if entry.type != column.value_type:
             # A sink takes text in a BLOB column for base64, so a copy gets a column without a type.
-            native = column.native and (column.native[0], "") if column.value_type.kind == "binary" else column.native
+            native = column.native
+            if native and column.value_type.kind == "binary":
+                native = (native[0], "")
             fields.append(replace(column.field, type=entry.type, native=native))
     return fields
 
@@ -145,7 +150,10 @@ def _fits_type(value: Any, declared: Type) -> bool:
     if (declared.kind == "binary") != isinstance(value, bytes):
         return False
     try:
-        from_json(value) if declared.kind == "json" and isinstance(value, str) else convert_value(value, declared)
+        if declared.kind == "json" and isinstance(value, str):
+            from_json(value)
+        else:
+            convert_value(value, declared)
     except (ValueError, RecursionError):
         return False
     return True

@@ -56,7 +56,8 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
         """
         columns = dict(self.columns)
         for field in probed.fields:
-            if (column := columns.get(field.name)) and (column.inferred or column.fallback):
+            column = columns.get(field.name)
+            if column and (column.inferred or column.fallback):
                 columns[field.name] = replace(
                     column, value_type=field.type, nullable=field.nullable, native=field.native
                 )
@@ -95,8 +96,10 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
         """
         order = [replace(key, nullable=key.nullable and irregular) for key in self.order]
         if irregular and not self.unique:
-            order = [replace(key, expression="+" * key.untyped + key.expression) for key in order]
-        if index_order and (index := self.key_index) is not None:
+            order = [replace(key, expression=f"+{key.expression}") if key.untyped else key for key in order]
+
+        index = self.key_index if index_order else None
+        if index is not None:
             collations = dict(index.collations)
             backwards = index.columns[0] in index.descending
             for offset, (name, key) in enumerate(zip(index.columns, order, strict=True)):
@@ -149,8 +152,11 @@ def build_relation(
     primary_key = described.key or next(iter(identifying), ())
     if db.rowid_column not in map(str.lower, described.columns):
         identifying.append((db.rowid_column,))
+
+    # A key of the user that does not identify the rows is completed by the primary key.
     if not any(set(columns) <= set(key) for columns in identifying):
         key = list(dict.fromkeys([*key, *primary_key]))
+
     only = "ONLY " if described.inherited and not children else ""
     unique = bool(primary_key) and (not described.inherited or not children)
     relation = Relation(
@@ -166,6 +172,7 @@ def build_relation(
     relation = _with_key_columns(db, relation, [_get_key_column(db, relation, part) for part in key])
     if relation.keyless:
         return relation
+
     nullable = {column.name for column, sort in zip(relation.key, relation.order, strict=True) if sort.nullable}
     not_null = nullable.isdisjoint(primary_key) or any(set(columns) <= set(key) for columns in identifying)
     return replace(relation, unique_with_nulls=unique and not_null)

@@ -64,6 +64,7 @@ def build_comparison(db: Database, column: Column, operator: str, bound: Any) ->
         if key is not None and key[0] == ordering.INSTANT and column.kind == "integer":
             hint = f"if these are seconds since 1970, write {key[1] // 10**9} for this time"
         raise Permanent(f"the field {column.name!r} holds {column.kind} values; {hint}", code="range")
+
     if column.kind == "integer" and isinstance(key[1], float):
         bound = math.floor(key[1]) if operator in (">", "<=") else math.ceil(key[1])
     placeholder, value = db.reader.bind_value(column, bound)
@@ -118,6 +119,7 @@ class RowFilter:
             _match_nothing if until is None else ordering.build_cursor_filter(until, inclusive=span.below)
         )
         self._is_in_future = ordering.build_cursor_filter(max_time, inclusive=True) if max_time else _match_nothing
+
         bound: Any = None
         try:
             if request.since is not None:
@@ -143,9 +145,12 @@ class RowFilter:
     def filter_records(self, records: list[Record]) -> FilterResult:
         if self._span.group is not None:
             return self._filter_group(self._span.group, records)
+
         verdicts = [self.should_collect_row(record[self.field]) for record in records]
         kept = list(itertools.compress(records, verdicts))
         null_cursor_rows = [record for record, verdict in zip(records, verdicts, strict=True) if verdict is None]
+
+        # The rows without a usable value are dropped, collected, left to another shard, or rejected.
         if self._ranged:
             return FilterResult(
                 kept, dropped=self._count_dropped_rows(null_cursor_rows) if self._reports_dropped else ()
@@ -155,6 +160,7 @@ class RowFilter:
             return FilterResult(list(wanted), max_cursor=self._find_max_cursor(kept))
         if self._span.null_cursors_apart:
             return FilterResult(kept)
+
         remedy = "so later runs could not tell whether the row is new; give every sink a key to collect such rows"
         rejected = [
             Rejected(row, f"{self._describe_unusable_value(row)}, {remedy}", "no-cursor") for row in null_cursor_rows
@@ -173,16 +179,20 @@ class RowFilter:
         """Check whether the run collects a row with this value. Returns None if the value is unusable as a cursor."""
         if value is None or value == "":
             return None
-        if self._native is not None:
+
+        if self._native is not None:  # the database has compared it with the bounds
             timed = self._span.max_time and self._native.kind in TIME_KINDS
             if timed and not is_usable_time(value, self._span.max_time):
                 return None
             return not (self._span.recheck and self._is_past_end(value))
+
         if self._domain is None and ordering.to_sort_key(value) is None:
             return None
-        if self._keep(value):
-            return None if self._is_in_future(value) else not (self._span.by == "odd" or self._is_past_end(value))
-        return False if self._is_value_comparable(value) else None
+        if not self._keep(value):
+            return False if self._is_value_comparable(value) else None
+        if self._is_in_future(value):
+            return None
+        return not (self._span.by == "odd" or self._is_past_end(value))
 
     def _is_value_comparable(self, value: Any) -> bool:
         is_text = self._domain == ordering.STRING and isinstance(value, str)

@@ -70,7 +70,7 @@ class PageSize(msgspec.Struct):
     bytes: int
 
     def adapt_to_page(self, rows: TextRows, overhead: float) -> None:
-        """`overhead`: the share of that page's time in which its statement was not running."""
+        """Size the next page by the last one. `overhead`: the share of its time in which no statement was running."""
         size = measure_lines(rows.lines)
         if overhead > MAX_OVERHEAD and 2 * size > self.bytes:
             self.bytes = min(2 * self.bytes, MAX_PAGE_GROWTH * MAX_PAGE_BYTES)
@@ -102,6 +102,7 @@ class KeysetScan:
         self._statement_seconds = 0.0
         self.is_dense = not where
         self._has_index = relation.is_ordered_by_primary_key and order == relation.order
+
         self.columns = relation.columns
         columns = list(relation.columns.values())
         self._names = [column.name for column in columns]
@@ -154,6 +155,7 @@ class KeysetScan:
         page = await self._run_select(self._select, where, suffix, max_bytes, bulk=True, is_long=low is not None)
         if not page.truncated and len(page.rows) < size.rows:
             return page, None
+
         assert isinstance(page.rows, TextRows)
         size.adapt_to_page(page.rows, 1 - self._statement_seconds / (time.perf_counter() - started_at))
         return page, self._get_end(page.rows)
@@ -225,9 +227,9 @@ class KeysetScan:
         try:
             while True:
                 page, following = await prefetch
-                if following is not None and self.single_page:
-                    raise SeveralPages
                 if following is not None:
+                    if self.single_page:
+                        raise SeveralPages
                     prefetch = asyncio.ensure_future(read(following))
                 if page.rows:
                     yield page
@@ -239,9 +241,11 @@ class KeysetScan:
     async def _read_sized_page(
         self, low: Position, end: Position, count: int, max_bytes: int
     ) -> tuple[RowPage, Position]:
+        """Read a page of about `max_bytes`. Its first rows are read on their own, to estimate how many fit."""
         first, following = await self._read_page(low, end, min(count, FIRST_ROWS))
         if following is None or not first.rows:
             return first, following
+
         size = sum(len(value) if isinstance(value, str | bytes) else 8 for row in first.rows for value in row)
         fitting = max_bytes * len(first.rows) // (size + len(first.rows))
         if fitting < 2 * len(first.rows):
@@ -252,15 +256,18 @@ class KeysetScan:
         self, low: Position, end: Position, count: int, *, bulk: bool = False
     ) -> tuple[RowPage, Position]:
         """Read about `count` rows. Also return the position after which the next page begins, or None at the end."""
-        # an estimate may be low
         order = self._keyset.build_order_by()
-        max_bytes = MAX_PAGE_BYTES * (2 if bulk else 1)
+        max_bytes = MAX_PAGE_BYTES * (2 if bulk else 1)  # an estimate may be low
         if self._relation.unique:
             where = self._where_between(low, end)
             suffix = f"ORDER BY {order} LIMIT {count}"
             is_long = bulk or (low is not None and count > FIRST_ROWS)
             page = await self._run_select(self._select, where, suffix, max_bytes, bulk=bulk, is_long=is_long)
-            return page, self._get_position(page.rows[-1]) if page.truncated or len(page.rows) == count else None
+            may_have_more = page.truncated or len(page.rows) == count
+            return page, self._get_position(page.rows[-1]) if may_have_more else None
+
+        # Rows that share a position must stay together. So find the position of the last row first, and read all rows
+        # up to it. If they are too large, try a tenth as many.
         while True:
             following = next(iter(await self._fetch_positions(low, end, f"{order} LIMIT 1 OFFSET {count - 1}")), None)
             size = max_bytes if count > 1 else MAX_PAGE_BYTES * MAX_TIED_PAGES
@@ -268,6 +275,7 @@ class KeysetScan:
             page = await self._run_select(self._select, where, f"ORDER BY {order}", size, bulk=bulk)
             if not page.truncated:
                 return page, following
+
             if count == 1:
                 raise Permanent(
                     f"{self._relation.name}: the rows of one key are larger than {size} bytes; choose another key",
@@ -290,8 +298,9 @@ class KeysetScan:
         bulk: bool = False,
         is_long: bool = False,
     ) -> RowPage:
-        """Run one statement in a transaction of its own. Cutting a page short may cost MySQL its connection, and a
-        second statement would then no longer be read-only. `is_long`: the scan is known to have many rows.
+        """Run one statement in a transaction of its own. `is_long`: the scan is known to have many rows.
+
+        Cutting a page short may cost MySQL its connection, and a second statement would then no longer be read-only.
         """
         statement = f"SELECT {select} FROM {self._relation.source} WHERE {where.text} {suffix}"
         large_columns, limit = (self._large_columns, max_bytes) if max_bytes else ((), sys.maxsize)
@@ -323,13 +332,11 @@ class KeysetScan:
             rows = [row for row in rows if self._keep(self._get_position(row), row)]
         if not page.has_invalid_text:
             return self._to_records(rows, page), []
+
         valid = [row for row in rows if not _has_invalid_text(row)]
-        rejected = [
-            Rejected(raw=record, reason=f"{self._relation.name}: not utf-8 text", code="encoding")
-            for record in self._to_records(
-                [_replace_row_surrogates(row) for row in rows if _has_invalid_text(row)], page
-            )
-        ]
+        invalid = self._to_records([_replace_row_surrogates(row) for row in rows if _has_invalid_text(row)], page)
+        reason = f"{self._relation.name}: not utf-8 text"
+        rejected = [Rejected(raw=record, reason=reason, code="encoding") for record in invalid]
         return self._to_records(valid, page), rejected
 
     def convert_column(self, rows: Sequence[Row], name: str) -> list[Any]:

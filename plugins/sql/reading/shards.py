@@ -67,6 +67,7 @@ async def has_irregular_key(db: Database, relation: Relation) -> bool:
                 f"which {db.name} does not sort correctly; choose another key",
                 code="key",
             )
+
     for key in relation.order:
         if key.untyped and not relation.unique:
             texts, numbers = (
@@ -74,6 +75,7 @@ async def has_irregular_key(db: Database, relation: Relation) -> bool:
             )
             if await has_row(db, relation, texts) and await has_row(db, relation, numbers):
                 return True
+
     tests = [Keyset(db, [key]).where_null(key) for key in relation.order if key.nullable]
     return bool(tests) and await has_row(db, relation, join_or(tests))
 
@@ -108,6 +110,8 @@ async def plan_incremental_shards(
     since = request.since
     assert since is not None
     column = relation.get_column(since.field)
+
+    # Unless the sinks deduplicate by a key, the rows at the boundary must be collected exactly once.
     boundary = BoundaryPlan(BoundaryState(), [])
     if not since.keyed:
         rows = BoundaryRows(since, bound.value, last_state)
@@ -116,6 +120,7 @@ async def plan_incremental_shards(
             for part in (rows.at_cursor, rows.at_bound, rows.null_cursor):
                 part.keys = list(map(_build_numbering(), part.keys))
         boundary = plan_boundary(since, rows, last_state)
+
     span = ShardSpan(
         by="odd" if bound.value is None else "key",
         until=bound.value if since.keyed else boundary.end,
@@ -125,7 +130,9 @@ async def plan_incremental_shards(
         horizon=bound.horizon,
         recheck=boundary.end != boundary.state.value,
     )
-    if since.value is None or bound.value is None or _choose_order(relation, column) == "key":
+
+    needs_full_scan = since.value is None or bound.value is None or _choose_order(relation, column) == "key"
+    if needs_full_scan:
         cuts = itertools.pairwise(await _find_split_points(db, relation, request) if splits else [None, None])
         spans = [(start, replace(span, to=end)) for start, end in cuts]
     else:
@@ -133,6 +140,7 @@ async def plan_incremental_shards(
         may_be_unusable = (column.nullable or column.kind in TIME_KINDS) and not span.null_cursors_apart
         if may_be_unusable and await has_row(db, relation, where_null_cursor(db, column, span.max_time)):
             spans.append((None, replace(span, by="odd")))
+
     plans = [ShardPlan(key="", start=start, end=msgspec.to_builtins(span)) for start, span in spans]
     for group in boundary.groups:  # a row with a NULL key may have joined the group after `has_irregular_key`
         span = ShardSpan(until=bound.value, max_time=bound.max_time, group=group)
@@ -162,14 +170,18 @@ async def _find_split_points(db: Database, relation: Relation, request: CollectR
     last_position = await scan.find_edge_position(last=True)
     if last_position is None:
         return [None, None]
+
     low = _get_first_column(await scan.find_edge_position(last=False))
     top = _get_first_column(last_position)
     shard_count = max(1, min(int(request.hints.get("shards") or 1), MAX_SHARDS))
     if shard_count > 1 and await is_too_small_to_shard(db, relation):
         shard_count = 1
+
+    # An integer key is cut into equal ranges, which needs no further statement.
     if type(low) is int and type(top) is int and relation.order[0].arithmetic:
         cuts = sorted({low - 1 + (top - low + 1) * part // shard_count for part in range(1, shard_count)})
         return [low - 1 if low > MIN_INTEGER_KEY else None, *(cut for cut in cuts if low <= cut < top), last_position]
+
     can_split = shard_count > 1 and (relation.unique or relation.indexes)
     return [None, *(await _find_quantiles(db, relation, shard_count) if can_split else ()), last_position]
 
@@ -203,20 +215,25 @@ def prepare_scan(
     request = context.request
     shard = context.shard
     create_scan = SnapshotScan if relation.keyless else KeysetScan
-    if (selector := request.range or request.since) is None:
+    selector = request.range or request.since
+    if selector is None:
         return create_scan(db, relation, relation.order), shard.end, None
+
     span = msgspec.convert(shard.end, ShardSpan)
     column = relation.get_column(selector.field)
     native = is_natively_ordered(column)
     row_filter = RowFilter(context, column if native else None, span)
-    if (group := span.group) is not None:
+    group = span.group
+    if group is not None:
         where = narrow_to_group(db, relation, column, group, span.max_time)
         keep = _build_group_filter(relation, column, group)
         return KeysetScan(db, relation, relation.order, where, keep), None, row_filter
+
     field_order = [replace(db.reader.build_sort_key(column), nullable=False)] if span.by == "field" else []
     where = _build_conditions(db, column, request, span, shard.covers) if native else []
     scan = create_scan(db, relation, [*field_order, *relation.order], where)
-    return scan, span.to, None if native and request.range else row_filter
+    needs_no_filter = native and request.range
+    return scan, span.to, None if needs_no_filter else row_filter
 
 
 def _build_group_filter(relation: Relation, column: Column, group: KeyGroup) -> Callable[[Position, Row], bool]:
@@ -225,7 +242,8 @@ def _build_group_filter(relation: Relation, column: Column, group: KeyGroup) -> 
     index = list(relation.columns).index(column.name)
 
     def is_in_group(key: Position, row: Row) -> bool:
-        if group.low is not None and (value := row[index]) is not None:
+        value = None if group.low is None else row[index]
+        if value is not None:
             key = group.identify_row(key, value if column.to_json is None else column.to_json(value))
         return is_member(number_row(key) if relation.keyless else key)
 
@@ -235,10 +253,12 @@ def _build_group_filter(relation: Relation, column: Column, group: KeyGroup) -> 
 def _build_conditions(
     db: Database, column: Column, request: CollectRequest, span: ShardSpan, covers: tuple[Any, Any] | None
 ) -> list[SqlCondition]:
+    """Select the rows of a shard by a field that the database can order. `covers`: its part of a range."""
     if covers is not None:
         return [build_comparison(db, column, ">=", covers[0]), build_comparison(db, column, "<", covers[1])]
     if span.by == "odd":
         return [where_null_cursor(db, column, span.max_time)]
+
     parts = [where_not_null(column)]
     if span.until is not None:
         parts.append(build_comparison(db, column, "<" if span.below and not span.recheck else "<=", span.until))
@@ -246,6 +266,8 @@ def _build_conditions(
         parts.append(build_comparison(db, column, ">=" if request.since.inclusive else ">", request.since.value))
     elif span.max_time and column.kind in TIME_KINDS:
         parts.append(build_comparison(db, column, ">=", MIN_CURSOR_TIME))
+
+    # The rows without a usable value are included, unless another shard has them.
     if span.by == "field" or span.null_cursors_apart:
         return parts
     return [join_or([where_null_cursor(db, column, span.max_time), join_and(parts)])]

@@ -30,13 +30,18 @@ _REASON = "the connections of a site are read-only for the main mesh"
 
 async def require_harmless_query(db: Database, query: str) -> None:
     """Raise Permanent if the query may have side effects."""
-    if db.name != "PostgreSQL":
-        if db.name == "MySQL" and (word := _MYSQL_WORDS.search(_MYSQL_HIDDEN_LOCK.sub(r"\1 for share", query))):
+    if db.name == "MySQL":
+        if word := _MYSQL_WORDS.search(_MYSQL_HIDDEN_LOCK.sub(r"\1 for share", query)):
             raise Permanent(f"the query uses {word[0]}, but {_REASON}; remove it", code="permission")
-        return
+    elif db.name == "PostgreSQL":
+        await _refuse_volatile_functions(db, query)
+
+
+async def _refuse_volatile_functions(db: Database, query: str) -> None:
     text = query.lower().replace('""', '"')
     if 'u&"' in text:
         raise Permanent(f'the query has a name of the form U&"...", but {_REASON}; spell it out', code="permission")
+
     async with db.transaction(read_only=True):
         names = [name.lower() for (name,) in await db.fetch_rows(_VOLATILE_FUNCTIONS)]
     if called := next((name for name in names if name in text and _may_call(text, name)), None):

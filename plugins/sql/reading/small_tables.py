@@ -132,6 +132,7 @@ class SmallTableReader:
         for name in names:
             if wants_snapshot(self.plugin, self.contexts[name].request):
                 self._snapshots[name] = await self.planner.choose_snapshot((self._schema, name))
+
         tables = {}
         for name, described in (await describe_tables(self.db, self._schema, names)).items():
             with contextlib.suppress(Permanent):
@@ -139,9 +140,11 @@ class SmallTableReader:
                 relation = build_relation(self.db, (self._schema, name), described, key, children=False)
                 if relation.columns and await self._is_worth_trying(relation):
                     tables[name] = await self._probe_table(relation, self.contexts[name])
+
         incremental = [name for name, table in tables.items() if table.planner]
         planned = await _skip_faulty_tables(functools.partial(self._plan_new_rows, tables), incremental)
-        return {name: tables[name] for name in names if name in planned or (name in tables and name not in incremental)}
+        usable = tables.keys() - (set(incremental) - planned.keys())
+        return {name: tables[name] for name in names if name in usable}
 
     async def _is_worth_trying(self, relation: Relation) -> bool:
         if not self.db.typed:  # SQLite has no estimates, and probing reads all rows
@@ -157,10 +160,13 @@ class SmallTableReader:
         if await has_null_key(self.db, relation.source, relation.columns, relation.primary_key):
             relation = replace(relation, primary_key=())
         since = context.request.since
-        table = _Table(
-            relation, context, IncrementalPlanner(self.plugin, self.db, context.request, since, {}) if since else None
-        )
-        probed = await (table.planner.probe_fields(relation) if table.planner else probe_fields(self.db, relation))
+        planner = IncrementalPlanner(self.plugin, self.db, context.request, since, {}) if since else None
+        table = _Table(relation, context, planner)
+
+        if planner:
+            probed = await planner.probe_fields(relation)
+        else:
+            probed = await probe_fields(self.db, relation)
         table.relation = relation.read_exactly(
             self.db,
             probed,
@@ -184,6 +190,7 @@ class SmallTableReader:
                 bounds[name] = await planner.choose_bound(
                     [tables[name].relation.source], highest[name], max_time, writers
                 )
+
             async with self.db.combine_statements():
                 for name, planner in planners.items():
                     tables[name].shards = await planner.plan_shards(
@@ -198,7 +205,8 @@ class SmallTableReader:
         native = {}
         for name, planner in planners.items():
             relation = tables[name].order_rows()
-            if is_natively_ordered(column := relation.get_column(planner.since.field)):
+            column = relation.get_column(planner.since.field)
+            if is_natively_ordered(column):
                 native[name] = (relation, column)
             else:
                 highest[name] = await find_max_value(self.db, relation, planner.request, planner.since, max_time)
@@ -223,12 +231,14 @@ class SmallTableReader:
         async with self._share_transaction({name: tables[name].relation for name in names}):
             for name in names:
                 self._untried.pop(name, None)
-                if (stream := await self._read_table(name, tables[name])) is None:
+                stream = await self._read_table(name, tables[name])
+                if stream is None:
                     break  # the transaction may have ended
                 streams[name] = stream
                 self._bytes += stream.batch.bytes
                 if self._bytes >= MAX_GROUP_BYTES:
                     break
+
         changed = await self._find_changed_tables(list(streams))
         return {name: stream for name, stream in streams.items() if name not in changed}
 
@@ -253,20 +263,26 @@ class SmallTableReader:
         context = table.context
         if len(table.shards) > 1:  # only records can be joined
             context = replace(context, accepts_columns=False, accepts_encoding="")
+
         batches = []
         for shard in table.shards:
             reader = BatchReader(self.db, table.order_rows(shard.key), name, table.relation.schema)
             if snapshot and snapshot.id and not self.db.exports_snapshots:
                 reader = await attach_snapshot(self.plugin, reader, snapshot, get_holders(self.plugin).get(snapshot.id))
-            if (batch := await reader.read_small_shard(replace(context, shard=shard))) is None:
+            batch = await reader.read_small_shard(replace(context, shard=shard))
+            if batch is None:
                 return None
             batches.append(batch)
+
         whole = ShardPlan(key=SHARD_KEY)
+        if snapshot:
+            whole = assign_snapshot(self.plugin, [whole], snapshot)[0]
+        joined = batches[0]
+        if table.planner and len(batches) > 1:
+            joined = _join_batches(batches, table.planner.since.field, table.highest_cursor)
         return SmallStream(
-            assign_snapshot(self.plugin, [whole], snapshot)[0] if snapshot else whole,
-            _join_batches(batches, table.planner.since.field, table.highest_cursor)
-            if table.planner and batches[1:]
-            else batches[0],
+            whole,
+            joined,
             table.changed,
             source_state=table.planner.source_state if table.planner else {},
             highest_cursor=table.highest_cursor,
@@ -290,6 +306,7 @@ def _join_batches(batches: Sequence[Batch], field: str, highest: Any) -> Batch:
     records = [record for batch in batches for record in batch.records]
     size = sum(batch.bytes for batch in batches)
     joined = replace(batches[0], records=records, end="end" if records else None, bytes=size, max_cursor=None)
+
     if any(batch.records and batch.max_cursor is not None for batch in batches):
         maximum = ordering.MaxValue()
         for batch in batches:

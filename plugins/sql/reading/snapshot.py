@@ -62,7 +62,8 @@ class Holder:
     async def open(cls, context: PluginContext, snapshot_id: str = "", exported: str = "") -> "Holder":
         """Take a snapshot, or share the one that another holder has `exported`. Raises SnapshotLost."""
         try:
-            holder = cls(db := await connect_database(context, pooled=False), snapshot_id or uuid.uuid4().hex[:10])
+            db = await connect_database(context, pooled=False)
+            holder = cls(db, snapshot_id or uuid.uuid4().hex[:10])
             async with close_on_error(db):
                 await db.begin_snapshot()
                 if db.exports_snapshots:
@@ -75,11 +76,13 @@ class Holder:
             if error.code == "unreachable":
                 raise
             raise SnapshotLost(f"the snapshot could not be taken ({error})") from None
+
         holder._watcher = asyncio.create_task(holder._watch_run(context))
         get_holders(context)[holder.id] = holder
         return holder
 
     async def _watch_run(self, context: PluginContext) -> None:
+        """Keep the snapshot open for as long as the node confirms that the run is reading. Then close it."""
         assert context.is_run_reading is not None
         delay = FIRST_POLL
         confirmed = time.monotonic()
@@ -89,7 +92,9 @@ class Holder:
                     if not await asyncio.wait_for(context.is_run_reading(), STALL_TIMEOUT / 3):
                         break
                     confirmed = time.monotonic()
-                await self._watch_locks(context, delay := min(2 * delay, POLL_INTERVAL))
+
+                delay = min(2 * delay, POLL_INTERVAL)
+                await self._watch_locks(context, delay)
                 if delay == POLL_INTERVAL and not self._lock.locked():
                     with contextlib.suppress(SnapshotLost):
                         async with self._use_connection():
@@ -103,7 +108,10 @@ class Holder:
     async def _watch_locks(self, context: PluginContext, seconds: float) -> None:
         """Wait for this time. Ends the snapshot if a statement of another session waits for its locks."""
         end = time.monotonic() + seconds
-        while self._is_open and (left := end - time.monotonic()) > 0:
+        while self._is_open:
+            left = end - time.monotonic()
+            if left <= 0:
+                break
             await asyncio.sleep(min(left, LOCK_POLL_INTERVAL))
             with contextlib.suppress(CollectError):
                 if self._locked and await self._is_lock_awaited(context):
@@ -150,7 +158,8 @@ class Holder:
         """Let one statement read the table through this connection."""
         async with self._use_connection(), self.db.reader.guard_snapshot_page(table.table):
             yield
-            self._locked |= {table.source} if self.db.reader.keeps_snapshot_locks else set()
+            if self.db.reader.keeps_snapshot_locks:
+                self._locked.add(table.source)
 
 
 def get_holders(context: PluginContext) -> dict[str, Holder]:
@@ -174,6 +183,7 @@ class SnapshotPlanner:
         whole = replace(request, hints={**request.hints, "shards": 1})
         if tables == 1 and table.keyless:  # it is read in one statement
             return await plan_shards(db, table, request)
+
         is_small = tables == 1 and await is_too_small_to_shard(db, table)
         snapshot = await self.choose_snapshot(table.table, is_alone=tables == 1, is_small=is_small)
         is_serial = not (snapshot.missing or db.exports_snapshots)
@@ -187,10 +197,15 @@ class SnapshotPlanner:
         context = self._context
         if self._versions is None:
             self._versions = {} if is_small and not context.options.parsed_url.path else await self._read_versions()
+
         snapshot = ShardSnapshot(missing="" if is_small else await self._db.reader.explain_missing_snapshot(table))
-        if not (is_small or snapshot.missing) and (not is_alone or self._db.exports_snapshots):
+        # A run of one shard needs no holder yet. A database without exports reads a table in one shard.
+        has_one_shard = is_small or (is_alone and not self._db.exports_snapshots)
+        if not has_one_shard and not snapshot.missing:
             snapshot = self._shared = self._shared or await self._take_snapshot()
-        if not self._db.exports_snapshots and (holder := get_holders(context).get(snapshot.id)):
+
+        holder = None if self._db.exports_snapshots else get_holders(context).get(snapshot.id)
+        if holder:
             with contextlib.suppress(SnapshotLost):  # the shard meets it again
                 await holder.note_table(table)
         return replace(snapshot, version=pick_version(self._versions, table))
@@ -205,6 +220,7 @@ class SnapshotPlanner:
             await asyncio.wait_for(places.acquire(), MAX_HOLDER_WAIT)
         except TimeoutError:
             return ShardSnapshot(missing=f"{MAX_HOLDERS} other runs of the same worker held a snapshot of the database")
+
         with contextlib.ExitStack() as stack:
             stack.callback(places.release)
             try:
@@ -234,7 +250,9 @@ async def read_snapshot_batches(
             start = None if snapshot.first else context.shard.start
             end = None if snapshot.last else context.shard.end
             context = replace(context, shard=replace(context.shard, start=start, end=end))
+
         if snapshot is not None and not snapshot.id:
+            # The shard takes the snapshot itself, and only if its rows do not fit into one statement.
             if context.interrupted or context.resume is not None:
                 raise SnapshotLost(INTERRUPTED)
             with contextlib.suppress(SeveralPages):
@@ -242,12 +260,15 @@ async def read_snapshot_batches(
                     async for batch in batches:
                         yield batch
                 return
+
             if missing := await reader.db.reader.explain_missing_snapshot(reader.relation.table):
                 raise SnapshotLost(missing)
-            stack.push_async_callback((holder := await Holder.open(plugin)).close)
+            holder = await Holder.open(plugin)
+            stack.push_async_callback(holder.close)
             reader = await attach_snapshot(plugin, reader, replace(snapshot, id=holder.id), holder)
         elif snapshot is not None:
             reader = await attach_snapshot(plugin, reader, snapshot, get_holders(plugin).get(snapshot.id))
+
         async for batch in await stack.enter_async_context(contextlib.aclosing(reader.read_batches(context))):
             yield batch
 
@@ -260,10 +281,12 @@ async def attach_snapshot(
         if holder is None:
             raise SnapshotLost(INTERRUPTED)
         return replace(reader, db=holder.db, guard_page=functools.partial(holder.guard_page, reader.relation))
+
     imported = await reader.db.reader.join_snapshot(snapshot.id, reader.relation.source)
-    if holder is None and imported.wants_holder and not (snapshot.first and snapshot.last):
+    is_whole_table = snapshot.first and snapshot.last
+    if holder is None and imported.wants_holder and not is_whole_table:
         joining = {} if plugin.shared is None else plugin.shared.setdefault(JoinedSnapshot, {})
-        if joining.setdefault(snapshot.id, imported) is imported:
+        if joining.setdefault(snapshot.id, imported) is imported:  # no other shard of this process is adding one
             try:
                 with contextlib.suppress(SnapshotLost):  # the other holders may be enough
                     await Holder.open(plugin, snapshot.id, imported.exported[0])

@@ -172,7 +172,10 @@ class SqlSource(
 
     async def check_connection(self) -> None:
         """Connect, and look for the tables and columns. Each table of a schema is checked when it is planned."""
-        await (self.list_streams() if self.has_streams(self.options) else self._describe_relations())
+        if self.has_streams(self.options):
+            await self.list_streams()
+        else:
+            await self._describe_relations()
 
     async def identify_server(self) -> ServerIdentity:
         return ServerIdentity(*await (await self._ensure_connected()).catalog.identify_server())
@@ -184,6 +187,7 @@ class SqlSource(
         streams = []
         sizes = await self._list_tables_and_views()
         await self.describe_ahead([name for name in sizes if name not in self._described])
+
         for name, records in sizes.items():
             try:
                 table = self._described.get(name) or await db.catalog.describe_table(schema, name)
@@ -195,7 +199,8 @@ class SqlSource(
             if table:
                 fields = tuple(column.field for column in table.columns.values())
                 key = relation.find_primary_key(table)
-                key = () if await has_null_key(db, db.quote_table(schema, name), table.columns, key) else key
+                if await has_null_key(db, db.quote_table(schema, name), table.columns, key):
+                    key = ()
                 streams.append(Stream(name=name, records=records, schema=Schema(fields, key)))
         return streams
 
@@ -230,8 +235,10 @@ class SqlSource(
     async def _list_tables_and_views(self) -> Mapping[str, int | None]:
         """Add the views that the task names. Do not look each name up: some databases would ignore its case."""
         tables = await self._list_tables()
-        if not (others := select_plain_names(self.context.named_streams).difference(tables)):
+        others = select_plain_names(self.context.named_streams).difference(tables)
+        if not others:
             return tables
+
         definitions = await (await self._ensure_connected()).catalog.read_definitions(self.options.schema, None)
         views = others.intersection(item.table for item in definitions.objects if item.kind == "view")
         return {**tables, **dict.fromkeys(sorted(views))}
@@ -277,12 +284,15 @@ class SqlSource(
     async def describe_stream(self, name: str) -> Stream:
         if self.options.is_whole_schema and not name:
             return Stream(name=self.options.stream)
-        if self.options.is_whole_schema and (described := self._described.get(name)):
+
+        described = self._described.get(name)
+        if self.options.is_whole_schema and described:
             place = (self.options.schema, name)
             db = await self._ensure_connected()
             table = relation.build_relation(db, place, described, self.options.key_columns, children=False)
         else:
             (table,) = await self._describe_relations(name)
+
         if await has_null_key(await self._ensure_connected(), table.source, table.columns, table.primary_key):
             table = msgspec.structs.replace(table, primary_key=())
         return Stream(name=self.options.stream or table.name, schema=table.schema)
@@ -295,18 +305,20 @@ class SqlSource(
     async def read_small_streams(
         self, contexts: Mapping[str, CollectContext]
     ) -> AsyncGenerator[dict[str, SmallStream], None]:
-        """Read nothing if the run requires a snapshot: no table may then be published before all have been read.
+        """Read the small tables in groups. Views are left to shards, because nothing tells what it costs to try one.
 
-        Views are left to shards, because nothing tells what it costs to try one.
+        Reads nothing if the run requires a snapshot: no table may then be published before all have been read.
         """
         is_full = [wants_snapshot(self.context, context.request) for context in contexts.values()]
         if self.options.snapshot == "require" and any(is_full):
             return
+
         db = await self._ensure_connected()
         self._snapshots = self._snapshots or SnapshotPlanner(self.context, db)
         async with db.combine_statements():
             rows = await self._list_tables()
             sizes = await db.catalog.measure_tables(self.options.schema)
+
         partial = self._survey.user_rows if self._survey else {}
         chosen = {name: context for name, context in contexts.items() if name in rows and name not in partial}
         reader = small_tables.SmallTableReader(self.context, db, chosen, self._snapshots, rows, sizes)
@@ -319,6 +331,7 @@ class SqlSource(
         db = await self._ensure_connected()
         since = request.since
         planner = IncrementalPlanner(self.context, db, request, since, self.source_state) if since else None
+
         if combined:
             _check_multi_table_request(relations, request)
         elif planner:
@@ -330,21 +343,27 @@ class SqlSource(
             for table in relations
             for column in table.columns.values()
         ]
+
         relations = [await self._choose_values(table, self.schema) for table in relations]
         bound = await self._find_upper_bound(relations, planner) if planner else None
+
         plans: list[ShardPlan] = []
         for table in relations:
             irregular = await has_irregular_key(db, table)
             index_order = table.key_index is not None
-            flags = INDEX_ORDER * index_order
-            flags += NULL_KEY * await has_null_key(db, table.source, table.columns, table.primary_key)
+            flags = INDEX_ORDER if index_order else ""
+            if await has_null_key(db, table.source, table.columns, table.primary_key):
+                flags += NULL_KEY
+
             adapted = table.adapt_order(irregular=irregular, index_order=index_order)
-            columns = hash_columns(list(table.columns)) if request.mode == "full" else ""
-            label = f"-{_make_table_label(table.name)}" if combined else ""
             if planner and bound:
                 shards: Sequence[ShardPlan] = await planner.plan_shards(adapted, bound)
             else:
                 shards = await self._plan_relation(adapted, request, len(relations))
+
+            # The module's docstring explains the keys.
+            columns = hash_columns(list(table.columns)) if request.mode == "full" else ""
+            label = f"-{_make_table_label(table.name)}" if combined else ""
             for plan in shards:
                 key = f"{len(plans):04d}{IRREGULAR if irregular else plan.key}{flags}{label}"
                 plans.append(msgspec.structs.replace(plan, key=key, columns=columns))
@@ -367,6 +386,7 @@ class SqlSource(
             adapted = table.adapt_order(irregular=paged and await has_irregular_key(db, table), index_order=True)
             values.append(await find_max_value(db, adapted, planner.request, planner.since, max_time))
         self.highest_cursor = functools.reduce(ordering.pick_higher, values)
+
         sources = [table.source for table in relations]
         writers = OpenWriters(db, sources)
         await writers.wait([planner.keep_overlap(self.highest_cursor)])
@@ -378,12 +398,15 @@ class SqlSource(
         require_planned_columns(context.shard, table.name, list(table.columns))
         self.unique_keys = table.unique_keys
         table = table.adapt_order(irregular=IRREGULAR in flags, index_order=INDEX_ORDER in flags)
-        table = msgspec.structs.replace(table, primary_key=()) if NULL_KEY in flags else table
+        if NULL_KEY in flags:
+            table = msgspec.structs.replace(table, primary_key=())
+
         db = await self._ensure_connected()
         stream = self.options.stream or table.name
         table = await self._choose_values(table, context.request.schema, typed=context.accepts_columns)
         read = functools.partial(read_snapshot_batches, self.context, BatchReader(db, table, stream, table.schema))
         read_version = functools.partial(read_data_version, db, table)
+
         try:
             async with contextlib.aclosing(read_shard(self.context, context, read, read_version)) as batches:
                 async for batch in batches:
