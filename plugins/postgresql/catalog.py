@@ -225,10 +225,12 @@ class CatalogTable(msgspec.Struct, frozen=True):
         if generated := self._generated.intersection(relation.key):
             return f"its key has the generated column {min(generated)}, which is not in the log"
         if relation.identity == "full":
-            has_generated = not self._allows_full_identity
-            return "REPLICA IDENTITY FULL includes its generated columns, which are not in the log" * has_generated
-        differs = self.identity == "full" or set(relation.key) != set(self.key)
-        return "a partition has another replica identity than the table" * differs
+            if self._allows_full_identity:
+                return ""
+            return "REPLICA IDENTITY FULL includes its generated columns, which are not in the log"
+        if self.identity == "full" or set(relation.key) != set(self.key):
+            return "a partition has another replica identity than the table"
+        return ""
 
     def _find_identity_problem(self) -> tuple[str, str] | None:
         faults = list(filter(None, map(self._find_identity_fault, self._list_relations())))
@@ -241,7 +243,8 @@ class CatalogTable(msgspec.Struct, frozen=True):
 
     def explain_old_rows(self) -> str:
         """Return the statements that make the log hold whole old rows; "" if it does."""
-        if not (lacking := [part for part in self._list_relations() if part.identity != "full"]):
+        lacking = [part for part in self._list_relations() if part.identity != "full"]
+        if not lacking:
             return ""
         prefix = "" if self._allows_full_identity else "turn its generated columns into ordinary ones and "
         return f"{prefix}run `{_format_identities(lacking, 'FULL')}`"
@@ -254,12 +257,14 @@ class CatalogTable(msgspec.Struct, frozen=True):
             is_full = may_be_full and self.identity == "full"
         else:
             is_full = may_be_full and self.kind == "r"
+
         if is_full:
             statements = _format_identities([part for part in relations if part.identity != "full"], "FULL")
             return f"{'run' if self._default_identity else 'give it a primary key, run'} `{statements}`"
         if self._default_identity:
             others = [part for part in relations if (part.identity, part.key) != ("key", self._default_identity)]
             return f"run `{_format_identities(others, 'DEFAULT')}`"
+
         if None in self.partition_key:
             return "it is partitioned by an expression, so follow each partition with `table`, use the source sql"
         statements = f"{self._format_new_key()} {_format_identities(relations, 'DEFAULT')}"
@@ -302,6 +307,8 @@ async def describe_table(db: Database, table: CatalogTable, known: Any) -> Table
     lists: list[list[Any]] = [[(part.oid, part.file, part.attached_by) for part in parts], table.type_parts]
     numbers = {column.name: column.number for column in table.columns}
     key = [numbers[name] for name in table.key]
+
+    # The version is stored. `_find_reload`, `parse_form` and `parse_identity` read its parts by their index.
     rewrite = [
         _hash_value([partition.file for partition in table.partitions]),
         _hash_value([column.changed_by for column in table.columns]),
@@ -314,6 +321,7 @@ async def describe_table(db: Database, table: CatalogTable, known: Any) -> Table
         table.toast,
         [table.oid, table.key],
     ]
+
     reload = None if known in (None, version) else await _find_reload(db, table, known, version, lists)
     remedy = table.explain_old_rows()
     return TableInfo(
@@ -341,15 +349,19 @@ async def _find_reload(
     db: Database, table: CatalogTable, known: list[Any], version: list[Any], lists: list[list[Any]]
 ) -> Reload | None:
     """Tell whether the table has changed in a way that the log does not show. Appending to a list is harmless."""
-    partitions, types = (_hash_value(now[:count]) == old for now, (count, old) in zip(lists, known[4:6], strict=True))
+    keeps_partitions, keeps_types = (
+        _hash_value(now[:count]) == old for now, (count, old) in zip(lists, known[4:6], strict=True)
+    )
     change = compare_forms(parse_form(known), table.form)
     if known[0] != version[0]:
         return Reload(table.name, "it was replaced, got another key, or was published anew")
-    has_same_parts = types and known[4][0] == version[4][0]  # a rewrite changes the files of partitions
+
+    has_same_parts = keeps_types and known[4][0] == version[4][0]  # a rewrite changes the files of partitions
     only_adds_or_drops = change.only_adds_or_drops and has_same_parts
-    if change.reason or not types:
+    if change.reason or not keeps_types:
         return Reload(table.name, change.reason or "a type has changed", only_adds_or_drops=only_adds_or_drops)
-    if reason := await _explain_unseen_rows(db, table, known, version, change, has_partitions=partitions):
+
+    if reason := await _explain_unseen_rows(db, table, known, version, change, has_partitions=keeps_partitions):
         is_compatible = not (change.dropped or change.renamed or change.widened)
         return Reload(table.name, reason, is_compatible, only_adds_or_drops=only_adds_or_drops)
     return None
@@ -365,25 +377,40 @@ async def _explain_unseen_rows(
     has_partitions: bool,
 ) -> str:
     """Say how rows may have changed without an event. `has_partitions`: it still has those that were `known`."""
-    is_partitioned = table.kind == "p"
-    count = known[4][0] if is_partitioned else 1
-    if known[1] != version[1] and known[2] != version[2] and not (is_partitioned and has_partitions):
-        return "it was rewritten, as by a change of type or a volatile default, so values may have changed"
-    if table.kind == "r" and not table.membership and known[1] != version[1] and not 0 < table.toast == known[-2]:
-        # Only a table that the publication lists cannot be made unlogged. That rewrites it with a new table of large
-        # values, whereas TRUNCATE and VACUUM FULL keep that table.
-        return "it was rewritten, so it may have been unlogged for a while"
+    if reason := _explain_rewrite(table, known, version, has_partitions=has_partitions):
+        return reason
+
     has_nested_types = any(column.type >= FIRST_USER_OID and not column.is_enum for column in table.columns)
-    if has_nested_types and len(table.type_parts) > known[5][0]:  # only the labels in plain columns are watched
+    has_new_label = len(table.type_parts) > known[5][0]
+    if has_nested_types and has_new_label:  # only the labels in plain columns are watched
         return "an enum within another type has got a label, which may have had another name meanwhile"
+
+    count = known[4][0] if table.kind == "p" else 1  # the partitions that were known
     added = table.partitions[count:]
     attached = [part.oid for part in added if not part.is_born]
     was_emptied = any(part.oid != part.file for part in added)
     if not has_partitions or was_emptied or (attached and await db.fetch_rows(_FILLED_PARTITIONS, attached)):
         return "its partitions have changed"
+
     filled = table.filled
     if any(part.filled.get(name) != filled.get(name) for part in table.partitions[:count] for name in change.added):
         return "a column was added with another default in each partition"
+    return ""
+
+
+def _explain_rewrite(table: CatalogTable, known: list[Any], version: list[Any], *, has_partitions: bool) -> str:
+    """Say why a rewrite of the table since the `known` version may have changed rows; "" if there was none."""
+    has_new_files = known[1] != version[1]
+    has_altered_columns = known[2] != version[2]
+    has_only_new_partitions = table.kind == "p" and has_partitions
+    if has_new_files and has_altered_columns and not has_only_new_partitions:
+        return "it was rewritten, as by a change of type or a volatile default, so values may have changed"
+
+    # Only a table that the publication lists cannot be made unlogged. That rewrites it with a new table of large
+    # values, whereas TRUNCATE and VACUUM FULL keep that table.
+    keeps_toast_table = table.toast > 0 and table.toast == known[-2]
+    if table.kind == "r" and not table.membership and has_new_files and not keeps_toast_table:
+        return "it was rewritten, so it may have been unlogged for a while"
     return ""
 
 

@@ -27,7 +27,7 @@ import hashlib
 import secrets
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Annotated, Any, cast
+from typing import Annotated, Any, NoReturn, cast
 
 from msgspec.structs import replace
 
@@ -167,6 +167,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         await super().initialize(context)
         self._stream: ReplicationStream | None = None
         self._slot = self._name_slot("")
+
         self._tables: dict[int, CatalogTable] = {}
         """The selected tables by their ids, as the catalogue had them last."""
         self._published: dict[str, CatalogTable] = {}
@@ -175,11 +176,13 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         """The id and the name of a table that was dropped or renamed -> its key. The log may still have changes."""
         self._described: list[int] = []
         """The tables that the last messages have described. Before a change of a partition, its root precedes it."""
+
         self._changes = ChangeContext()
         self._database = ""
         self._states: Mapping[str, TableState] = {}
         self._extended: set[int] = set()
         """The tables whose new columns were passed on since the last look at the catalogue."""
+
         self._taken: list[bytes] = []
         """The messages of the open transaction after its first, as long as it `_can_rewind`."""
         self._replaced: dict[int, LogRelation] = {}
@@ -187,18 +190,21 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         self._can_rewind = False
         """No event of the open transaction has been returned, and its messages are still at hand."""
         self._awaits_catalog = False
+
         self._log_relations: dict[int, LogRelation] = {}
         self._decoders: dict[int, RowDecoder | None] = {}
         self._loaded: dict[str, LoadSnapshot] = {}
         """A table without a key -> the snapshot of its load."""
         self._reloads: dict[str, Reload] = {}
         """The loads that the next look at the catalogue will request."""
+
         self._server_start: str | None = None
         """Identifies the server whose log is read."""
         self._held_log = ""
         """What the user was last told about a server that holds back its log."""
         self._recent = deque[int](maxlen=100_000)
         """The ids of the latest transactions that may not be visible yet."""
+
         self._lsn = 0
         self._commit_time = 0.0
         self._changed_at = ""
@@ -220,7 +226,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         return db
 
     async def _require_same_server(self, db: Database) -> None:
-        """An address may lead to several servers. Rows must come from the one whose log is read."""
+        """Raise Retryable if this is not the server whose log is read. An address may lead to several servers."""
         if self._server_start is not None and (await db.fetch_rows(SERVER_START))[0][0] != self._server_start:
             raise Retryable(
                 f"{db.label}: the server has restarted, or the URL leads to several servers in turn", code="unreachable"
@@ -233,7 +239,10 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
             await self._name_slot(owner).drop(db)
 
     async def measure_slot(self, owner: str, slot: str) -> SlotSize | None:
-        """The node also asks while the task does not run, so this is where an idle publication is kept harmless."""
+        """Measure the slot, and take unsafe tables out of the publication.
+
+        The node also asks while the task does not run, so this is where an idle publication is kept harmless.
+        """
         own = self._name_slot(owner, slot)
         async with self.borrow_connection() as db:
             await self._withdraw_unsafe_tables(db, own)
@@ -269,18 +278,23 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
             tables = await self._read_tables(db, await self.list_table_names(db))
             followed = [table for table in tables if not changes.get_rules(table.name).skip]
             is_listed = not self._slot.owns_publication and await self._slot.has_publication(db)
-            refused = {}
-            for table in followed if changes.refuses_tables else ():
-                reasons = [table.find_problem()]
-                if is_listed and table.membership is None and table.is_safe_to_publish:
-                    reasons.append(self._slot.explain_unpublished(db, table))
-                if any(reasons):
-                    refused[table.name] = ". Also, ".join(filter(None, reasons))
+            refused = self._find_refusals(db, followed, is_listed=is_listed) if changes.refuses_tables else {}
             await self._slot.require_settings(db, followed, self.explain_refused_tables(refused))
             risks = await self._slot.list_risks(db, is_temporary=self.options.temporary_slot)
         return ChangePreview(
             keys={table.name: table.key for table in sorted(tables, key=lambda table: table.name)}, warnings=risks
         )
+
+    def _find_refusals(self, db: Database, tables: Sequence[CatalogTable], *, is_listed: bool) -> dict[str, str]:
+        """Say why tables cannot be followed. `is_listed`: a publication of the user must list them."""
+        refused = {}
+        for table in tables:
+            reasons = [table.find_problem()]
+            if is_listed and table.membership is None and table.is_safe_to_publish:
+                reasons.append(self._slot.explain_unpublished(db, table))
+            if any(reasons):
+                refused[table.name] = ". Also, ".join(filter(None, reasons))
+        return refused
 
     async def _read_tables(self, db: Database, names: Sequence[str]) -> list[CatalogTable]:
         return await postgresql_catalog.read_tables(db, self.options.schema, names, self._slot.publication)
@@ -301,10 +315,12 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
     # ---- the log
 
     async def open_log(self, context: CollectContext, position: ChangePosition | None) -> ChangePosition:
-        if self.options.temporary_slot:
+        if self.options.temporary_slot:  # the slot of the position has ended with its connection
             position = None
-        if position is None and (omitted := await self.list_extension_tables()):
+        omitted = await self.list_extension_tables() if position is None else {}
+        if omitted:
             self.context.report_schema_change(describe_omitted_tables(omitted))
+
         self._slot = slot = self._name_slot(context.changes.owner, position.origin["slot"] if position else "")
         async with self.borrow_connection() as db:
             await self._withdraw_unsafe_tables(db, slot)  # first, because the checks below may end the run
@@ -312,6 +328,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
                 await self.require_named_tables(db)
             names = [name for name in await self.list_table_names(db) if not context.changes.get_rules(name).skip]
             await slot.require_settings(db, await self._read_tables(db, names))
+
             log = cast("Postgresql", await connect_database(self.context, pooled=False, replication=True))
             self._stream = stream = ReplicationStream(log, self.options.timeout)
             system, timeline, end, database = await stream.run_command("IDENTIFY_SYSTEM")
@@ -320,6 +337,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
             await self._require_same_server(db)
             is_standby = await db.is_standby()
             origin = {"slot": slot.name, "system": system, "timeline": timeline, "standby": is_standby}
+
             if position is None:
                 risks = await slot.list_risks(db, is_temporary=self.options.temporary_slot)
                 needs_snapshot = context.changes.publishes and self.options.initial_snapshot
@@ -327,15 +345,19 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
                 position = ChangePosition(log=start, origin=origin, warnings=risks)
             elif gap := await self._find_gap(db, position, origin, parse_lsn(end), exact=context.changes.exact_resume):
                 raise self._explain_gap(f"{db.label}: {gap}")
+
+            # Start at the slot if it is behind, to check that the log is still the same; see the module's docstring.
             position.origin.update(origin)
             last = position.origin.get("commit")
             start = min(position.log, await slot.take_over(db) or 0) if last else position.log
         if last and start < position.log:
             self._replayed = last if last[0] < start else []
+
         self._lsn = position.log
         self._origin = position.origin
         self._states = position.tables
         self._changes = context.changes
+
         publication = log.quote_name(slot.publication).replace("'", "''")
         options = f"proto_version '1', publication_names '{publication}'"
         await stream.run_command(f"START_REPLICATION SLOT {slot.name} LOGICAL {format_lsn(start)} ({options})")
@@ -354,13 +376,18 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
             await self._slot.create_publication(db)
         else:
             await self._slot.renew_options(db)  # the server may have been upgraded
+
         if names:  # the log must have all their changes after the snapshot
             await self._slot.update_publication(db, await self._read_tables(db, names))
             self._published = {table.name: table for table in await self._read_tables(db, names)}
-        if (confirmed := await self._slot.take_over(db)) is None:
+
+        confirmed = await self._slot.take_over(db)
+        if confirmed is None:
             return await self._create_slot(db, stream, self._slot, is_temporary=self.options.temporary_slot)
         if not (names and await count_free_slots(db)):
             return max(confirmed, await self.find_log_end())
+
+        # The slot exists already, so a second one is created only to export a snapshot.
         exporter = self._name_slot("", f"collect_snapshot_{secrets.token_hex(8)}")
         start = await self._create_slot(db, stream, exporter, is_temporary=True)
         await stream.run_command(f"DROP_REPLICATION_SLOT {exporter.name}")
@@ -381,7 +408,10 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         return parse_lsn(start)
 
     async def _wait_for_primary_snapshot(self, db: Database, creation: asyncio.Task[Any]) -> None:
-        """A standby completes a slot when the primary logs its open transactions, which an idle one never does."""
+        """Alert the user while a standby takes long to create a slot.
+
+        A standby completes a slot when the primary logs its open transactions, which an idle one never does.
+        """
         await asyncio.wait([creation], timeout=SLOT_NOTICE_SECONDS)
         if not creation.done() and await db.is_standby():
             text = (
@@ -398,58 +428,71 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         """Say why the log cannot be continued at a position; "" if it can. Raises Retryable if it may be later."""
         if origin["system"] != position.origin["system"]:
             return "it is another server than in the last run"
+
         confirmed = await self._slot.take_over(db)
-        if origin["standby"] and confirmed is None and not position.origin.get("standby"):
-            raise build_promotion_error(db)
         has_failed_over = origin["timeline"] != position.origin["timeline"]
-        if confirmed is None and position.origin.get("standby") and not (origin["standby"] or has_failed_over):
-            raise Retryable(
-                f"{db.label}: the server is the primary, but the task's replication slot is on a standby; "
-                "start that standby, or let the URL lead to it",
-                code="unreachable",
-            )
-        if has_failed_over and (gap := await self._cross_fork(position, origin["timeline"])):
+        is_standby = origin["standby"]
+        if confirmed is None:
+            was_standby = bool(position.origin.get("standby"))
+            _refuse_other_role(db, was_standby=was_standby, is_standby=is_standby, has_failed_over=has_failed_over)
+        gap = await self._cross_fork(position, origin["timeline"]) if has_failed_over else ""
+        if gap:
             return gap
         if confirmed is None:
-            return self._explain_lost_slot(has_failed_over=has_failed_over, is_standby=origin["standby"])
-        if end + MAX_PAGE_HEADER < position.log and origin["standby"]:
+            return self._explain_lost_slot(has_failed_over=has_failed_over, is_standby=is_standby)
+
+        is_log_behind = end + MAX_PAGE_HEADER < position.log
+        if is_log_behind and is_standby:
             raise Retryable(
                 f"{db.label}: the standby is behind the position of the task; let it catch up with its primary",
                 code="unreachable",
             )
-        if end + MAX_PAGE_HEADER < position.log:
+        if is_log_behind:
             return "the server was restored from a backup"
+
         if not await self._slot.has_publication(db):
             return f"the publication {self._slot.publication} was dropped"
         if exact and confirmed > position.log:
-            shared = self.context.shared
-            key = (ReplicationSlot, self._slot.name)
-            if shared is not None and shared.get(key) != position.log:
-                shared[key] = position.log  # the slot's last reader may have committed since the sink was opened
-                raise PositionMoved(None)
-            gap = f"the replication slot {self._slot.name} is ahead of the sink, which may have been restored"
-            raise LogAhead(str(error := self._explain_gap(f"{db.label}: {gap}")), code=error.code)
+            self._refuse_slot_ahead(db, position)
         return ""
+
+    def _refuse_slot_ahead(self, db: Database, position: ChangePosition) -> NoReturn:
+        """Raise PositionMoved, so that the sink's position is read again. If it stays the same, raise LogAhead."""
+        shared = self.context.shared
+        key = (ReplicationSlot, self._slot.name)
+        if shared is not None and shared.get(key) != position.log:
+            shared[key] = position.log  # the slot's last reader may have committed since the sink was opened
+            raise PositionMoved(None)
+
+        gap = f"the replication slot {self._slot.name} is ahead of the sink, which may have been restored"
+        error = self._explain_gap(f"{db.label}: {gap}")
+        raise LogAhead(str(error), code=error.code)
 
     async def _cross_fork(self, position: ChangePosition, timeline: str) -> str:
         """Say why a position does not lie before the server's `timeline`. If it does, note the tables to load again."""
         assert self._stream is not None
         origin = position.origin
-        if (fork := await find_fork(self._stream, origin["timeline"], timeline)) is None:
+        fork = await find_fork(self._stream, origin["timeline"], timeline)
+        if fork is None:
             return f"the server is on timeline {timeline}, which does not continue timeline {origin['timeline']}"
         if origin.get("standby"):  # it has sent only what it had replayed, also while it changed its timeline
             return ""
-        if (reached := origin["begun"] + 1 if position.delivered else position.log) > fork:
+
+        reached = origin["begun"] + 1 if position.delivered else position.log
+        if reached > fork:
             return (
                 f"the server has failed over or was restored at {format_lsn(fork)}, but the task had read the old "
                 f"primary up to {format_lsn(reached)}. The copy may be the only place that has its last transactions"
             )
+
+        # The log is intact, but what was read from the tables or the catalogue may come from lost transactions.
         ahead = {name for name, lsn in origin.get("fetched", {}).items() if lsn > fork}
         altered = {int(oid) for oid, (lsn, _) in origin.get("earlier", {}).items() if lsn > fork}
         for name, state in position.tables.items():
             if state.version and postgresql_catalog.parse_identity(state.version)[0] in altered:
                 self._reloads[name] = Reload(name, "the server has failed over just after its definition was read")
-        for name in (ahead | {name for name, state in position.tables.items() if state.load}) - self._reloads.keys():
+        loading = {name for name, state in position.tables.items() if state.load}
+        for name in (ahead | loading) - self._reloads.keys():
             self._reloads[name] = Reload(name, "the server has failed over while its rows were read", compatible=True)
         return ""
 
@@ -466,25 +509,41 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         assert self._stream is not None
         if self._awaits_catalog:
             return (), 0
+
         await self._stream.wait_for_messages(timeout)
         messages = self._stream.messages
-        events = list[Event]()
-        size = 0
         while messages and self._replayed is not None:
             self._replay_message(messages)
+
+        events, size = await self._decode_messages(messages)
+        if self._awaits_catalog:  # the open transaction was put back
+            return events, size
+
+        returns_open_transaction = events and type(events[-1]) is not Commit
+        if returns_open_transaction or sum(map(len, self._taken)) > BYTES_PER_READ:
+            self._can_rewind = False
+        if not self._can_rewind or self._begun is None:
+            self._taken.clear()
+        return events, size
+
+    async def _decode_messages(self, messages: deque[bytes]) -> tuple[list[Event], int]:
+        """Turn messages into events until one read is full. Also returns the bytes of these messages.
+
+        The loop runs for each changed row, so it handles these itself.
+        """
+        events = list[Event]()
+        size = 0
         taken = self._taken
         while messages:
-            scale = 1 if self._begun is None else 4
+            scale = 1 if self._begun is None else 4  # see `EVENTS_PER_READ`
             if len(events) >= EVENTS_PER_READ * scale or size >= BYTES_PER_READ * scale:
                 break
+
             data = messages.popleft()
             size += len(data)
             taken.append(data)
             if data[0] == pgoutput.KEEPALIVE:
-                lsn, urgent = pgoutput.parse_keepalive(data)
-                if self._begun is None and (lsn > self._lsn or urgent):
-                    self._lsn = max(self._lsn, lsn)
-                    events.append(Commit(self._lsn, urgent=urgent))
+                self._handle_keepalive(data, events)
             elif data[START] in (pgoutput.INSERT, pgoutput.UPDATE, pgoutput.DELETE):
                 oid = int.from_bytes(data[START + 1 : START + 5])
                 if self._described:
@@ -493,6 +552,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
                     decoder = self._decoders[oid] if oid in self._decoders else await self._create_decoder(oid, events)
                 except _OutdatedCatalog:
                     return self._rewind_transaction(events, messages), size
+
                 if decoder is not None and not (self._loaded and self._is_loaded(decoder.table)):
                     changes = decoder.decode_changes(data, self._changed_at)
                     if self._changes.publishes:
@@ -500,11 +560,14 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
                     events += changes
             else:
                 self._handle_message(data, events)
-        if (events and type(events[-1]) is not Commit) or sum(map(len, taken)) > BYTES_PER_READ:
-            self._can_rewind = False
-        if not self._can_rewind or self._begun is None:
-            taken.clear()
         return events, size
+
+    def _handle_keepalive(self, data: bytes, events: list[Event]) -> None:
+        """Between transactions, advance the position to where the server has read, or answer its urgent request."""
+        lsn, urgent = pgoutput.parse_keepalive(data)
+        if self._begun is None and (lsn > self._lsn or urgent):
+            self._lsn = max(self._lsn, lsn)
+            events.append(Commit(self._lsn, urgent=urgent))
 
     def _add_log_position(self, changes: Sequence[Change], data: bytes) -> None:
         assert self._begun is not None
@@ -530,9 +593,11 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
             lsn, _ = pgoutput.parse_keepalive(data)
         elif data[START] == pgoutput.BEGIN:
             lsn, committed, _ = pgoutput.parse_begin(data)
-            self._replayed = [lsn, committed.timestamp()] if lsn < self._lsn else self._replayed
+            if lsn < self._lsn:
+                self._replayed = [lsn, committed.timestamp()]
         elif data[START] == pgoutput.RELATION:
             self._log_relations[int.from_bytes(data[START + 1 : START + 5])] = self._parse_relation(data)
+
         if lsn < self._lsn:
             messages.popleft()
         elif self._replayed == self._origin["commit"]:
@@ -580,16 +645,21 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         """
         oid = self._described[-1]
         self._described = []
+        if oid == root:
+            return []
+
         events = list[Event]()
-        if oid != root and (parent := self._tables.get(root)) and all(part.oid != oid for part in parent.partitions):
+        parent = self._tables.get(root)
+        if parent and all(part.oid != oid for part in parent.partitions):
             events.append(self._note_partition(parent, oid))
-        if oid != root and (table := self._tables.get(oid)):
+        if table := self._tables.get(oid):
             events.append(Reload(table.name, "it was a partition of another table for a while", compatible=True))
         return events
 
     def _note_partition(self, parent: CatalogTable, oid: int) -> CatalogChange:
         """Have the next look at the catalogue check that a partition with changes is there. It may be gone again."""
-        if [parent.oid, oid] not in (unseen := self._origin.setdefault("partitions", [])):
+        unseen = self._origin.setdefault("partitions", [])
+        if [parent.oid, oid] not in unseen:
             unseen.append([parent.oid, oid])
         return CatalogChange()
 
@@ -600,7 +670,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
 
     def _find_table_name(self, oid: int) -> str:
         """Return the table that gets the changes with this id; "" if they are not followed."""
-        if (oid, name := self._log_relations[oid].name) in self._dropped:
+        name = self._log_relations[oid].name
+        if (oid, name) in self._dropped:
             return name
         return self._tables[oid].name if oid in self._tables else ""
 
@@ -609,28 +680,36 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         if table not in self._loaded or self._begun is None:
             return False
         load = self._loaded[table]
-        if self._begun[0] > load.end:
+        if self._begun[0] > load.end:  # no later transaction can be in the load
             del self._loaded[table]
-        if (is_loaded := load.contains(*self._begun)) is None:
+        is_loaded = load.contains(*self._begun)
+        if is_loaded is None:
             self._reloads[table] = Reload(table, "it has no key, and was changed just as its load began")
         return is_loaded is not False
 
     async def _create_decoder(self, oid: int, events: list[Event]) -> RowDecoder | None:
         """Return the decoder for the columns that a table has at this place of the log. None: it is not followed."""
-        if not (name := self._find_table_name(oid)):
-            self._decoders[oid] = None
-            return None
+        name = self._find_table_name(oid)
+        decoder = None
+        if name:
+            if self._is_altered_in_place(oid, name):
+                decoder = await self._create_present_decoder(oid)
+            if decoder is None:
+                decoder = await self._create_logged_decoder(oid, name, events)
+        self._decoders[oid] = decoder
+        return decoder
+
+    async def _create_logged_decoder(self, oid: int, name: str, events: list[Event]) -> RowDecoder | None:
+        """Return a decoder that keeps the columns of the log. Requests a load if they do not fit the table's copy."""
         logged = self._log_relations[oid]
-        if self._is_altered_in_place(oid, name) and (decoder := await self._create_present_decoder(oid)):
-            self._decoders[oid] = decoder
-            return decoder
         dimensions = dict[str, int]()
         renames = Renames()
         async with self.borrow_connection() as db:
-            if (key := self._dropped.get((oid, name))) is not None:
+            key = self._dropped.get((oid, name))
+            if key is not None:
                 fits = _has_key(logged, key)
             else:
-                if not _is_earlier_form(logged, self._tables[oid]):
+                if not _is_earlier_form(logged, self._tables[oid]):  # the table has changed since the last look
                     events.append(CatalogChange())
                     renames = await self._note_new_columns(db, oid)
                 table = self._tables[oid]
@@ -641,20 +720,18 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
             columns = await db.catalog.describe_types(
                 [(*column, dimensions.get(column.name, 0)) for column in logged.columns]
             )
+
         if not fits:  # before the whole transaction, so that the visible copy does not get a part of it
             events.insert(_find_open_transaction(events), Reload(name, _UNMATCHED))
-            if self._changes.explain_unmasking(
-                self.options.stream or name, renames
-            ):  # a history would get them at once
-                self._decoders[oid] = None
-                return None
-        names = {column.name for column in columns}
+            if self._changes.explain_unmasking(self.options.stream or name, renames):
+                return None  # a history would get the unmasked values at once
+
         has_old_rows = len(logged.identity) == len(columns)
-        key = key if has_old_rows or set(key) == set(logged.identity) else list(logged.identity)
-        schema = Schema(tuple(column.field for column in columns), tuple(key) if set(key) <= names else ())
-        decoders = self._choose_decoders(oid, columns)
-        self._decoders[oid] = RowDecoder(name, schema, decoders, has_old_rows=has_old_rows)
-        return self._decoders[oid]
+        if not has_old_rows and set(key) != set(logged.identity):
+            key = list(logged.identity)
+        has_key_columns = set(key) <= {column.name for column in columns}
+        schema = Schema(tuple(column.field for column in columns), tuple(key) if has_key_columns else ())
+        return RowDecoder(name, schema, self._choose_decoders(oid, columns), has_old_rows=has_old_rows)
 
     def _can_publish(self, logged: LogRelation, table: CatalogTable) -> bool:
         """Check whether changes can become events as the log has them, although columns were dropped."""
@@ -688,6 +765,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         table = self._tables[oid]
         if logged.columns != table.log_columns:
             await self.wait_until_visible()
+
         async with self.borrow_connection() as db:
             known = [(column.number, column.name, column.type, column.modifier) for column in table.columns]
             if await postgresql_catalog.read_columns(db, oid) != known:
@@ -697,13 +775,18 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
                     return None
                 raise PositionMoved(None)
             columns = await _describe_columns(db, table)
+
         base = self._get_earlier_form(oid) or table.form
-        if (names := find_present_names(logged.columns, base, table.form)) is None:
+        names = find_present_names(logged.columns, base, table.form)
+        if names is None:
             return None
+
         identity = {name for name, column in zip(names, logged.columns, strict=True) if column.name in logged.identity}
         has_old_rows = len(logged.identity) == len(names)
-        if not (identity >= set(table.key) if has_old_rows else identity == set(table.key)):
+        has_same_key = identity >= set(table.key) if has_old_rows else identity == set(table.key)
+        if not has_same_key:
             return None
+
         decoders = self._choose_decoders(oid, columns)
         decoder = RowDecoder(table.name, _build_schema(table, columns), decoders, has_old_rows=has_old_rows)
         if list(names) == [column.name for column in columns]:
@@ -714,14 +797,19 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         )
 
     def _choose_decoders(self, oid: int, columns: Sequence[Column]) -> list[Callable[[str], Any] | None]:
-        """A new label of an enum may be renamed before the catalogue is read, so the next look must find it there."""
+        """Choose the function that decodes each column.
+
+        Those of enums note new labels. One may be renamed before the catalogue is read, so the next look must find it.
+        """
         table = self._tables.get(oid)
         enums = {column.name for column in table.columns if column.is_enum} if table else set()
         known = table.labels if table else set()
 
         def note_label(label: str) -> str:
-            if label not in known and [oid, label] not in (unseen := self._origin.setdefault("labels", [])):
-                unseen.append([oid, label])
+            if label not in known:
+                unseen = self._origin.setdefault("labels", [])
+                if [oid, label] not in unseen:
+                    unseen.append([oid, label])
             return label
 
         count = self.context.count_changed_values
@@ -741,21 +829,27 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         table = self._tables[oid]
         known, logged = ([own.name for own in part] for part in (table.log_columns, self._log_relations[oid].columns))
         renamed = list(zip(known, logged, strict=True)) if set(known) == set(logged) else []
+
         for current in await self._read_tables(db, [table.name]):
-            if current.oid == oid:
-                renamed += compare_forms(table.form, current.form).renamed.items()
-            if current.oid == oid and current.keeps_columns(table, may_drop=self._changes.publishes):
+            if current.oid != oid:  # another table has the name now
+                continue
+            renamed += compare_forms(table.form, current.form).renamed.items()
+            if current.keeps_columns(table, may_drop=self._changes.publishes):
                 self._tables[oid] = replace(table, columns=current.columns, dropped_columns=current.dropped_columns)
                 self._extended.add(oid)
         return Renames(columns=tuple((old, new) for old, new in renamed if old != new))
 
     async def find_log_end(self) -> int:
-        """The server sends only what it has flushed. Taking a transaction id makes it flush what is before."""
+        """Return the end of the log, and make the server send it.
+
+        The server sends only what it has flushed. Taking a transaction id makes it flush what is before.
+        """
         async with self.borrow_connection() as db:
             [[end, is_standby]] = await db.fetch_rows(f"SELECT {LOG_END} - '0/0', pg_is_in_recovery()")
             if is_standby:
                 return int(end)
-            if end == self._lsn or (end - self._lsn <= MAX_PAGE_HEADER and self._lsn % 1024 == 0):
+            is_only_page_header_ahead = end - self._lsn <= MAX_PAGE_HEADER and self._lsn % 1024 == 0
+            if end == self._lsn or is_only_page_header_ahead:
                 return self._lsn
             await db.execute("SET LOCAL synchronous_commit = local; SELECT pg_current_xact_id()")
         return int(end)
@@ -767,13 +861,17 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         return max(0, end - position)
 
     async def wait_until_visible(self) -> None:
-        """A commit is in the log, but not visible, while it waits for a synchronous standby."""
+        """Wait until queries see the `_recent` transactions.
+
+        A commit is in the log, but not visible, while it waits for a synchronous standby.
+        """
         while self._recent:
             async with self.borrow_connection() as db:
                 snapshot = await TransactionSnapshot.read(db)
             if all(map(snapshot.sees, self._recent)):
                 self._recent.clear()
-                self._recent.extend(self._begun[1:] if self._begun else ())
+                if self._begun:
+                    self._recent.append(self._begun[1])
                 return
             await asyncio.sleep(WAIT_SECONDS)
 
@@ -790,45 +888,75 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
             await self._slot.require_settings(db, tables)
             problems = await self._slot.update_publication(db, tables)
             if any(table.membership is None and not table.find_problem() for table in tables):
-                tables = await self._read_tables(db, names)
-            old_names = self._find_old_names(tables, known)
-            infos = {}
-            for table in tables:
-                old_name = old_names.get(table.oid, table.name)
-                info = await postgresql_catalog.describe_table(db, table, known.get(old_name))
-                info = _add_renames(table, info, known)
-                infos[table.name] = await self._add_alteration(db, table, info, old_name, known.get(old_name))
+                tables = await self._read_tables(db, names)  # some may have been published just now
+            infos = await self._describe_tables(db, tables, known)
             await self._report_held_log(db)
-        fetched = self._origin.pop("fetched", {})
-        if fetched := {name: lsn for name, lsn in fetched.items() if lsn > self._lsn}:
-            self._origin["fetched"] = fetched
-        self.snapshot_tables -= {table.name for table in tables if self._published.pop(table.name, table) != table}
+
         before = self._tables
-        self._tables = {table.oid: table for table in tables}
-        followed = {*infos, *(info.alter.table for info in infos.values() if info.alter)}
-        gone = {name: postgresql_catalog.parse_identity(known[name]) for name in known.keys() - followed}
-        self._dropped = {(oid, name): key for name, (oid, key) in gone.items()}
-        self._decoders = {
-            oid: decoder for oid, decoder in self._decoders.items() if before.get(oid) == self._tables.get(oid)
-        }
+        self._adopt_tables(tables, infos, known)
         for table in tables:
-            requested = self._reloads.pop(table.name, None)
-            if reload := self._find_brief_change(table, before.get(table.oid, table)) or requested:
-                reload = (infos[table.name].reload or reload)._replace(only_adds_or_drops=False)
-                infos[table.name] = infos[table.name]._replace(reload=reload)
-            if table.membership is None and not infos[table.name].problem:
-                infos[table.name] = infos[table.name]._replace(
+            info = self._add_reload(table, before.get(table.oid, table), infos[table.name])
+            if table.membership is None and not info.problem:
+                info = info._replace(
                     problem=problems.get(table.name, "it is not published"),
                     is_waiting=table.name in problems and self._slot.owns_publication and table.is_owned,
                 )
+            infos[table.name] = info
+
+        self._forget_settled_notes()
+        return infos
+
+    async def _describe_tables(
+        self, db: Database, tables: Sequence[CatalogTable], known: Mapping[str, Any]
+    ) -> dict[str, TableInfo]:
+        """Compare each table with its `known` version, which it may have had under another name."""
+        old_names = self._find_old_names(tables, known)
+        infos = {}
+        for table in tables:
+            old_name = old_names.get(table.oid, table.name)
+            info = await postgresql_catalog.describe_table(db, table, known.get(old_name))
+            info = _add_renames(table, info, known)
+            infos[table.name] = await self._add_alteration(db, table, info, old_name, known.get(old_name))
+        return infos
+
+    def _adopt_tables(
+        self, tables: Sequence[CatalogTable], infos: Mapping[str, TableInfo], known: Mapping[str, Any]
+    ) -> None:
+        """Decode the log by these descriptions from now on."""
+        # A table that has changed since the slot exported its snapshot cannot be loaded from it.
+        self.snapshot_tables -= {table.name for table in tables if self._published.pop(table.name, table) != table}
+
+        before = self._tables
+        self._tables = {table.oid: table for table in tables}
+        self._decoders = {
+            oid: decoder for oid, decoder in self._decoders.items() if before.get(oid) == self._tables.get(oid)
+        }
+
+        followed = {*infos, *(info.alter.table for info in infos.values() if info.alter)}
+        gone = {name: postgresql_catalog.parse_identity(known[name]) for name in known.keys() - followed}
+        self._dropped = {(oid, name): key for name, (oid, key) in gone.items()}
+
+    def _add_reload(self, table: CatalogTable, before: CatalogTable, info: TableInfo) -> TableInfo:
+        """Add the load that the reading of the log has made necessary since the last look, if there is one."""
+        requested = self._reloads.pop(table.name, None)
+        reload = self._find_brief_change(table, before) or requested
+        if not reload:
+            return info
+        return info._replace(reload=(info.reload or reload)._replace(only_adds_or_drops=False))
+
+    def _forget_settled_notes(self) -> None:
+        """Forget what had to wait for a look at the catalogue, and the entries of `origin` that the log has passed."""
         self._extended = set()
         self._awaits_catalog = False
         self._origin.pop("labels", None)
         self._origin.pop("partitions", None)
-        earlier = self._origin.pop("earlier", {})
-        if earlier := {oid: entry for oid, entry in earlier.items() if entry[0] > self._lsn}:
+
+        fetched = {name: lsn for name, lsn in self._origin.pop("fetched", {}).items() if lsn > self._lsn}
+        if fetched:
+            self._origin["fetched"] = fetched
+        earlier = {oid: entry for oid, entry in self._origin.pop("earlier", {}).items() if entry[0] > self._lsn}
+        if earlier:
             self._origin["earlier"] = earlier
-        return infos
 
     def locate_table(self, table: str) -> TableOrigin:
         schema = self.options.schema
@@ -836,13 +964,16 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         known = next((known for known in self._tables.values() if known.name == table), None)
         columns = known.columns if known else []
         key = known.key if known else []
+        required = tuple(column.name for column in columns if column.is_required)
+        serial = tuple(column.name for column in columns if column.default.startswith("nextval("))
+
         return TableOrigin(
             system="postgresql",
             database=self._database,
             schema=known.schema if known else schema,
             table=name,
-            required=tuple(column.name for column in columns if column.is_required),
-            serial=tuple(column.name for column in columns if column.default.startswith("nextval(")),
+            required=required,
+            serial=serial,
             key_defaults=tuple((own.name, own.default) for own in columns if own.default and own.name in key),
         )
 
@@ -874,10 +1005,9 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         """Map the id of each renamed table whose copy may follow it to its old name, which must be free."""
         gone = known.keys() - {table.name for table in tables}
         names = {postgresql_catalog.parse_identity(known[name])[0]: name for name in gone if self._may_alter(name)}
+        renamed = [table for table in tables if table.oid in names and table.name not in known]
         return {
-            table.oid: names[table.oid]
-            for table in tables
-            if table.oid in names and table.name not in known and self._changes.may_rename(names[table.oid], table.name)
+            table.oid: names[table.oid] for table in renamed if self._changes.may_rename(names[table.oid], table.name)
         }
 
     async def _add_alteration(
@@ -885,10 +1015,15 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
     ) -> TableInfo:
         """Say how the columns and the name have changed since the `known` version, unless that needs a load."""
         needs_load = info.reload and not (self._changes.publishes and info.reload.only_adds_or_drops)
-        if known is None or needs_load or info.problem or (known == info.version and old_name == table.name):
+        if known is None or needs_load or info.problem:
             return info
-        if (base := postgresql_catalog.parse_form(known)) == table.form and old_name == table.name:
+        keeps_name = old_name == table.name
+        if keeps_name and known == info.version:
             return info
+        base = postgresql_catalog.parse_form(known)
+        if keeps_name and base == table.form:
+            return info
+
         change = compare_forms(base, table.form)
         columns = await _describe_columns(db, table)
         filled = [column for column in columns if column.name in change.added and column.name in table.filled]
@@ -898,18 +1033,21 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
             renamed=change.renamed,
             widened=change.widened,
             filled={column.name: self._decode_default(table, column) for column in filled},
-            new_name="" if old_name == table.name else table.name,
+            new_name="" if keeps_name else table.name,
         )
+
+        # Up to its present end, the log may have changes in any form from the oldest unfinished alteration on.
         earlier = self._origin.setdefault("earlier", {})
         _, packed = earlier.get(str(table.oid), (0, pack_definition(base)))
         earlier[str(table.oid)] = [await self.find_log_end(), packed]
         return info._replace(alter=Alter(old_name, alteration))
 
     async def describe_relation(self, db: Database, table: str) -> Relation:
-        """The relation has only the columns and the rows that the publication includes."""
+        """Describe a table with only the columns and the rows that the publication includes."""
         known = next(iter(await self._read_tables(db, [table])), None)
         if known and known.hides_rows:  # the log would not hide them
             raise Permanent(f"table {table}: {known.find_problem()}", code=HIDDEN_ROWS)
+
         key = known.key if known else []
         described = await relation.describe_table(db, self.options.schema, table, key, children=False)
         unpublished = known.explain_unpublished_columns() if known else {}
@@ -927,7 +1065,10 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         return tables[0].explain_unpublished_columns() if tables else {}
 
     async def fetch_rows(self, table: str, keys: Sequence[Record]) -> Sequence[Record | None]:
-        """The values may come from transactions that the log has yet to deliver, and that a failover may lose."""
+        """Read rows by their keys, and note in `origin` how far the log went at that time.
+
+        The values may come from transactions that the log has yet to deliver, and that a failover may lose.
+        """
         rows = await super().fetch_rows(table, keys)
         async with self.borrow_connection() as db:
             [[end]] = await db.fetch_rows(f"SELECT {LOG_END} - '0/0'")
@@ -935,9 +1076,10 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         return rows
 
     async def prepare_load(self, table: str) -> list[Any]:
-        """A transaction that changed the table before it was published may still be open."""
+        """Wait for the open transactions that may have changed the table before it was published. Then cut it up."""
         if table in self.snapshot_tables:  # the slot has waited for these
             return await super().prepare_load(table)
+
         self._loaded.pop(table, None)
         oids = [
             part.oid for followed in self._tables.values() if followed.name == table for part in followed.partitions
@@ -963,6 +1105,18 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         return int(rows[0][0]) if rows else None
 
 
+def _refuse_other_role(db: Database, *, was_standby: bool, is_standby: bool, has_failed_over: bool) -> None:
+    """For a server that lacks the slot, raise Retryable if another server of its cluster probably has it."""
+    if is_standby and not was_standby:
+        raise build_promotion_error(db)
+    if was_standby and not is_standby and not has_failed_over:
+        raise Retryable(
+            f"{db.label}: the server is the primary, but the task's replication slot is on a standby; "
+            "start that standby, or let the URL lead to it",
+            code="unreachable",
+        )
+
+
 def _derive_slot_name(owner: str) -> str:
     return f"collect_{hashlib.blake2b(owner.encode(), digest_size=8).hexdigest()}"
 
@@ -982,11 +1136,14 @@ def _is_earlier_form(logged: LogRelation, table: CatalogTable) -> bool:
 
 def _add_renames(table: CatalogTable, info: TableInfo, known: Mapping[str, Any]) -> TableInfo:
     """Say which names a table or its columns had in the `known` versions, if its present name is among these."""
-    if (version := known.get(table.name)) in (None, info.version):
+    version = known.get(table.name)
+    if version in (None, info.version):
         return info
     if postgresql_catalog.parse_identity(version)[0] == table.oid:
         change = compare_forms(postgresql_catalog.parse_form(version), table.form)
         return info._replace(renames=Renames(columns=tuple(change.renamed.items())))
+
+    # Another table had this name.
     names = (
         name for name, other in known.items() if other and postgresql_catalog.parse_identity(other)[0] == table.oid
     )

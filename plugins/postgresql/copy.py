@@ -57,22 +57,32 @@ def encode_values(column: Column, values: Sequence[Any]) -> Sequence[Any]:
     """Convert the values of a column for `encode_rows`. Raises ValueError."""
     classes = set(map(type, values))
     kind = column.value_type.kind
-    if kind == "list" and column.declaration.startswith("box["):  # the only type whose arrays have semicolons
-        arrays = (None if value is None else _format_array(value, column.value_type) for value in values)
-        return [text and re.sub(r'(["}L]),', r"\1;", text) for text in arrays]
     if kind == "list":
-        return [None if value is None else _format_array(value, column.value_type) for value in values]
+        return _format_arrays(column, values)
     if kind == "binary":
         return [None if value is None else _format_bytes(value) for value in values]
     if kind in TIME_KINDS and str in classes:
         return [_format_year(value) if isinstance(value, str) else value for value in values]
     if kind in (*TIME_KINDS, "time", "uuid") and dt.timedelta not in classes:
         return values  # their JSON is what the server reads
+
+    # JSON has no NaN and no infinity, so these are sent as text.
     if float in classes and not all(math.isfinite(value) for value in values if type(value) is float):
         values = [encode_float(value) if type(value) is float else value for value in values]
     if Decimal in classes and kind != "json":
-        values = [str(value) if type(value) is Decimal and not value.is_finite() else value for value in values]
+        values = _spell_special_decimals(values)
     return serialize_values(column, values, classes)
+
+
+def _spell_special_decimals(values: Sequence[Any]) -> list[Any]:
+    return [str(value) if type(value) is Decimal and not value.is_finite() else value for value in values]
+
+
+def _format_arrays(column: Column, values: Sequence[Any]) -> list[str | None]:
+    arrays = [None if value is None else _format_array(value, column.value_type) for value in values]
+    if column.declaration.startswith("box["):  # the only type whose arrays have semicolons
+        return [text and re.sub(r'(["}L]),', r"\1;", text) for text in arrays]
+    return arrays
 
 
 def _format_bytes(value: bytes | str) -> str:
@@ -81,12 +91,14 @@ def _format_bytes(value: bytes | str) -> str:
 
 def _format_year(text: str) -> str:
     """Write a year before 1 as the server does. In ISO 8601, the year 0 is 1 BC."""
-    return f"{1 - int(early[1]):04}{early[2]} BC" if (early := _BEFORE_CHRIST.fullmatch(text)) else text
+    early = _BEFORE_CHRIST.fullmatch(text)
+    return f"{1 - int(early[1]):04}{early[2]} BC" if early else text
 
 
 def _format_array(value: Any, target: Type) -> str:
     """Write a list as an array literal, such as `{"a",NULL}`. Text is taken for a literal already."""
-    value = to_json_value(value) if isinstance(value, JsonText) else value
+    if isinstance(value, JsonText):
+        value = to_json_value(value)
     if isinstance(value, str):
         return value
     if not isinstance(value, list | tuple):
@@ -99,6 +111,7 @@ def _format_element(value: Any, target: Type) -> str:
         return "NULL"
     if isinstance(value, list | tuple) and target.kind != "json":
         return _format_array(value, target if target.children else build_list_type(target))
+
     while target.children:
         target = target.children[0].type
     value = convert_value(value, target)
@@ -106,7 +119,8 @@ def _format_element(value: Any, target: Type) -> str:
         text = _format_bytes(value)
     else:
         text = value if isinstance(value, str) else to_text(to_json_value(value))
-    text = _format_year(text) if target.kind in TIME_KINDS else text
+    if target.kind in TIME_KINDS:
+        text = _format_year(text)
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
@@ -164,11 +178,8 @@ def format_few_lines(rows: ExtendedLines) -> str:
 def _quote_literal(value: Any) -> str:
     if value is None:
         return "NULL"
-    return (
-        "E'"
-        + to_text(value if isinstance(value, str) else to_json_value(value)).replace("\\", "\\\\").replace("'", "''")
-        + "'"
-    )
+    text = to_text(value if isinstance(value, str) else to_json_value(value))
+    return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
 def choose_format(columns: Sequence[Column], rows: "pa.Table") -> str | None:
@@ -212,11 +223,10 @@ def encode_table(columns: Sequence[Column], rows: "pa.Table") -> Iterator[CopyPa
     step = max(1, COPY_BYTES * len(table) // max(1, table.nbytes))
     for start in range(0, len(table), step):
         part = table.slice(start, step)
-        yield (
-            CopyPart(_encode_binary(part), {"format": "binary"})
-            if binary
-            else CopyPart(_encode_csv(part), {"format": "csv"})
-        )
+        if binary:
+            yield CopyPart(_encode_binary(part), {"format": "binary"})
+        else:
+            yield CopyPart(_encode_csv(part), {"format": "csv"})
 
 
 def _prepare_array(column: Column, values: "pa.ChunkedArray", *, binary: bool) -> "pa.ChunkedArray":
@@ -241,5 +251,6 @@ def _encode_csv(rows: "pa.Table") -> bytes:
     """Arrow quotes each text, so the server never takes it for null."""
     import pyarrow.csv
 
-    pyarrow.csv.write_csv(rows, output := io.BytesIO(), pyarrow.csv.WriteOptions(include_header=False))
+    output = io.BytesIO()
+    pyarrow.csv.write_csv(rows, output, pyarrow.csv.WriteOptions(include_header=False))
     return output.getvalue()

@@ -219,9 +219,10 @@ class Postgresql(ServerDatabase):
         settings = self._settings
         url = self._settings.url
         loop = TunnelLoop(settings.route.tunnel) if settings.route.tunnel else asyncio.get_running_loop()
+        host = url.socket or settings.address or url.host
         connect = functools.partial(
             asyncpg.connect,
-            host=url.socket or settings.address or url.host,
+            host=host,
             port=url.port,
             user=url.user,
             password=await settings.fetch_password(),  # with None, the driver would read ~/.pgpass
@@ -231,6 +232,7 @@ class Postgresql(ServerDatabase):
             timeout=None,
             loop=_OptionalTlsLoop(loop) if settings.tls == "auto" else loop,
         )
+
         async with self.guard_call(self._connect_timeout):
             try:  # not the driver's mode "prefer": it omits the server name, which some hosts need for routing
                 self.connection = await connect(ssl=settings.tls != "off" and create_tls_context(settings))
@@ -242,7 +244,7 @@ class Postgresql(ServerDatabase):
         return self
 
     async def is_standby(self) -> bool:
-        """Use the simple protocol, because a replication connection has no other. It returns only a row count."""
+        """Ask with the simple protocol, because a replication connection has no other. It returns only a row count."""
         async with self.guard_call():
             return bool(await self.connection.execute("SELECT WHERE pg_is_in_recovery()") == "SELECT 1")
 
@@ -280,7 +282,7 @@ class Postgresql(ServerDatabase):
                 await self.connection.execute(script)
 
     async def execute_script(self, script: str) -> bool:
-        """The server runs several statements as one transaction. A single one runs outside of any, as VACUUM must."""
+        """Run a script. The server makes one transaction of several statements, and none of one, as VACUUM needs."""
         async with self.guard_call():
             with contextlib.suppress(AttributeError):  # the driver expects a status, but mere comments have none
                 await self.connection.execute(script)
@@ -292,6 +294,7 @@ class Postgresql(ServerDatabase):
         async with self.ensure_transaction():
             if not large_columns:
                 return RowPage(await self.connection.fetch(_number_placeholders(statement), *values))
+
             # not `connection.cursor`: it names its statement, which would stay on a pooler's server connection
             cursor = await (await self.connection.prepare(_number_placeholders(statement), name="")).cursor(*values)
             rows: list[Row] = []
@@ -326,7 +329,7 @@ class Postgresql(ServerDatabase):
         await self._begin(f"BEGIN {'READ ONLY' if read_only else ''}; SELECT {', '.join(calls)}", read_only=read_only)
 
     def _choose_variables(self) -> dict[str, object]:
-        """Keep all of them local to the transaction, because a pooler may hand the connection to others afterwards."""
+        """Return the settings for a transaction. They must stay local to it: a pooler may pass the connection on."""
         return {
             **_OUTPUT_SETTINGS,
             **_INPUT_SETTINGS,
@@ -352,12 +355,12 @@ class Postgresql(ServerDatabase):
                 await self.connection.execute(_END_STALLED.format(key=self._lock_key, seconds=STALL_TIMEOUT))
 
     async def begin_snapshot(self) -> None:
-        """Send no SELECT, which would take the snapshot. The caller may first import one, or lock a table."""
+        """Begin without a SELECT, which would take the snapshot. The caller may first import one, or lock a table."""
         local = "".join(f"; SET LOCAL {name} = '{value}'" for name, value in self._choose_variables().items())
         await self._begin(f"BEGIN READ ONLY, ISOLATION LEVEL REPEATABLE READ{local}", read_only=True)
 
     def combine_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
-        """A statement on its own needs two more round trips; see `ensure_transaction`."""
+        """Share one transaction, because a statement on its own needs two more round trips."""
         return contextlib.nullcontext() if self._in_transaction else self.transaction()
 
     def _take_connection(self, other: Self) -> None:
@@ -365,7 +368,7 @@ class Postgresql(ServerDatabase):
         other.connection = None
 
     def _is_open(self) -> bool:
-        """A BEGIN or a COMMIT that has failed may leave a transaction open. Such a connection counts as closed."""
+        """Check for an open, idle connection. A BEGIN or a COMMIT that has failed may leave a transaction open."""
         return not (self.connection is None or self.connection.is_closed() or self.connection.is_in_transaction())
 
     async def _close_connection(self) -> None:
@@ -410,6 +413,7 @@ class Postgresql(ServerDatabase):
             return build_unreachable_error(self._settings, error)
         if state is None and "cannot switch to state" in str(error):  # the server's last message came while it was idle
             return self._build_error("the server has closed the connection", *_ERRORS["08"])
+
         if state == LOCK_TIMEOUT:
             self._blocked = True
             return build_lock_wait_error(f"{self.label}: another transaction holds a lock that this one needs")
@@ -417,11 +421,13 @@ class Postgresql(ServerDatabase):
             return row_security.build_hidden_rows_error(self.label, str(error).partition("\n")[0])
         if state == _READ_ONLY_TRANSACTION:
             return self._handle_read_only(str(error).partition("\n")[0])
+
         if not state or (state == _WRONG_STATE and not self._has_answered):
             state = "08"
         kind, code, remedy = _ERRORS.get(state) or _ERRORS.get(state[:2]) or (Permanent, "query", "")
         if code == "permission" and _STATE_NAME.search(str(error)):
             remedy = _STATE_REMEDY
+
         text = str(error).partition("\nDETAIL:")[0] if self.hides_details else str(error)
         text = strip_query_wrapper(text).partition("\nHINT:" if remedy else "\0")[0].replace("\n", " ")
         return self._build_error(text, kind, code, remedy)
@@ -516,6 +522,7 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
     async def describe_tables(self, schema: str | None, names: Sequence[str]) -> Mapping[str, TableSchema]:
         if not names:
             return {}
+
         async with self._db.combine_statements():
             sources = [self._db.quote_table(schema, name) for name in names]
             relations = await self._db.fetch_rows(_RELATIONS, sources)
@@ -529,6 +536,7 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
             oids = [oid for _, oid, _ in existing]
             details = group_rows(await self._db.fetch_rows(_COLUMN_DETAILS, oids))
             indexes = group_rows(await self._db.fetch_rows(_INDEXES, oids))
+
         parents = {oid for _, oid, *_, is_parent in relations if is_parent}
         user_rows = {oid: f"tableoid = {oid:d}" for oid in parents if self._db.settings.excludes_child_rows}
         user_rows |= {
@@ -536,6 +544,7 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
             for place, oid, _, clause, _ in relations
             if clause and schema == ALL_SCHEMAS
         }
+
         return {
             name: msgspec.structs.replace(
                 _build_table_schema(columns, details[oid], indexes[oid], inherited=oid in parents),
@@ -567,10 +576,12 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
         async with self._db.ensure_transaction():
             with record_messages(self._db.connection._transport, self._db.connection._protocol) as messages:  # noqa: SLF001
                 prepared = await self._db.connection.prepare(f"SELECT * FROM {source}", name="")
+
         attributes = prepared.get_attributes()
         oids = [attribute.type.oid for attribute in attributes]
         declarations = await self._fetch_declarations(oids, parse_type_modifiers(messages))
-        if types := [attribute.type.oid for attribute in attributes if attribute.type.schema != "pg_catalog"]:
+        types = [attribute.type.oid for attribute in attributes if attribute.type.schema != "pg_catalog"]
+        if types:
             for schema, name, operators in await self._db.fetch_rows(_OPERATORS, types):
                 self.operators[self._db.quote_name(schema, name)] = self._db.quote_name(operators)
         return [
@@ -623,8 +634,13 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
         else:
             kind, convert = _AS_TEXT.get(pg_type.name, ("text", None))
             select += "::text"
+
         is_large = pg_type.name in ("text", "bytea", "json", "jsonb", "xml") or pg_type.kind == "array"
         compared = {"date": "timestamp", "integer": "bigint"}.get(kind)  # the ends of a range may lie between two dates
+        key_type = self._db.quote_name(pg_type.schema, pg_type.name.removesuffix("[]"))
+        if pg_type.name.endswith("[]"):
+            key_type += "[]"
+
         return Column(
             name=name,
             quoted=quoted,
@@ -633,8 +649,7 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
             type=compared or self._db.quote_name(pg_type.schema, pg_type.name),
             is_large=is_large,
             max_length=_MAX_INTEGERS.get(pg_type.name),
-            key_type=self._db.quote_name(pg_type.schema, pg_type.name.removesuffix("[]"))
-            + "[]" * pg_type.name.endswith("[]"),
+            key_type=key_type,
             to_json=convert,
         )
 
@@ -650,8 +665,10 @@ class PostgresqlReader(DigestingReader[Postgresql]):
         key = super().build_sort_key(column)
         if column.kind == "json":
             key = msgspec.structs.replace(key, select=f"{column.quoted}::text", decode=None)
-        elif column.kind.startswith("decimal") and (number := column.to_json) is not None:
+        elif column.kind.startswith("decimal") and column.to_json is not None:
+            number = column.to_json
             key = msgspec.structs.replace(key, decode=lambda text: text if text == "NaN" else number(text))
+
         if column.kind in ("binary", "integer"):
             return msgspec.structs.replace(key, arithmetic=not column.key_type.endswith('."oid"'))
         return msgspec.structs.replace(
@@ -691,7 +708,7 @@ class PostgresqlReader(DigestingReader[Postgresql]):
         return "" if sees_locks else "the user may not read pg_locks and pg_stat_activity"
 
     async def prefer_index_order(self) -> None:
-        """Without statistics, as after a load, the planner would sort the rest of the shard for each page."""
+        """Forbid sorting. Without statistics, as after a load, each page would sort the rest of the shard."""
         await self._db.execute("SET LOCAL enable_sort = off; SET LOCAL jit = off")
 
     async def copy_page(self, statement: str, values: Sequence[Any], kinds: Sequence[str], max_bytes: int) -> RowPage:
@@ -702,7 +719,7 @@ class PostgresqlReader(DigestingReader[Postgresql]):
         return ""
 
     async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:  # noqa: ARG002
-        """The text of a snapshot changes with each commit that has written anything on the server."""
+        """Digest the text of the current snapshot, which changes with each commit that has written on the server."""
         with contextlib.suppress(Permanent):  # not every compatible server has it
             [[version]] = await self._db.fetch_rows("SELECT txid_current_snapshot()::text")
             return {"": hashlib.blake2b(version.encode(), digest_size=8).hexdigest()}
@@ -722,7 +739,7 @@ class PostgresqlReader(DigestingReader[Postgresql]):
         return f"count(*), sum({postgresql_values.build_row_hash(columns)})"
 
     async def digest_tables(self, schema: str | None, columns: Mapping[str, Sequence[Column]]) -> Mapping[str, str]:
-        """The server takes tables without statistics for large, and would compile a query on many for seconds."""
+        """Turn JIT off: the server takes tables without statistics for large, and would compile for seconds."""
         if not columns:
             return {}
         async with self._db.combine_statements():
@@ -775,13 +792,15 @@ class PostgresqlEditor(DatabaseEditor[Postgresql]):
             actions += [f"DROP CONSTRAINT {key}" for (key,) in await self._db.fetch_rows(_PRIMARY_KEY_NAME, target)]
         for column in change.columns:
             old = table.columns[column.name]
-            (_, declaration) = column.native or ("", "")
+            _, declaration = column.native or ("", "")
             if declaration != old.declaration:
                 value = "NULL" if change.empty else f"{old.quoted}::{declaration}"
                 actions.append(f"ALTER {old.quoted} TYPE {declaration} USING {value}")
             if column.nullable != old.nullable:
                 actions.append(f"ALTER {old.quoted} {'DROP' if column.nullable else 'SET'} NOT NULL")
-        actions += [f"ADD PRIMARY KEY ({self._db.quote_columns(change.key)})"] if change.key else []
+        if change.key:
+            actions.append(f"ADD PRIMARY KEY ({self._db.quote_columns(change.key)})")
+
         await self._db.execute(f"ALTER TABLE {target} {', '.join(actions)}")
 
     @contextlib.asynccontextmanager
@@ -794,14 +813,15 @@ class PostgresqlEditor(DatabaseEditor[Postgresql]):
         return bool(await self._db.fetch_rows(_IS_SWAPPABLE, self._db.quote_table(schema, name)))
 
     async def wait_for_readers(self) -> bool:
-        waiting = None
+        waiting = None  # the transactions that have held a snapshot at every look so far
         for _ in range(SWAP_POLLS):
             await self._db.execute("SELECT pg_stat_clear_snapshot()")
             rows = await self._db.fetch_rows(_SNAPSHOTS)
             if any(is_old for _, is_old in rows):
                 break
             snapshots = {transaction for transaction, _ in rows}
-            if not (waiting := snapshots if waiting is None else waiting & snapshots):
+            waiting = snapshots if waiting is None else waiting & snapshots
+            if not waiting:
                 return True
             await asyncio.sleep(SWAP_WAIT / SWAP_POLLS)
         return False
@@ -810,12 +830,13 @@ class PostgresqlEditor(DatabaseEditor[Postgresql]):
         source = self._db.quote_table(schema, new)
         if self._db.locate_table(schema, new)[0] != self._db.locate_table(schema, name)[0]:
             return False
+
         schema, name = self._db.locate_table(schema, name)
         old = self._db.quote_table(schema, name)
-        if await self._db.catalog.read_table_version(schema, name) is not None and not await self._try_drop_table(
-            schema, name
-        ):
+        exists = await self._db.catalog.read_table_version(schema, name) is not None
+        if exists and not await self._try_drop_table(schema, name):
             return False
+
         await self._db.execute(
             f"ALTER TABLE {source} DROP {dropped_column}; ALTER TABLE {source} RENAME TO {self._db.quote_name(name)}"
         )
@@ -828,7 +849,7 @@ class PostgresqlEditor(DatabaseEditor[Postgresql]):
         return True
 
     async def _try_drop_table(self, schema: str | None, name: str) -> bool:
-        """Wait only briefly for the lock, because new readers queue up behind the request."""
+        """Drop a table if it is still swappable. Waits only briefly for the lock, because new readers would queue."""
         table = self._db.quote_table(schema, name)
         await self._db.execute(f"SAVEPOINT collect_swap; SET LOCAL lock_timeout = {SWAP_WAIT * 1000:.0f}")
         try:
@@ -919,7 +940,8 @@ class PostgresqlWriter(DatabaseWriter[Postgresql]):
         self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
         """Upsert a few rows with a plain INSERT. That saves three round trips and the writes to the catalogue."""
-        if (on_conflict or self._db.is_queueing) and (rows := postgresql_copy.format_few_rows(columns)):
+        rows = postgresql_copy.format_few_rows(columns) if on_conflict or self._db.is_queueing else ""
+        if rows:
             into = self.build_insert_prefix(self._db.quote_table(schema, table), self._db.quote_columns(columns))
             await self._db.execute(f"{into} VALUES {rows} {on_conflict}")
         else:
@@ -940,7 +962,8 @@ class PostgresqlWriter(DatabaseWriter[Postgresql]):
     async def insert_lines(
         self, schema: str | None, table: str, names: Sequence[str], rows: ExtendedLines, on_conflict: str = ""
     ) -> None:
-        if self._db.is_queueing and (values := postgresql_copy.format_few_lines(rows)):
+        values = postgresql_copy.format_few_lines(rows) if self._db.is_queueing else ""
+        if values:
             into = self.build_insert_prefix(self._db.quote_table(schema, table), self._db.quote_columns(names))
             await self._db.execute(f"{into} VALUES {values} {on_conflict}")
         else:
@@ -1004,11 +1027,13 @@ class PostgresqlWriter(DatabaseWriter[Postgresql]):
             await self._db.execute(
                 f"CREATE TEMP TABLE IF NOT EXISTS {table} ON COMMIT DROP AS SELECT {listed} FROM {target} LIMIT 0"
             )
+
         for data, options in parts:
             async with self._db.ensure_transaction():
                 await self._db.connection.copy_to_table(
                     table, schema_name=schema, columns=names, source=memoryview(data), **options
                 )
+
         if on_conflict:
             into = self.build_insert_prefix(target, listed)
             await self._db.execute(f"{into} SELECT {listed} FROM {table} {on_conflict}; TRUNCATE {table}")
@@ -1213,18 +1238,21 @@ def _hash_target(target: str) -> int:
 def _build_table_schema(
     described: Sequence[Column], details: Sequence[Row], index_rows: Sequence[Row], *, inherited: bool
 ) -> TableSchema:
-    """`details`, `index_rows`: the rows of `_COLUMN_DETAILS` and `_INDEXES` for the table, without its id."""
+    """Describe a table. `details`, `index_rows`: its rows of `_COLUMN_DETAILS` and `_INDEXES`, without its id."""
     known = {column: values for column, *values in details}
     columns = [_add_catalog_details(column, *known[column.name]) for column in described]
+
     indexes = []
     for names, unique, primary, downwards, collations in index_rows:
         descending = tuple(itertools.compress(names, downwards))
         collated = tuple(pair for pair in zip(names, collations, strict=True) if pair[1])
         not_null = all(known[part][1] for part in names)
         indexes.append((primary, TableIndex(tuple(names), unique, not_null, descending, collated)))
+
+    key = next((index.columns for primary, index in indexes if primary), ())
     return TableSchema(
         columns={column.name: column for column in columns},
-        key=next((index.columns for primary, index in indexes if primary), ()),
+        key=key,
         indexes=[index for _, index in indexes],
         inherited=inherited,
     )
@@ -1242,6 +1270,8 @@ def _add_catalog_details(column: Column, modifier: int, not_null: bool, dimensio
     """Add the details that are known for a table's column but not for a query's."""
     if column.native and dimensions > 1:
         column = _declare_column(column, column.native[1] + "[]" * (dimensions - 1))
+
+    # A type modifier is offset by 4. That of a decimal has the precision in its upper half, and the scale below.
     if column.kind == "decimal" and modifier >= 0:
         kind, convert = describe_decimal((modifier - 4) >> 16, (modifier - 4) & 0x7FF)
         column = msgspec.structs.replace(column, kind=kind, to_json=convert)

@@ -57,11 +57,12 @@ def holds_values(old: NumberedColumn | LogColumn, new: NumberedColumn | LogColum
     """Check whether a column has the type of `old`, or one that allows more values and writes them in the same way."""
     if (old.type, old.modifier) == (new.type, new.modifier):
         return True
-    if {old.type, new.type} <= {_TEXT, _VARCHAR}:
+    if {old.type, new.type} <= {_TEXT, _VARCHAR}:  # a negative modifier means no limit
         return new.modifier < 0 or 0 <= old.modifier <= new.modifier
     if old.type == new.type == _NUMERIC and old.modifier >= 0:
-        old_size, size = (divmod(column.modifier - _MODIFIER_OFFSET, 1 << 16) for column in (old, new))
-        return new.modifier < 0 or (size[1] == old_size[1] and size[0] >= old_size[0])
+        old_precision, old_scale = divmod(old.modifier - _MODIFIER_OFFSET, 1 << 16)
+        precision, scale = divmod(new.modifier - _MODIFIER_OFFSET, 1 << 16)
+        return new.modifier < 0 or (scale == old_scale and precision >= old_precision)
     return False
 
 
@@ -72,23 +73,18 @@ def compare_forms(old: NumberedForm, new: NumberedForm) -> FormDifference:
     pairs = [(column, after[number]) for number, column in before.items() if number in after]
     dropped = tuple(column.name for number, column in before.items() if number not in after)
     added = tuple(column.name for number, column in after.items() if number > old.last_number)
+    renamed = {then.name: now.name for then, now in pairs if then.name != now.name}
+    widened = tuple(now.name for then, now in pairs if (then.type, then.modifier) != (now.type, now.modifier))
+
     reasons = [f"the type of column {now.name} has changed" for then, now in pairs if not holds_values(then, now)]
     reasons += [
         f"column {column.name} has entered or left the log"
         for column in new.columns
         if column.number <= old.last_number and column.is_logged != (column.number in before)
     ]
-    renamed = {then.name: now.name for then, now in pairs if then.name != now.name}
     only_adds_or_drops = bool(added or dropped) and not (renamed or reasons)
     reasons += [f"column {name} was dropped and added again" for name in dropped if name in added]
-    return FormDifference(
-        dropped,
-        renamed,
-        tuple(now.name for then, now in pairs if (then.type, then.modifier) != (now.type, now.modifier)),
-        added,
-        next(iter(reasons), ""),
-        only_adds_or_drops,
-    )
+    return FormDifference(dropped, renamed, widened, added, next(iter(reasons), ""), only_adds_or_drops)
 
 
 def find_present_names(logged: Sequence[LogColumn], base: NumberedForm, present: NumberedForm) -> Sequence[str] | None:
@@ -119,6 +115,8 @@ def _match_columns(
     partial: Mapping[int, Sequence[tuple[str, ...]]] = {0: [()]}
     """How many columns of the log the numbers so far stand for -> at most two ways in which they do."""
     complete = set[tuple[str, ...]]()
+
+    # Walk through the numbers that the log may have. Each stands for its next column, or is skipped if it was dropped.
     for number in (*before, *(number for number in later if number in after or number not in existing)):
         if number in later:  # it may not have been added yet
             complete.update(partial.get(len(logged), ()))
@@ -138,7 +136,10 @@ def _may_be_unrenamed(logged: LogColumn, before: NumberedColumn | None, after: N
 
 
 def _may_be(logged: LogColumn, before: NumberedColumn | None, after: NumberedColumn | None) -> bool:
-    """A column that is gone may have had any type, but one that has changed its type leads to a load anyway."""
+    """Check whether a column of the log can be the one that was `before` and is `after`; None where it is missing.
+
+    A column that is gone may have had any type, but one that has changed its type leads to a load anyway.
+    """
     if after is not None:
         return holds_values(logged, after)
     return before is None or logged.type == before.type or {logged.type, before.type} <= {_TEXT, _VARCHAR}

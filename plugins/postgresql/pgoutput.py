@@ -65,17 +65,19 @@ def parse_truncate(data: bytes) -> Sequence[int]:
 
 
 def parse_relation(data: bytes, name_table: Callable[[str, str], str]) -> LogRelation:
-    """`name_table`: returns the name that the task gives a table, from its schema and its own name."""
+    """Parse a Relation message. `name_table`: returns the task's name for a table, from its schema and its name."""
     begin = data.index(0, START + 5) + 1  # after the schema
     end = data.index(0, begin)
     name = name_table(data[START + 5 : begin - 1].decode(), data[begin:end].decode())
+
     offset = end + 4  # after the identity and a count
     columns = []
     identity = []
     while offset < len(data):
         end = data.index(0, offset + 1)
         columns.append(LogColumn(data[offset + 1 : end].decode(), *_COLUMN.unpack_from(data, end + 1)))
-        identity += [columns[-1].name] * (data[offset] & 1)
+        if data[offset] & 1:
+            identity.append(columns[-1].name)
         offset = end + 1 + _COLUMN.size
     return LogRelation(name, columns, identity)
 
@@ -100,19 +102,26 @@ class RowDecoder:
         kind = data[START]
         key = self._schema.key
         offset = START + 5
+
+        # The old row comes first. An update has one only if its key has changed, or if the log has whole old rows.
         old = None
         if data[offset] != _NEW:
             old, offset = self._decode_row(data, offset)
-            old = old if self._has_old_rows else {name: old[name] for name in key}
+            if not self._has_old_rows:
+                old = {name: old[name] for name in key}
             if kind == DELETE:
                 return (self._build_change(old, "delete", changed_at, old),)
+
         row, _ = self._decode_row(data, offset)
         if old is None:
             return (self._build_change(row, "insert" if kind == INSERT else "update", changed_at),)
+
+        # The log omits large values that have not changed. The old row may have them.
         if omitted := row.pop(UNCHANGED, ()):
             row.update({name: old[name] for name in omitted if name in old})
             if omitted := [name for name in omitted if name not in old]:
                 row[UNCHANGED] = omitted
+
         if key and all(row[name] == old[name] for name in key):
             return (self._build_change(row, "update", changed_at, old),)
         if omitted:

@@ -59,13 +59,15 @@ class ReplicationStream(asyncio.Protocol):
         with memoryview(buffer) as view:
             while len(buffer) - offset >= _HEADER.size:
                 kind, length = _HEADER.unpack_from(buffer, offset)
-                if (end := offset + 1 + length) > len(buffer):
+                end = offset + 1 + length
+                if end > len(buffer):  # the rest of this message has not arrived
                     break
                 if kind == _COPY_DATA:
                     self.messages.append(bytes(view[offset + 5 : end]))
                 else:
                     self._replies.append((kind, bytes(view[offset + 5 : end])))
                 offset = end
+
         del buffer[:offset]
         self._queued += offset
         if self._queued > MAX_QUEUED_BYTES:
@@ -88,6 +90,7 @@ class ReplicationStream(asyncio.Protocol):
                 if self._error is not None:
                     raise error or self._error
                 await self._wait_for_data(self._timeout)
+
             kind, body = self._replies.popleft()
             if kind == _DATA_ROW:
                 row = _parse_row(body)

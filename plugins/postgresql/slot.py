@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import dataclasses
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.changes import build_stop_alert
@@ -18,7 +19,7 @@ from collect_node.plugin.faults import Fault
 from collect_node.plugin.remedies import SetOption
 from plugins.postgresql.catalog import GENERATED_VERSION, PUBLICATION_CHANGED_BY, CatalogTable, read_tables
 from plugins.postgresql.standby import FAILOVER_VERSION, STANDBY_VERSION, build_promotion_error
-from plugins.sql.database import PLACEHOLDER, Database
+from plugins.sql.database import PLACEHOLDER, Database, Row
 
 MIN_VERSION = 130_000
 """The first version that publishes a partitioned table as one."""
@@ -27,6 +28,18 @@ POLL_SECONDS = 0.05
 """How long to wait for a slot after its reader was told to end."""
 _USE_PUBLICATION = SetOption("source.publication", "collect", 'set publication = "collect"')
 _OPTIONS = "publish_via_partition_root = true"
+
+
+class _ServerSettings(NamedTuple):
+    """The row of `_SETTINGS`. `may_create`: the user may create a publication. `user`: quoted."""
+
+    version: int
+    wal_level: str
+    is_standby: bool
+    may_replicate: bool
+    may_create: bool
+    user: str
+    has_free_slot: bool
 
 
 @dataclasses.dataclass(eq=False)
@@ -39,34 +52,32 @@ class ReplicationSlot:
 
     async def require_settings(self, db: Database, tables: Sequence[CatalogTable], others: Sequence[str] = ()) -> None:
         """Raise Permanent with each setting or privilege that the task lacks, and with the problems in `others`."""
-        [[version, level, standby, may_replicate, may_create, user, slots]] = await db.fetch_rows(_SETTINGS, self.name)
+        [row] = await db.fetch_rows(_SETTINGS, self.name)
+        server = _ServerSettings(*row)
         publication = await db.fetch_rows(_PUBLICATION, self.publication)
         listed = ", ".join(f"ONLY {table.quoted}" for table in tables if table.is_safe_to_publish)
         name = "collect" if self.owns_publication else db.quote_name(self.publication)
-        create = f"`CREATE PUBLICATION {name} FOR TABLE {listed or '...'} WITH ({_format_options(version)})`"
-        may_publish = may_create and all(table.is_owned or table.membership is not None for table in tables)
-        place = " on the primary" if standby else ""
-        checks = {
-            "it needs PostgreSQL 13 or later": version >= MIN_VERSION,
-            "the server is a standby, which needs PostgreSQL 16 or later; connect to the primary": not standby
-            or version >= STANDBY_VERSION,
-            f"the server is a standby, so the publication must come from the primary; run {create} there, and set "
-            'publication = "collect"': not (standby and self.owns_publication) or publication,
-            f"wal_level is {level}; run `ALTER SYSTEM SET wal_level = logical`, and restart the server": level
-            == "logical",
-            f"the user may not replicate; run `ALTER ROLE {user} REPLICATION`": may_replicate,
-            "all replication slots are taken; drop one, or raise max_replication_slots and restart": slots,
-            f"the user may not publish the tables; let an administrator run {create}, and "
-            f"{_USE_PUBLICATION}": not self.owns_publication or publication or may_publish or standby,
-            f"the publication {name} does not exist; run {create}{place}": self.owns_publication or publication,
-            f"the publication {name} omits changes; run `ALTER PUBLICATION {name} SET (publish = 'insert, update, "
-            f"delete, truncate', {_OPTIONS})`": all(
-                complete and (via_root or all(table.kind == "r" for table in tables))
-                for complete, via_root in publication
-            ),
-        }
-        if problems := [*(text for text, holds in checks.items() if not holds), *others]:
-            needs_publication = self.owns_publication and not publication and (standby or not may_publish)
+        create = f"`CREATE PUBLICATION {name} FOR TABLE {listed or '...'} WITH ({_format_options(server.version)})`"
+        must_create = self.owns_publication and not publication
+        may_publish = server.may_create and all(table.is_owned or table.membership is not None for table in tables)
+
+        problems = _list_server_problems(server, create if must_create else "")
+        if must_create and not may_publish and not server.is_standby:
+            problems.append(
+                f"the user may not publish the tables; let an administrator run {create}, and {_USE_PUBLICATION}"
+            )
+        if not self.owns_publication and not publication:
+            place = " on the primary" if server.is_standby else ""
+            problems.append(f"the publication {name} does not exist; run {create}{place}")
+        if _omits_changes(publication, tables):
+            problems.append(
+                f"the publication {name} omits changes; run `ALTER PUBLICATION {name} SET (publish = 'insert, update, "
+                f"delete, truncate', {_OPTIONS})`"
+            )
+        problems += others
+
+        if problems:
+            needs_publication = must_create and (server.is_standby or not may_publish)
             raise Permanent(
                 f"{db.label}: " + ". Also, ".join(problems),
                 code="server",
@@ -76,18 +87,29 @@ class ReplicationSlot:
     async def list_risks(self, db: Database, *, is_temporary: bool) -> list[str]:
         """Name the settings with which a slot can harm the source."""
         [[limit, standbys, lacks_feedback, publishes_new]] = await db.fetch_rows(_RISKS, self.publication)
-        risks = {
-            "max_slot_wal_keep_size is unlimited, so the slot can fill the server's disk while no node reads it; to "
-            "limit that, run `ALTER SYSTEM SET max_slot_wal_keep_size = '50GB'; SELECT pg_reload_conf()`": limit == "-1"
-            and not is_temporary,
-            "synchronous_standby_names has `*`, so commits of the application may wait for this task; name the "
-            "standbys there": "*" in standbys,
-            "hot_standby_feedback is off, so a VACUUM on the primary can invalidate the slot on this standby; run "
-            "`ALTER SYSTEM SET hot_standby_feedback = on; SELECT pg_reload_conf()`": lacks_feedback,
-            f"the publication {self.publication} includes tables that are created later, so UPDATE and DELETE will "
-            "fail on a new table without a primary key; use a publication that lists its tables": publishes_new,
-        }
-        return [text for text, applies in risks.items() if applies]
+        risks = []
+        if limit == "-1" and not is_temporary:
+            risks.append(
+                "max_slot_wal_keep_size is unlimited, so the slot can fill the server's disk while no node reads it; "
+                "to limit that, run `ALTER SYSTEM SET max_slot_wal_keep_size = '50GB'; SELECT pg_reload_conf()`"
+            )
+        if "*" in standbys:
+            risks.append(
+                "synchronous_standby_names has `*`, so commits of the application may wait for this task; name the "
+                "standbys there"
+            )
+
+        if lacks_feedback:
+            risks.append(
+                "hot_standby_feedback is off, so a VACUUM on the primary can invalidate the slot on this standby; run "
+                "`ALTER SYSTEM SET hot_standby_feedback = on; SELECT pg_reload_conf()`"
+            )
+        if publishes_new:
+            risks.append(
+                f"the publication {self.publication} includes tables that are created later, so UPDATE and DELETE will "
+                "fail on a new table without a primary key; use a publication that lists its tables"
+            )
+        return risks
 
     async def has_publication(self, db: Database) -> bool:
         return bool(await db.fetch_rows(_PUBLICATION, self.publication))
@@ -113,6 +135,7 @@ class ReplicationSlot:
         if self.owns_publication:
             for (table,) in await db.fetch_rows(_OTHER_MEMBERS, self.publication, [table.oid for table in wanted]):
                 await self._try_alter(db, f"DROP TABLE ONLY {table}")
+
         for table in (table for table in wanted if table.membership is None):
             if not (self.owns_publication and table.is_owned):
                 problems[table.name] = self.explain_unpublished(db, table)
@@ -143,7 +166,10 @@ class ReplicationSlot:
         return f"it is not published; let its owner run `{statement}`"
 
     async def _try_alter(self, db: Database, action: str) -> CollectError | None:
-        """Wait only briefly for the lock, because the application's DDL queues up behind the request."""
+        """Alter the publication, or return why that is not possible now.
+
+        It waits only briefly for the lock, because the application's DDL queues up behind the request.
+        """
         try:
             await db.execute(
                 f"SET LOCAL lock_timeout = 1000; ALTER PUBLICATION {db.quote_name(self.publication)} {action}"
@@ -170,15 +196,19 @@ class ReplicationSlot:
             options = f"(SNAPSHOT '{'export' if exports else 'nothing'}', FAILOVER)"
         else:
             options = "EXPORT_SNAPSHOT" if exports else "NOEXPORT_SNAPSHOT"
-        return f"CREATE_REPLICATION_SLOT {self.name}{' TEMPORARY' * is_temporary} LOGICAL pgoutput {options}"
+        temporary = " TEMPORARY" if is_temporary else ""
+        return f"CREATE_REPLICATION_SLOT {self.name}{temporary} LOGICAL pgoutput {options}"
 
     async def take_over(self, db: Database) -> int | None:
-        """End the slot's reader, which may be a frozen node. Returns the confirmed position; None if
-        there is no slot. Raises Retryable if this is a standby's copy of the primary's slot.
+        """End the slot's reader, which may be a frozen node. Returns the confirmed position; None if there is no slot.
+
+        Raises Retryable if this is a standby's copy of the primary's slot.
         """
         for _ in range(RELEASE_POLLS):
-            if not (rows := await db.fetch_rows(_SLOT, self.name)):
+            rows = await db.fetch_rows(_SLOT, self.name)
+            if not rows:
                 return None
+
             [[confirmed, status, reader, is_copy]] = rows
             if is_copy:
                 raise build_promotion_error(db)
@@ -200,6 +230,39 @@ class ReplicationSlot:
             await db.execute(f"DROP PUBLICATION IF EXISTS {db.quote_name(self.publication)}")
 
 
+def _list_server_problems(server: _ServerSettings, create: str) -> list[str]:
+    """Name what keeps the user from replicating. `create`: the statement for a publication that the task must make."""
+    problems = []
+    if server.version < MIN_VERSION:
+        problems.append("it needs PostgreSQL 13 or later")
+    if server.is_standby and server.version < STANDBY_VERSION:
+        problems.append("the server is a standby, which needs PostgreSQL 16 or later; connect to the primary")
+    if server.is_standby and create:
+        problems.append(
+            f"the server is a standby, so the publication must come from the primary; run {create} there, and set "
+            'publication = "collect"'
+        )
+
+    if server.wal_level != "logical":
+        problems.append(
+            f"wal_level is {server.wal_level}; run `ALTER SYSTEM SET wal_level = logical`, and restart the server"
+        )
+    if not server.may_replicate:
+        problems.append(f"the user may not replicate; run `ALTER ROLE {server.user} REPLICATION`")
+    if not server.has_free_slot:
+        problems.append("all replication slots are taken; drop one, or raise max_replication_slots and restart")
+    return problems
+
+
+def _omits_changes(publication: Sequence[Row], tables: Sequence[CatalogTable]) -> bool:
+    """Check whether a publication leaves out a kind of change, or names partitions instead of their table.
+
+    `publication`: the rows of `_PUBLICATION`; none if it does not exist.
+    """
+    are_ordinary = all(table.kind == "r" for table in tables)
+    return not all(is_complete and (via_root or are_ordinary) for is_complete, via_root in publication)
+
+
 async def count_free_slots(db: Database) -> int:
     [[free]] = await db.fetch_rows(
         "SELECT current_setting('max_replication_slots')::int - count(*) FROM pg_replication_slots"
@@ -213,7 +276,9 @@ async def _read_version(db: Database) -> int:
 
 
 def _format_options(version: int) -> str:
-    return _OPTIONS + ", publish_generated_columns = stored" * (version >= GENERATED_VERSION)
+    if version >= GENERATED_VERSION:
+        return f"{_OPTIONS}, publish_generated_columns = stored"
+    return _OPTIONS
 
 
 _SETTINGS = f"""

@@ -62,13 +62,22 @@ async def export_snapshot(
     name = f"{_PREFIX} {snapshot_id} {POOLED if is_pooled else _name_node()} {export}"
     await db.fetch_rows(f"SELECT set_config('application_name', {PLACEHOLDER}, true)", name)
     if is_pooled:
-        async with contextlib.AsyncExitStack() as stack:
-            stack.push_async_callback((other := await connect()).close)
-            stack.push_async_callback(asyncio.wait, [probe := asyncio.create_task(other.fetch_rows("SELECT 1"))])
-            stack.callback(probe.cancel)
-            if not (await asyncio.wait([probe], timeout=POOLER_WAIT))[0] or probe.exception():
-                await db.close()  # first, or the probe would go on waiting
-                raise SnapshotLost("the connection pooler had no server connection to spare; raise its pool size")
+        await _require_spare_connection(db, connect)
+
+
+async def _require_spare_connection(db: Database, connect: Connect) -> None:
+    """Raise SnapshotLost, and close the holder `db`, unless the pooler serves a second connection beside it."""
+    async with contextlib.AsyncExitStack() as stack:
+        other = await connect()
+        stack.push_async_callback(other.close)
+        probe = asyncio.create_task(other.fetch_rows("SELECT 1"))
+        stack.push_async_callback(asyncio.wait, [probe])
+        stack.callback(probe.cancel)
+
+        done, _ = await asyncio.wait([probe], timeout=POOLER_WAIT)
+        if not done or probe.exception():
+            await db.close()  # first, or the probe would go on waiting
+            raise SnapshotLost("the connection pooler had no server connection to spare; raise its pool size")
 
 
 class ImportedSnapshot(JoinedSnapshot):

@@ -25,8 +25,10 @@ async def survey_tables(db: Database, *, with_extensions: bool) -> TableSurvey:
                 survey.tables[name] = rows
             else:
                 survey.unreadable_schemas.setdefault(schema, []).append(name)
+
         tests = ", ".join(f"EXISTS (SELECT FROM {source})" for _, source in declared.values())
         [[filled]] = await db.fetch_rows(f"SELECT ARRAY[{tests}]") if declared else [[()]]
+
     for (name, (extension, source)), has_rows in zip(declared.items(), filled, strict=True):
         survey.extension_tables.setdefault(extension, []).append(name)
         if has_rows:

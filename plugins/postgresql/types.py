@@ -130,7 +130,8 @@ def build_value_check(declaration: str) -> ValueCheck | None:
     """Return the check for values that a column of this declaration would change without an error, or None."""
     if limit := {"name": 63, '"char"': 1}.get(declaration.removeprefix("pg_catalog.")):
         return lambda value: len(value.encode(errors="replace")) <= limit
-    if declaration.startswith("interval ") and (cut := _CUT_UNITS.get(strip_arguments(declaration).split()[-1])):
+    cut = _CUT_UNITS.get(strip_arguments(declaration).split()[-1]) if declaration.startswith("interval ") else None
+    if cut:
         interval = types.Type("interval")
         return lambda value: (text := convert_value(value, interval)) == "PT0S" or not re.search(cut, text)
     return None

@@ -67,6 +67,7 @@ def choose_output_decoder(column: Column, count_changed: ChangeCounter) -> Calla
     element = column.declaration.rstrip("[]")
     if own.kind != "list":
         return {"money": _parse_money, "inet": _add_prefix_length}.get(element) or _choose_decoder(own)
+
     while own.kind == "list":
         own = own.children[0].type
     if element == "box":
@@ -85,7 +86,8 @@ def _parse_money(text: str) -> str:
         )
     match = re.fullmatch(r"(.*)[.,](\d\d?)\D*", text)
     whole, fraction = match.groups() if match else (text, "")
-    return "-" * ("-" in text or "(" in text) + re.sub(r"\D", "", whole) + "." + fraction.ljust(2, "0")
+    sign = "-" if "-" in text or "(" in text else ""
+    return sign + re.sub(r"\D", "", whole) + "." + fraction.ljust(2, "0")
 
 
 def _add_prefix_length(text: str) -> str:
@@ -109,7 +111,8 @@ def _format_date(text: str) -> str:
     if text[-1] != "C":
         return text
     year, rest = text.removesuffix(" BC").split("-", 1)
-    return f"{'-' * (int(year) > 1)}{int(year) - 1:04}-{rest}"
+    sign = "-" if int(year) > 1 else ""
+    return f"{sign}{int(year) - 1:04}-{rest}"
 
 
 def _format_timestamp(text: str) -> str:
