@@ -43,7 +43,9 @@ async def load_text_decoder(db: Mysql, charset: str) -> TextDecoder:
         return bytes.decode
     if charset in _UNICODE:
         return functools.partial(str, encoding=_UNICODE[charset])
-    if (key := (db.connection.server_version, charset)) not in _decoders:
+
+    key = (db.connection.server_version, charset)
+    if key not in _decoders:
         [[longest]] = await db.fetch_rows(
             f"SELECT maxlen FROM information_schema.character_sets WHERE character_set_name = '{charset}'"
         )

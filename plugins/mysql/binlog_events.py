@@ -215,11 +215,16 @@ class EventParser:
             self.offset = int.from_bytes(data[_START : _START + 8], "little")
             yield Rotate(self.offset, self.file)
             return
+
         if end:  # it has 32 bits, and a large transaction can make a file longer than that
             ahead = (end - self.offset) % (1 << 32)
-            self.offset += ahead if end > self.offset or ahead < 1 << 31 else 0
-        for inner in _decompress_payload(data) if kind == _PAYLOAD else (data,):
-            if (event := self._parse_event(inner)) is not None:
+            if end > self.offset or ahead < 1 << 31:
+                self.offset += ahead
+
+        parts = _decompress_payload(data) if kind == _PAYLOAD else (data,)
+        for inner in parts:
+            event = self._parse_event(inner)
+            if event is not None:
                 yield event
 
     def _strip_checksum(self, kind: int, data: bytes) -> bytes:
@@ -228,7 +233,9 @@ class EventParser:
             return data
         if not self._has_checksums and kind != _ROTATE:
             return data
-        if zlib.crc32(body := data[:-4]) == int.from_bytes(data[-4:], "little"):
+
+        body = data[:-4]
+        if zlib.crc32(body) == int.from_bytes(data[-4:], "little"):
             return body
         if kind == _ROTATE and not any(data[:4]):  # made up for this stream, before the file has declared its format
             return data
@@ -241,7 +248,8 @@ class EventParser:
         if kind == _TABLE_MAP:
             self._tables[data[_START : _START + 6]] = _parse_table_map(data[_START + 8 :])
             return None
-        if (parse := self._parsers.get(kind)) is not None:
+        parse = self._parsers.get(kind)
+        if parse is not None:
             return parse(kind, time, data)
         if kind in _IRRELEVANT or flags & _IGNORABLE:
             return OtherEvent(self.offset)
@@ -259,6 +267,7 @@ class EventParser:
             if not data[offset]:  # no columns: it only ends the statement
                 return OtherEvent(self.offset)
             raise ValueError("rows are not preceded by the description of their table")
+
         body = data[offset:]
         if kind >= _FIRST_COMPRESSED_ROWS:
             count, offset = read_packed(body, 0)
@@ -272,7 +281,9 @@ class EventParser:
         offset = _START + _QUERY.size + (13 if kind == _LOAD_QUERY else 0) + status_size
         sql_mode, collation = _parse_status(data[offset - status_size : offset])
         text = data[offset + name_size + 1 :]
-        text = decompress_bytes(text) if kind == _COMPRESSED_QUERY else text
+        if kind == _COMPRESSED_QUERY:
+            text = decompress_bytes(text)
+
         decoded = _decode_statement(text, self._charsets.get(collation, "utf8"))
         database = data[offset : offset + name_size].decode()
         is_temporary = HEADER.unpack_from(data)[5] & _THREAD_SPECIFIC
@@ -320,10 +331,12 @@ def _parse_table_map(data: bytes) -> TableMap:
     offset = data[0] + 2
     size, offset = read_packed(data, offset)
     table = data[offset : offset + size].decode()
+
     count, offset = read_packed(data, offset + size + 1)
     codes = data[offset : offset + count]
     size, offset = read_packed(data, offset + count)
     types = split_metadata(codes, data[offset : offset + size])
+
     optional = {}
     offset = offset + size + (count + 7) // 8
     while offset < len(data):
@@ -343,13 +356,15 @@ def _decompress_payload(data: bytes) -> Iterator[bytes]:
         size, start = read_packed(data, offset + 1)
         fields[data[offset]] = read_packed(data, start)[0]
         offset = start + size
+
     stream = pa.BufferReader(pa.py_buffer(data)[offset + 1 :])
     remaining = fields.get(3) or stream.size()
     if fields[2] == _ZSTD:
         stream = pa.CompressedInputStream(stream, "zstd")
     while remaining > 0:
         header = stream.read(_START)
-        remaining -= (size := HEADER.unpack(header)[3])
+        size = HEADER.unpack(header)[3]
+        remaining -= size
         yield header + stream.read(size - _START)
 
 

@@ -52,6 +52,7 @@ def format_document(data: bytes, differences: bytes = b"") -> str:
 
 
 def _apply_difference(root: list[Any], operation: int, path: str, value: Any) -> None:
+    """Replace, insert or remove the value at a JSON path. `root`: a list with the document as its only item."""
     parent: Any = root
     step: Any = 0
     for last, index, quoted, name in _PATH_STEP.findall(path):
@@ -62,6 +63,7 @@ def _apply_difference(root: list[Any], operation: int, path: str, value: Any) ->
             step = name or json.loads(quoted)
         else:
             step = max(0, len(parent) - 1 - int(index or 0)) if last else int(index)
+
     if operation == _REMOVE:
         del parent[step]
     elif operation == _INSERT and isinstance(parent, list):
@@ -141,7 +143,8 @@ def _format_opaque(code: int, data: bytes) -> str:
         packed = int.from_bytes(data, "little", signed=True)
         whole, fraction = divmod(abs(packed), 1 << 24)
         if code == TypeCode.OLD_TIME:
-            return f'"{"-" * (packed < 0)}{format_packed_time(whole)}.{fraction:06}"'
+            sign = "-" if packed < 0 else ""
+            return f'"{sign}{format_packed_time(whole)}.{fraction:06}"'
         text = format_packed_datetime(whole)
         return f'"{text[:10]}"' if code == TypeCode.DATE else f'"{text}.{fraction:06}"'
     if code == _VAR_STRING:

@@ -39,8 +39,10 @@ async def read_members(db: Mysql, table: str, column: str, declaration: str, cha
     is_set = declaration.startswith("set")
     while unknown := [index for index, member in enumerate(members) if member is None]:
         numbers = [1 << index - 1 for index in unknown] if is_set else unknown
-        if (row := await _find_value(db, table, quoted, numbers, is_set=is_set)) is None:
+        row = await _find_value(db, table, quoted, numbers, is_set=is_set)
+        if row is None:
             break
+
         number, value = row
         if is_set:
             indexes = [index + 1 for index in range(number.bit_length()) if number >> index & 1]
@@ -60,6 +62,7 @@ async def _find_value(db: Mysql, table: str, column: str, numbers: Sequence[int]
         series = f"WITH RECURSIVE x (n, v) AS ({first} UNION ALL SELECT 1, {numbers[0]} FROM x WHERE n = 0)"
         [[value]] = await db.fetch_rows(f"{series} SELECT v FROM x WHERE n = 1")
         return numbers[0], value
+
     condition = f"& {sum(numbers)}" if is_set else f"+ 0 IN ({', '.join(map(str, numbers))})"
     select = f"SELECT /*+ MAX_EXECUTION_TIME({SEARCH_MILLISECONDS}) */ CAST({column} AS UNSIGNED), {column}"
     with contextlib.suppress(Permanent):  # the time is up

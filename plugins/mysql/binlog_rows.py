@@ -107,6 +107,8 @@ async def read_layout(db: Mysql, schema: str | None, table: str) -> TableLayout:
         for name, declaration, charset, is_row_end in await db.fetch_rows(_COLUMNS, schema, table)
     ]
     declared = len(columns)
+
+    # MariaDB logs columns that its catalogue does not list.
     if is_mariadb:
         kinds = f"SELECT table_type, engine FROM information_schema.tables WHERE {_TABLE}"
         for kind, engine in await db.fetch_rows(kinds, schema, table):
@@ -117,6 +119,7 @@ async def read_layout(db: Mysql, schema: str | None, table: str) -> TableLayout:
                 ]
             hashes = await db.fetch_rows(_HASH_INDEXES, schema, table) if engine != "MEMORY" else ()
             columns += [DeclaredColumn(f"DB_ROW_HASH_{number + 1}", "bigint") for number in range(len(hashes))]
+
     members = {
         name: await read_members(db, db.quote_table(schema, table), name, declaration, charset)
         for name, declaration, charset, _ in columns
@@ -156,15 +159,8 @@ class ImageDecoder:
     def __init__(self, table: TableMap, layout: TableLayout, columns: Iterable[Column]) -> None:
         wanted = {column.name: column for column in columns}
         declared = {column.name: column for column in layout.columns}
-        names = table.names
-        own = list(declared)[: len(declared) - layout.hidden]
-        if not names:
-            if not layout.hidden < len(table.types) <= len(declared):
-                raise TableMismatch(f"the log has {len(table.types)} columns for it, but it has {len(declared)}")
-            names = own[: len(table.types) - layout.hidden] + list(declared)[len(own) :]
-        earlier = own[: max((index + 1 for index, name in enumerate(own) if name in names), default=len(own))]
-        if missing := (wanted.keys() - declared.keys()) | (wanted.keys() & earlier).difference(names):
-            raise TableMismatch(f"the log lacks its column {min(missing)}")
+        names = _name_logged_columns(table, layout, set(wanted))
+
         self._layout = layout
         self._is_versioned = any(column.is_row_end for column in layout.columns)
         self._readers: list[tuple[str, Reader]] = []
@@ -172,6 +168,7 @@ class ImageDecoder:
         self._documents: dict[int, tuple[Reader, Callable[[str], Any] | None]] = {}
         """The index of each binary JSON column -> the reader of its bytes, and the converter of its text."""
         self._selections: dict[bytes, list[tuple[str, Reader]]] = {}
+
         try:
             for name, logged, metadata in zip(names, table.types, _read_metadata(table, layout), strict=True):
                 if name in wanted or not table.names:
@@ -183,6 +180,7 @@ class ImageDecoder:
     def _add_reader(
         self, own: DeclaredColumn | None, wanted: Column | None, logged: LogType, metadata: _Metadata
     ) -> None:
+        """Add the reader for the next column of the log. `own`: None if it is unknown. `wanted`: None to skip it."""
         read = build_reader(logged, unsigned=own is not None and " unsigned" in own.declaration)
         if logged.code == TypeCode.JSON:
             self._documents[len(self._readers)] = read, wanted.to_json if wanted else None
@@ -191,6 +189,7 @@ class ImageDecoder:
             self._readers.append((own.name, chain_reader(chain_reader(read, convert), wanted.to_json)))
         else:
             self._readers.append(("", read))
+
         if own is not None and own.is_row_end:
             if logged.code != TypeCode.TIMESTAMP:
                 raise ValueError("it is system-versioned by transaction ids, which the log does not describe by rows")
@@ -217,12 +216,17 @@ class ImageDecoder:
     def _decode_rows(self, event: Rows) -> list[tuple[Record | None, Record | None]]:
         data = event.data
         kind = event.kind
+
+        # The rows follow a bitmap of the columns that they have. An update has a second one for its new rows.
         count, offset = read_packed(data, 0)
-        first = second = data[offset : (offset := offset + (count + 7) // 8)]
+        first = second = data[offset : offset + (count + 7) // 8]
+        offset += (count + 7) // 8
         if kind == "update":
-            second = data[offset : (offset := offset + len(first))]
+            second = data[offset : offset + len(first)]
+            offset += len(first)
         if not any(first):  # such rows take no bytes, so they cannot be counted
             raise ValueError("it has no values; set binlog_row_image = FULL")
+
         old = self._select_readers(first)
         new = self._select_readers(second)
         rows: list[tuple[Record | None, Record | None]] = []
@@ -265,14 +269,33 @@ class ImageDecoder:
         has_differences, offset = read_packed(data, offset)
         size = (len(self._documents) + 7) // 8 if has_differences else 0
         bits = int.from_bytes(data[offset : offset + size], "little")
+
         readers = list(self._readers)
         for bit, (index, (read, to_json)) in enumerate(self._documents.items()):
-            if bits >> bit & 1 and (name := readers[index][0]):
+            name = readers[index][0]
+            if bits >> bit & 1 and name:
                 if stored.get(name) is None:
                     raise ValueError(f"it has only a part of the column {name}; set binlog_row_image = FULL")
                 patched = chain_reader(read, functools.partial(format_document, stored[name]))
                 readers[index] = name, chain_reader(patched, to_json)
         return [readers[index] for index in self._list_present(bitmap)], offset + size
+
+
+def _name_logged_columns(table: TableMap, layout: TableLayout, wanted: set[str]) -> list[str]:
+    """Return the name of each column of the log. Raises TableMismatch if it lacks a `wanted` one that it must have."""
+    declared = list(dict.fromkeys(column.name for column in layout.columns))
+    own = declared[: len(declared) - layout.hidden]
+    names = table.names
+    if not names:
+        if not layout.hidden < len(table.types) <= len(declared):
+            raise TableMismatch(f"the log has {len(table.types)} columns for it, but it has {len(declared)}")
+        names = own[: len(table.types) - layout.hidden] + declared[len(own) :]
+
+    # The columns after the last one of the log may have been added since.
+    earlier = own[: max((index + 1 for index, name in enumerate(own) if name in names), default=len(own))]
+    if missing := wanted.difference(declared) | wanted.intersection(earlier).difference(names):
+        raise TableMismatch(f"the log lacks its column {min(missing)}")
+    return names
 
 
 def _decode_image(data: bytes, offset: int, readers: Sequence[tuple[str, Reader]]) -> tuple[Record, int]:
@@ -295,7 +318,8 @@ def _drop_history(rows: Iterable[tuple[Record | None, Record | None]]) -> list[t
         if _ROW_END not in record:
             raise ValueError("the log omits the period of a system-versioned row; set binlog_row_image = FULL")
         name, value, is_current = record.pop(_ROW_END)
-        record.update({name: value} if name else {})
+        if name:
+            record[name] = value
         return record if is_current else None
 
     current = [(keep_current(before), keep_current(after)) for before, after in rows]
@@ -303,7 +327,7 @@ def _drop_history(rows: Iterable[tuple[Record | None, Record | None]]) -> list[t
 
 
 def _read_metadata(table: TableMap, layout: TableLayout) -> Iterator[_Metadata]:
-    """Each field of the optional metadata lists only the columns of some types."""
+    """Yield the optional metadata of each column. Each of its fields lists only the columns of some types."""
     strings = _STRINGS | {TypeCode.GEOMETRY} if layout.is_mariadb else _STRINGS
     signs = (bool(byte << bit & 0x80) for byte in table.optional.get(_SIGNEDNESS, b"") for bit in range(8))
     collations = _split_numbers(table.optional.get(_COLUMN_CHARSET, b""))
@@ -311,6 +335,7 @@ def _read_metadata(table: TableMap, layout: TableLayout) -> Iterator[_Metadata]:
         exceptions = dict(zip(default[1::2], default[2::2], strict=True))
         collations = (exceptions.get(index, default[0]) for index in range(len(table.types)))
     members = {code: _split_members(table.optional.get(field, b"")) for code, field in _MEMBER_FIELDS.items()}
+
     for code, _, _ in table.types:
         yield _Metadata(
             next(signs, None) if code in _NUMBERS else None,
@@ -344,9 +369,11 @@ def _parse_declaration(declaration: str) -> tuple[str, list[int]]:
 
 
 def _check_column(column: DeclaredColumn, logged: LogType, metadata: _Metadata, layout: TableLayout) -> None:
+    """Raise TableMismatch unless the type of a column in the log agrees with its declaration."""
     name, arguments = _parse_declaration(column.declaration)
     if name not in _CODES:
         raise TableMismatch(f"its column {column.name} has the type {name}, which cannot be read from the log")
+
     fits = logged.code in _CODES[name]
     if name in ("time", "datetime", "timestamp"):
         if logged.code == _CODES[name][1] and any(arguments):
@@ -357,6 +384,7 @@ def _check_column(column: DeclaredColumn, logged: LogType, metadata: _Metadata, 
         fits &= [logged.size, logged.scale] == arguments
     elif name in ("binary", "uuid", "inet4", "inet6"):
         fits &= logged.size == (sum(arguments) if name == "binary" else {"inet4": 4}.get(name, 16))
+
     if logged.code in INTEGER_BYTES and metadata.unsigned is not None and not column.name.startswith("DB_ROW_HASH_"):
         fits &= metadata.unsigned == (" unsigned" in column.declaration)
     if name.endswith(("char", "text", "binary", "blob")) and metadata.collation:
@@ -376,8 +404,9 @@ def _choose_converter(
         members = exact if metadata.members else layout.members[column.name]
         return build_member_converter(column.name, members, is_set=name == "set")
     if name == "char" and decode is not None:
-        length = sum(arguments) * layout.pads_chars
+        length = sum(arguments) if layout.pads_chars else 0
         return lambda data: decode(data).rstrip(" ").ljust(length)
+
     converters: dict[str, Callable[[Any], Any]] = {
         "binary": lambda data: data.ljust(logged.size, b"\0"),
         "uuid": lambda data: str(uuid.UUID(bytes=data.ljust(16, b"\0"))),
@@ -397,8 +426,12 @@ def _choose_converter(
 
 def _format_inet6(data: bytes) -> str:
     """Write an address as MariaDB does, which also shortens a single group of zeros."""
-    if not any(data[:10]) and (data[10:12] == b"\xff\xff" or (not any(data[10:12]) and any(data[12:14]))):
-        return f"::{'ffff:' * any(data[10:12])}{ipaddress.IPv4Address(data[12:])}"
+    is_ipv4_mapped = data[10:12] == b"\xff\xff"
+    is_ipv4_compatible = not any(data[10:12]) and any(data[12:14])
+    if not any(data[:10]) and (is_ipv4_mapped or is_ipv4_compatible):
+        prefix = "::ffff:" if is_ipv4_mapped else "::"
+        return f"{prefix}{ipaddress.IPv4Address(data[12:])}"
+
     text = ":".join(f"{group:x}" for group in struct.unpack(">8H", data))
     gap = max(re.finditer(r"(^|:)0(:0)*(:|$)", text), key=lambda zeros: zeros[0].count("0"), default=None)
     return f"{text[: gap.start()]}::{text[gap.end() :]}" if gap else text

@@ -111,17 +111,22 @@ class BinlogStream(asyncio.Protocol):
         buffer = self._buffer
         offset = 0
         buffer += data
+
+        # A packet has three bytes for its size and one for its number. A full one is continued by the next.
         with memoryview(buffer) as view:
             while offset + 4 <= len(buffer):
                 size = buffer[offset] | buffer[offset + 1] << 8 | buffer[offset + 2] << 16
                 if offset + 4 + size > len(buffer):
                     break
-                self._parts.append(bytes(view[offset + 4 : (offset := offset + 4 + size)]))
+                self._parts.append(bytes(view[offset + 4 : offset + 4 + size]))
+                offset += 4 + size
                 if size < _FULL_PACKET:
-                    self._messages.append(message := b"".join(self._parts))
+                    message = b"".join(self._parts)
+                    self._messages.append(message)
                     self._parts.clear()
                     self._queued += len(message)
         del buffer[:offset]
+
         self._heard_at = asyncio.get_running_loop().time()
         if self._messages:
             self._arrived.set()
@@ -135,12 +140,14 @@ class BinlogStream(asyncio.Protocol):
         self._driver.connection_lost(exc)
 
     def _parse_messages(self, max_bytes: int) -> tuple[list[BinlogEvent], int]:
+        """Parse the received messages up to `max_bytes`, or up to one that is no event. Also returns their size."""
         events = list[BinlogEvent]()
         size = 0
         messages = self._messages
         try:
             while size < max_bytes:
-                if (event := next(self._events, None)) is not None:
+                event = next(self._events, None)
+                if event is not None:
                     events.append(event)
                     size += _EVENT_BYTES + (len(event.data) if type(event) is Rows else 0)
                 elif messages and messages[0][0] == _EVENT:
@@ -151,6 +158,7 @@ class BinlogStream(asyncio.Protocol):
         except (ValueError, LookupError, OSError, struct.error, zlib.error) as error:
             place = f"{self._parser.file} near offset {self._parser.offset}"
             raise Permanent(f"{self._db.label}: cannot read the binary log {place}: {error}", code="server") from error
+
         if self._is_paused and self._queued <= MAX_QUEUED_BYTES // 2 and not self._is_lost:
             self._heard_at = asyncio.get_running_loop().time()
             self._is_paused = False
@@ -163,11 +171,13 @@ class BinlogStream(asyncio.Protocol):
         if self._messages or self._is_lost:  # an error, or the end of the stream at a shutdown
             number = _SERVER_LOST
             text = "the server has closed the connection for the binary log"
-            if self._messages and (message := self._messages[0])[0] == _ERROR:
+            if self._messages and self._messages[0][0] == _ERROR:
+                message = self._messages[0]
                 number = int.from_bytes(message[1:3], "little")
                 text = message[9:].decode(errors="replace")
             async with self._db.guard_call():
                 raise OperationalError(number, text)
+
         heard_at = self._heard_at
         silence = asyncio.get_running_loop().time() - self._heard_at
         self._arrived.clear()
@@ -178,7 +188,10 @@ class BinlogStream(asyncio.Protocol):
 
 
 def _build_dump_command(file: str, offset: int, gtids: str | None, server_id: int) -> bytes:
-    """The server disconnects another reader that has the same id, so the default is a random one."""
+    """Build the request for the log.
+
+    The server disconnects another reader that has the same id, so the default is a random one.
+    """
     server_id = server_id or random.SystemRandom().randrange(1 << 16, 1 << 32)
     if gtids is not None:
         encoded = _encode_gtids(gtids)
@@ -192,7 +205,7 @@ def _encode_gtids(gtids: str) -> bytes:
     """Encode a set such as `uuid:1-5:7:tag:1-3,uuid:1`. Only MySQL 8.3 and later know the format with tags."""
     intervals: dict[tuple[str, str], list[bytes]] = {}
     for member in filter(None, "".join(gtids.split()).split(",")):
-        (server, *parts) = member.split(":")
+        server, *parts = member.split(":")
         tag = ""
         for part in parts:
             if part[0].isdigit():
@@ -200,6 +213,7 @@ def _encode_gtids(gtids: str) -> bytes:
                 intervals.setdefault((server, tag), []).append(struct.pack("<QQ", int(first), int(last or first) + 1))
             else:
                 tag = part
+
     has_tags = any(tag for _, tag in intervals)
     encoded = [struct.pack("<Q", 1 << 56 | len(intervals) << 8 | 1 if has_tags else len(intervals))]
     for (server, tag), ranges in intervals.items():

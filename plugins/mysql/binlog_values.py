@@ -58,7 +58,8 @@ _PAIRS = [f"{number:02}" for number in range(64)]
 
 def read_packed(data: bytes, offset: int) -> tuple[int, int]:
     """Read a length-encoded integer."""
-    if (size := _PACKED_BYTES.get(data[offset])) is None:
+    size = _PACKED_BYTES.get(data[offset])
+    if size is None:
         return data[offset], offset + 1
     return int.from_bytes(data[offset + 1 : offset + 1 + size], "little"), offset + 1 + size
 
@@ -96,11 +97,8 @@ def build_reader(logged: LogType, *, unsigned: bool = False) -> Reader:
         return _build_integer_reader(size, signed=False)
     if code in _BLOBS or code in _STRINGS:
         read = _build_bytes_reader(size if code in _BLOBS else 1 + (size > 255))
-        return (
-            chain_reader(read, decompress_bytes)
-            if code in (TypeCode.COMPRESSED_BLOB, TypeCode.COMPRESSED_VARCHAR)
-            else read
-        )
+        is_compressed = code in (TypeCode.COMPRESSED_BLOB, TypeCode.COMPRESSED_VARCHAR)
+        return chain_reader(read, decompress_bytes) if is_compressed else read
     if code == TypeCode.DECIMAL:
         return build_decimal_reader(size, scale)
     if code not in _READERS:
@@ -200,7 +198,8 @@ def _build_time_reader(format_whole: Callable[[int], str], whole_bytes: int, dig
         if number > 0:
             text = format_whole(number >> shift)
         elif number < 0:
-            text = "-" + format_whole((number := -number) >> shift)
+            number = -number
+            text = "-" + format_whole(number >> shift)
         else:
             text = format_packed_datetime(0) if is_timestamp else format_whole(0)
         return f"{text}.{str(number & mask).zfill(2 * fraction_bytes)[:digits]}" if digits else text, offset + size
@@ -215,7 +214,8 @@ def _read_date(data: bytes, offset: int) -> tuple[str, int]:
 
 def _format_old_time(number: int) -> str:
     digits = f"{abs(number):06}"
-    return f"{'-' * (number < 0)}{digits[:-4]}:{digits[-4:-2]}:{digits[-2:]}"
+    sign = "-" if number < 0 else ""
+    return f"{sign}{digits[:-4]}:{digits[-4:-2]}:{digits[-2:]}"
 
 
 def _format_old_datetime(number: int) -> str:

@@ -78,9 +78,9 @@ class TableDefinition(NamedTuple):
                 "that this changes. The table is therefore loaded again whenever such a key may have acted, and is "
                 "behind until then; to avoid that, let the application change these rows itself"
             )
-        if self.described and (
-            hidden := [column.name for column in self.columns if column.name not in self.described.columns]
-        ):
+        visible = self.described.columns if self.described else None
+        hidden = [] if visible is None else [column.name for column in self.columns if column.name not in visible]
+        if hidden:
             warnings.append(f"the copy lacks the invisible columns {', '.join(hidden)}, as SELECT * does")
         return ". Also, ".join(warnings)
 
@@ -88,7 +88,10 @@ class TableDefinition(NamedTuple):
 async def read_definition(db: Mysql, name: TableName, known: TableDefinition | None = None) -> TableDefinition | None:
     """Describe a table; None if there is none. `known` is returned if it is still right."""
     try:
-        while (text := await _read_create_table(db, name)) != (known and known.text):
+        while True:
+            text = await _read_create_table(db, name)
+            if known is not None and text == known.text:
+                return known
             known = await _describe_table(db, name, text)  # then look again, because DDL may have come in between
     except Permanent as error:
         if error.code == "source-missing":
@@ -97,7 +100,6 @@ async def read_definition(db: Mysql, name: TableName, known: TableDefinition | N
             raise
         grant = await explain_grant(db, "SELECT", db.quote_name(*name))
         return TableDefinition("", problem=grant if error.code == "permission" else str(error))
-    return known
 
 
 async def _read_create_table(db: Mysql, name: TableName) -> str:
@@ -106,10 +108,12 @@ async def _read_create_table(db: Mysql, name: TableName) -> str:
 
 
 async def _describe_table(db: Mysql, name: TableName, text: str) -> TableDefinition:
+    """Describe a table, or say why it cannot be followed. `text`: that of SHOW CREATE TABLE."""
     quoted = db.quote_name(*name)
     engine = "".join(re.findall(r"^\) ENGINE=(\w+)", text, re.MULTILINE)[:1])
     if not text.startswith("CREATE TABLE") or engine.upper() in ("FEDERATED", "MRG_MYISAM", "CONNECT", "SPIDER"):
         return TableDefinition(text, problem="its rows are those of other tables; follow these, and exclude it")
+
     shown = await db.fetch_rows(f"SHOW FULL COLUMNS FROM {quoted}")
     try:
         described = await relation.describe_table(db, *name, ())
@@ -120,37 +124,45 @@ async def _describe_table(db: Mysql, name: TableName, text: str) -> TableDefinit
         return TableDefinition(text, problem=f"a column of its key is invisible; {remedy}")
     if described.keyless and engine != "InnoDB":
         return TableDefinition(text, problem=f"it has no key; run `ALTER TABLE {quoted} ADD PRIMARY KEY (...)`")
+
     layout = await read_layout(db, *name)
     cascades = list(parse_cascades(text, name[0]))
     columns = _list_form_columns(shown, described, layout)
     options = re.search(r"^\).* DEFAULT CHARSET=(\w+)(?: COLLATE=(\w+))?", text, re.MULTILINE)
     collation = (options[2] or options[1]) if options else ""
     form = TableForm(columns, layout.hidden, described.primary_key, collation, bool(cascades))
-    defaults = tuple(
-        (column, default if "DEFAULT_GENERATED" in extra or default.endswith(")") else f"'{default}'")
-        for column, _, _, _, _, default, extra, *_ in shown
-        if column in form.key and isinstance(default, str)
-    )
-    return TableDefinition(text, form, described, layout, cascades, key_defaults=defaults)
+    return TableDefinition(text, form, described, layout, cascades, key_defaults=_list_key_defaults(shown, form.key))
+
+
+def _list_key_defaults(shown: Sequence[Row], key: Sequence[str]) -> tuple[tuple[str, str], ...]:
+    """Pair the columns of the key that have a default with its SQL. `shown`: the rows of SHOW FULL COLUMNS."""
+    defaults = []
+    for column, _, _, _, _, default, extra, *_ in shown:
+        if column in key and isinstance(default, str):
+            is_expression = "DEFAULT_GENERATED" in extra or default.endswith(")")
+            defaults.append((column, default if is_expression else f"'{default}'"))
+    return tuple(defaults)
 
 
 def _list_form_columns(shown: Sequence[Row], described: Relation, layout: TableLayout) -> list[FormColumn]:
-    """`shown`: the rows of SHOW FULL COLUMNS."""
+    """List the declared columns, and then MariaDB's hidden ones. `shown`: the rows of SHOW FULL COLUMNS."""
     ends = {column.name for column in layout.columns if column.is_row_end}
-    columns = [
-        FormColumn(
+    columns = []
+    for name, declared, collation, null, _, _, extra, *_ in shown:
+        is_visible = name in described.columns
+        column = FormColumn(
             name,
             normalize_declaration(declared),
             collation or "",
-            is_json=bool(collation) and name in described.columns and described.columns[name].declaration == "json",
+            is_json=bool(collation) and is_visible and described.columns[name].declaration == "json",
             is_generated=re.search(r"(VIRTUAL|STORED) GENERATED", extra) is not None,
-            is_visible=name in described.columns,
+            is_visible=is_visible,
             is_row_end=name in ends,
             is_nullable=null != "NO",
             is_counter="auto_increment" in extra,
         )
-        for name, declared, collation, null, _, _, extra, *_ in shown
-    ]
+        columns.append(column)
+
     hidden = layout.columns[len(layout.columns) - layout.hidden :]
     return columns + [
         FormColumn(own.name, own.declaration, is_visible=False, is_row_end=own.is_row_end) for own in hidden
@@ -249,49 +261,74 @@ class LogCatalog:
     ) -> dict[str, TableInfo]:
         """Follow these tables from now on, and return the loads that are due. See `LogSource.list_tables`."""
         before = self.followed.keys() & self.definitions.keys()
-        is_first = self._refreshed_at is None
+        is_first_look = self._refreshed_at is None and not known
+        self._follow_tables(names)
+        is_due = self._refreshed_at is None or time.monotonic() - self._refreshed_at >= REFRESH_SECONDS
+        if is_due:
+            self._refreshed_at = time.monotonic()
+
+        for name in names:
+            key = self.fold_name((self._database, name))
+            if key not in before:
+                self.definitions.pop(key, None)
+            if is_due or key not in self.definitions or self.definitions[key].problem:
+                await self.refresh_table(db, key)
+            if is_first_look:
+                self._adopt_form(name)
+            else:
+                await self._update_form(db, name, reached, is_known=name in known)
+        if is_first_look:
+            self.notes.first_look = await self._server.find_log_end(db)
+
+        self._forget_other_forms()
+        await self._find_parents(db, refresh=is_due)
+        self._forget_passed_places(reached)
+        return self._take_infos(names)
+
+    def _follow_tables(self, names: Collection[str]) -> None:
         self.followed = {self.fold_name((self._database, name)): name for name in names}
         for name, state in self._states.items():  # the log may still have changes of a table that is gone
             if state.live:
                 self.followed.setdefault(self.fold_name((self._database, name)), name)
-        if is_due := self._refreshed_at is None or time.monotonic() - self._refreshed_at >= REFRESH_SECONDS:
-            self._refreshed_at = time.monotonic()
-        for name in names:
-            if (key := self.fold_name((self._database, name))) not in before:
-                self.definitions.pop(key, None)
-            if is_due or key not in self.definitions or self.definitions[key].problem:
-                await self.refresh_table(db, key)
-            is_new = name not in self.notes.forms or name not in known
-            if is_first and not known:
-                self._adopt_form(name)
-            elif is_new and name in known and self._get_present_form(name):
-                await self.discard_events(db, name, "it was replaced")
-            elif is_new and not (name in self.notes.forms and name in self._new_names):
-                await self._skip_events(db, name)
-            else:
-                await self._check_form(db, name, reached)
-        if is_first and not known:
-            self.notes.first_look = await self._server.find_log_end(db)
+
+    async def _update_form(self, db: Mysql, name: str, reached: LogOffset, *, is_known: bool) -> None:
+        """Check the form of a table, or take it from the catalogue. `is_known`: an earlier look has had this name."""
+        has_form = name in self.notes.forms
+        if has_form and (is_known or name in self._new_names):
+            await self._check_form(db, name, reached)
+        elif is_known and self._get_present_form(name):
+            await self.discard_events(db, name, "it was replaced")
+        else:
+            await self._skip_events(db, name)
+
+    def _forget_other_forms(self) -> None:
+        """Keep only the forms of the followed tables."""
         self._new_names = set()
         kept = set(self.followed.values())
         self.notes.forms = {name: form for name, form in self.notes.forms.items() if name in kept}
         self._logged = {name: logged for name, logged in self._logged.items() if name in kept}
-        await self._find_parents(db, refresh=is_due)
+
+    def _forget_passed_places(self, reached: LogOffset) -> None:
         notes = self.notes
-        definitions = self.definitions
         notes.adopted = {name: place for name, place in notes.adopted.items() if reached < place}
         notes.skips = {name: places for name, places in notes.skips.items() if reached < places[1]}
-        reloads = {**self._take_cascades(), **notes.reloads}
-        notes.reloads = {}
-        return {
-            name: _build_info(definitions[key], Reload(name, *reloads[name]) if name in reloads else None)
-            for name in names
-            if (key := self.fold_name((self._database, name))) in definitions
-        }
+
+    def _take_infos(self, names: Collection[str]) -> dict[str, TableInfo]:
+        """Describe those of the tables that exist, with the loads that are due. These then count as requested."""
+        reloads = {**self._take_cascades(), **self.notes.reloads}
+        self.notes.reloads = {}
+
+        infos = {}
+        for name in names:
+            definition = self._get_present(name)
+            if definition is not None:
+                infos[name] = _build_info(definition, Reload(name, *reloads[name]) if name in reloads else None)
+        return infos
 
     async def refresh_table(self, db: Mysql, key: TableName) -> None:
         """Read the definition that a table has now."""
-        if (new := await read_definition(db, key, self.definitions.get(key))) is None:
+        new = await read_definition(db, key, self.definitions.get(key))
+        if new is None:
             self.definitions.pop(key, None)
         else:
             self.definitions[key] = new
@@ -307,7 +344,8 @@ class LogCatalog:
 
     def _adopt_form(self, table: str) -> None:
         self._checks.pop(table, None)
-        if (form := self._get_present_form(table)) is None:
+        form = self._get_present_form(table)
+        if form is None:
             self.notes.forms.pop(table, None)
         else:
             self.notes.forms[table] = pack_definition(form)
@@ -319,8 +357,10 @@ class LogCatalog:
 
     async def describe_logged(self, db: Mysql, table: str) -> TableDefinition | None:
         """Describe a followed table as it is at this place of the log; None if that is unknown."""
-        if (logged := self.get_logged(table)) is not None or table not in self.notes.forms:
+        logged = self.get_logged(table)
+        if logged is not None or table not in self.notes.forms:
             return logged
+
         form = unpack_definition(self.notes.forms[table], TableForm)
         logged = present = self._get_present(table)
         if logged is None or logged.form is None or not logged.form.matches(form):
@@ -350,13 +390,16 @@ class LogCatalog:
         for key in keys:
             if key in self.definitions or key in self.followed:
                 await self.refresh_table(db, key)
+
         results = await self._follow_statement(db, step, keys, offset)
         if results is None:
             for name in filter(None, map(self.followed.get, keys)):
                 await self._give_up_form(db, name, statement, offset)
+
         await self._find_parents(db, refresh=False)
-        if results is None or any(isinstance(result, Reload) or result.changes_names for result in results):
-            for key in self.children.keys() & keys if statement.kind != "keeps rows" else ():
+        is_harmless = results is not None and not any(isinstance(own, Reload) or own.changes_names for own in results)
+        if not is_harmless and statement.kind != "keeps rows":
+            for key in self.children.keys() & keys:
                 self.note_cascades(key, lambda _: True)  # its earlier changes may have had another name, or other keys
         return results or ()
 
@@ -369,6 +412,7 @@ class LogCatalog:
         is_known = name in self.notes.forms and offset >= (self.notes.first_look or offset)
         if not is_known or query.error_code or self._is_before_form(name, offset):
             return None
+
         form = unpack_definition(self.notes.forms[name], TableForm)
         if statement.only_renames:
             return self._rename_table(name, form, statement.tables[1])
@@ -378,18 +422,26 @@ class LogCatalog:
             change = apply_clauses(form, statement.clauses, await self._read_rules(db), query.sql_mode)
         except UnknownSyntax:
             return None
+        return self._record_change(name, form, change)
+
+    def _record_change(self, name: str, old: TableForm, change: FormChange) -> list[Reload | Redefinition]:
+        """Store the new form of a table, and return what the change means for its copy."""
         self.notes.forms[name] = pack_definition(change.form)
         if wide := self.notes.wide.get(name):
-            self.notes.wide[name] = [change.renamed.get(old, old) for old in wide if old not in change.dropped]
+            self.notes.wide[name] = [change.renamed.get(own, own) for own in wide if own not in change.dropped]
+
         if change.reason:
             is_compatible = change.is_compatible and not (change.dropped or change.renamed or change.widened)
             only_adds_or_drops = change.keeps_old_values and not change.renamed
             return [Reload(name, change.reason, is_compatible, only_adds_or_drops=only_adds_or_drops)]
-        is_same = change.form.matches(form) and not (change.dropped or change.renamed)
+        is_same = change.form.matches(old) and not (change.dropped or change.renamed)
         return [] if is_same else [Redefinition(name, change)]
 
     def _rename_table(self, name: str, form: TableForm, new: TableName) -> list[Reload | Redefinition] | None:
-        """A table that takes the place of another, or whose place is taken, is loaded instead."""
+        """Pass the form of a table on to its new name. None: it must be loaded instead.
+
+        That is so for a table that takes the place of another, or whose place is taken.
+        """
         key = self.fold_name(new)
         new_name = self.followed.get(key, key[1])
         is_moved = key[0] != self._server.fold_name(self._database)
@@ -398,11 +450,13 @@ class LogCatalog:
         notes = self.notes
         if name in notes.reloads or name in notes.skips:
             return None
+
         notes.forms[new_name] = notes.forms[name]
         notes.skips.pop(new_name, None)
         notes.adopted.pop(new_name, None)
         notes.wide[new_name] = notes.wide.get(name, [])
-        notes.partial += [new_name] * (name in notes.partial)
+        if name in notes.partial:
+            notes.partial.append(new_name)
         self._new_names.add(new_name)
         return [Redefinition(name, FormChange(form), new_name)]
 
@@ -430,11 +484,14 @@ class LogCatalog:
 
     def skips_event(self, table: str, offset: LogOffset) -> bool:
         """Check whether a load takes the place of a table's changes in the transaction that begins here."""
-        if not self.notes.reloads.get(table, ("", True))[1]:  # its visible copy must get nothing after the gap
+        _, is_compatible = self.notes.reloads.get(table, ("", True))
+        if not is_compatible:  # its visible copy must get nothing after the gap
             return True
         if self.is_waiting(table) and _is_keyless(self.definitions.get(self.fold_name((self._database, table)))):
             return True
-        if (places := self.notes.skips.get(table)) is None or offset >= places[1]:
+
+        places = self.notes.skips.get(table)
+        if places is None or offset >= places[1]:
             return False
         if offset >= places[0]:
             self.notes.reloads[table] = "it has no key, and was changed just as its load began", False
@@ -479,22 +536,29 @@ class LogCatalog:
     # ---- foreign keys
 
     async def _find_parents(self, db: Mysql, *, refresh: bool) -> None:
+        """Find the tables from which a foreign key can cascade to a followed one, and keep only their definitions."""
         self.children = {}
         keys = list(self.followed)
-        for key in keys:
+        for key in keys:  # it grows by the parents that are found
             if key not in self.followed and (refresh or key not in self.definitions):
                 await self.refresh_table(db, key)
-            for cascade in self.definitions[key].cascades if key in self.definitions else ():
-                if (parent := self.fold_name(cascade.parent)) not in self.children and parent not in self.followed:
+            if key not in self.definitions:
+                continue
+
+            for cascade in self.definitions[key].cascades:
+                parent = self.fold_name(cascade.parent)
+                if parent not in self.children and parent not in self.followed:
                     keys.append(parent)
                 self.children.setdefault(parent, []).append((key, cascade))
+
         self.definitions = {key: self.definitions[key] for key in keys if key in self.definitions}
 
     def note_cascades(self, parent: TableName, acts: Callable[[Cascade], bool]) -> bool:
         """Note the tables that a change of `parent` may have changed. Returns whether there are new ones."""
         count = len(self.notes.cascaded)
         for key in self._list_descendants([child for child, cascade in self.children[parent] if acts(cascade)]):
-            if (name := self.followed.get(key)) is not None and not self.is_waiting(name):
+            name = self.followed.get(key)
+            if name is not None and not self.is_waiting(name):
                 self.notes.cascaded.setdefault(name, parent[1])
         return len(self.notes.cascaded) > count
 
@@ -504,12 +568,16 @@ class LogCatalog:
             keys += [child for child, _ in self.children.get(key, ()) if child not in keys]
 
     def _take_cascades(self) -> dict[str, tuple[str, bool]]:
-        """A load that has begun goes on first. It would otherwise never end on a table that is in use."""
+        """Return the loads that are due because of cascades.
+
+        A load that has begun goes on first. It would otherwise never end on a table that is in use.
+        """
         now = time.monotonic()
         due = {}
         for name, (began, seen) in list(self._loads.items()):
             is_loading = name in self._states and self._states[name].load
             self._loads[name] = began, now if is_loading else seen
+
         for name, parent in list(self.notes.cascaded.items()):
             began, seen = self._loads.get(name, (0, 0))
             is_paused = self._pauses and now < seen + CASCADE_PAUSE * (seen - began)
@@ -525,6 +593,9 @@ def _is_keyless(definition: TableDefinition | None) -> bool:
 
 
 def _build_info(definition: TableDefinition, reload: Reload | None) -> TableInfo:
-    """A table of MySQL has no id. After a statement that was not followed, it may be any other one."""
+    """Describe a table for the follower.
+
+    A table of MySQL has no id. After a statement that was not followed, it may be any other one.
+    """
     info = TableInfo(definition.version, reload, definition.problem, definition.warning, _is_keyless(definition))
     return info._replace(renames=Renames(is_replaced=reload is not None and not reload.compatible))

@@ -96,7 +96,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         self._mirrors = False
 
     async def open_connection(self) -> Database:
-        """The log has a generated invisible primary key even if the server is set to hide it from its catalogue."""
+        """Make the catalogue show generated invisible primary keys. The log has them even if the server hides them."""
         db = await super().open_connection()
         async with close_on_error(db):
             if await db.fetch_rows(f"SHOW VARIABLES WHERE variable_name = '{_SHOWS_KEYS}' AND value = 'OFF'"):
@@ -119,7 +119,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
                 await self.require_named_tables(db)
 
     async def _list_problems(self, db: Mysql, server: MysqlServer) -> list[str]:
-        """Only an attempt shows whether the user may read the log."""
+        """List the settings and privileges that are missing. Only an attempt shows whether the log may be read."""
         problems = await server.find_missing_settings(db, self._database)
         if server.variables["log_bin"] == "ON" and "privileges" not in problems:
             file, offset, *_ = await server.read_log_status(db)
@@ -145,12 +145,17 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             refused = {}
             problems = await self._list_problems(db, server)
             for name in await self.list_table_names(db):
-                if (table := await read_definition(db, (self._database, name))) is not None:
-                    keys[name] = list(table.described.primary_key) if table.described else []
-                    if not changes.get_rules(name).skip:
-                        if table.problem and changes.refuses_tables:
-                            refused[name] = table.problem
-                        warnings += [f"table {name}: {table.warning}"] * bool(table.warning)
+                table = await read_definition(db, (self._database, name))
+                if table is None:
+                    continue
+                keys[name] = list(table.described.primary_key) if table.described else []
+                if changes.get_rules(name).skip:
+                    continue
+                if table.problem and changes.refuses_tables:
+                    refused[name] = table.problem
+                if table.warning:
+                    warnings.append(f"table {name}: {table.warning}")
+
             self._require_nothing(db, [*problems, *self.explain_refused_tables(refused)])
             await self.require_named_tables(db)
             return ChangePreview(keys=keys, warnings=[*await server.list_risks(db), *warnings])
@@ -177,11 +182,14 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             self._label = db.label
             self._mirrors = context.changes.mirrors
             self._require_nothing(db, list((await server.find_missing_settings(db, self._database)).values()))
+
             if position is None:
                 await self.require_named_tables(db)
                 position = ChangePosition(log=await server.find_start(db), warnings=await server.list_risks(db))
             start = position.log = msgspec.convert(position.log, BinlogPosition)
             self._catalog = LogCatalog(server, self._database, position, pauses=self.options.idle_timeout == "never")
+
+            # The offsets of another server mean nothing here, so the log is continued by GTIDs.
             if position.origin.get("server", server.identity) != server.identity or start.seeks:
                 if not await server.has_executed(db, start.gtids):
                     raise self._explain_loss("it is another server, and GTIDs do not show that it has the same history")
@@ -190,9 +198,10 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
                 start = position.log = BinlogPosition("", 0, gtids=start.gtids, seeks=True)
             position.origin["server"] = server.identity
             self._position = position
+
         self._reader = TransactionReader(start, self._wants_rows, self._explain_loss)
         await self._open_stream(context.changes.owner.strip())
-        if not (start.created or start.seeks):
+        if not (start.created or start.seeks):  # the first run: the file's header has now told when it was created
             position.log = self._reader.position
             if position.log.offset.number == 1 and self.context.clock() - position.log.created < 2:
                 await asyncio.sleep(1)  # after RESET MASTER, the first file must have another time than this one
@@ -211,7 +220,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         )
         while self._reader.position is first:
             if self._steps:
-                deque(self._steps.popleft(), maxlen=0)
+                deque(self._steps.popleft(), maxlen=0)  # runs the iterator, and discards its steps
             else:
                 await self._receive_events(1)
 
@@ -236,12 +245,14 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
 
     async def read_events(self, timeout: float) -> tuple[Sequence[Event], int]:
         events: list[Event] = []
-        unknown: dict[str, list[Record]] = {}
+        unknown: dict[str, list[Record]] = {}  # table -> the records whose omitted values must be read from it
         size = 0 if self._steps else await self._receive_events(timeout)
+
         steps = self._steps
-        is_altered = False
+        is_altered = False  # after an `Alter`, the read ends exactly at the next commit
         while steps and (is_altered or len(events) < EVENTS_PER_READ):
-            if (step := next(steps[0], None)) is None:
+            step = next(steps[0], None)
+            if step is None:
                 steps.popleft()
             elif type(step) is Commit:
                 events.append(step)
@@ -255,17 +266,20 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
                 is_altered = bool(events) and type(events[-1]) is Alter
             elif type(step) is Gap:
                 events += self._request_loads(step.tables, step.reason)
+
         return events + await self._fill_unknown_values(unknown), size
 
     async def _fill_unknown_values(self, unknown: dict[str, list[Record]]) -> list[Event]:
         events = list[Event]()
         for table, records in unknown.items():
-            events += await self._fill_records(table, records) if records else ()
+            if records:
+                events += await self._fill_records(table, records)
         unknown.clear()
         return events
 
     async def _describe_logged(self, table: str) -> TableDefinition | None:
-        if (logged := self._catalog.get_logged(table)) is not None:
+        logged = self._catalog.get_logged(table)
+        if logged is not None:
             return logged
         async with self.borrow_connection() as db:
             return await self._catalog.describe_logged(db, table)
@@ -275,45 +289,65 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         return key in self._catalog.followed or key in self._catalog.children
 
     async def _read_rows(self, event: Rows, unknown: dict[str, list[Record]]) -> Sequence[Event]:
+        """Turn a row event of a followed table into changes, and note the cascades that it may have caused.
+
+        The table may also be a mere parent of a followed one. `unknown`: see `read_events`.
+        """
         catalog = self._catalog
         events = list[Event]()
         key = catalog.fold_name((event.table.database, event.table.table))
         name = catalog.followed.get(key)
-        definition = catalog.definitions.get(key) if name is None else await self._describe_logged(name)
+        if name is None:
+            definition = catalog.definitions.get(key)
+        else:
+            definition = await self._describe_logged(name)
+            if definition is None and key not in catalog.definitions:
+                events.append(Reload(name, "it was dropped or renamed"))
+            elif catalog.skips_event(name, self._reader.position.offset):
+                definition = None
+                if name in catalog.notes.reloads:
+                    events.append(CatalogChange())
+
         rows = None
-        if name is not None and definition is None and key not in catalog.definitions:
-            events = [Reload(name, "it was dropped or renamed")]
-        elif name is not None and catalog.skips_event(name, self._reader.position.offset):
-            definition = None
-            events = [CatalogChange()] * (name in catalog.notes.reloads)
         try:
             if definition is not None and definition.described is not None:
                 decoder, rows = await self._decode_rows(event, key, definition)
                 if name is not None:
                     lacking = unknown.setdefault(name, [])
-                    count = len(unknown[name])
-                    events += (
-                        changes := decoder.build_changes(rows, _format_time(self._reader.time or event.time), lacking)
-                    )
+                    count = len(lacking)
+                    changes = decoder.build_changes(rows, _format_time(self._reader.time or event.time), lacking)
+                    events += changes
                     self._note_partial_rows(name, changes, lacking, has_new=len(lacking) > count)
         except TableMismatch as error:
-            async with self.borrow_connection() as db:
-                await catalog.refresh_table(db, key)
-                if (known := catalog.definitions.get(key)) and known.layout:  # it may find more members of an ENUM now
-                    catalog.definitions[key] = known._replace(layout=await read_layout(db, *key))
-                if name is not None:
-                    await catalog.discard_events(db, name, str(error))
+            await self._recover_from_mismatch(key, name, str(error))
             events.append(CatalogChange())
-        if key in catalog.children and event.checks_foreign_keys and event.kind != "insert":
-            events += [CatalogChange()] * catalog.note_cascades(key, functools.partial(_may_cascade, event, rows))
+
+        is_acting_parent = key in catalog.children and event.checks_foreign_keys and event.kind != "insert"
+        if is_acting_parent and catalog.note_cascades(key, functools.partial(_may_cascade, event, rows)):
+            events.append(CatalogChange())
         return events
+
+    async def _recover_from_mismatch(self, key: TableName, name: str | None, reason: str) -> None:
+        """Read the definition of a table again whose rows did not fit. If it is followed as `name`, request a load."""
+        catalog = self._catalog
+        async with self.borrow_connection() as db:
+            await catalog.refresh_table(db, key)
+            known = catalog.definitions.get(key)
+            if known and known.layout:  # it may find more members of an ENUM now
+                catalog.definitions[key] = known._replace(layout=await read_layout(db, *key))
+            if name is not None:
+                await catalog.discard_events(db, name, reason)
 
     def _note_partial_rows(
         self, table: str, changes: Sequence[Change], unknown: list[Record], *, has_new: bool
     ) -> None:
-        """A row may have had another key by the time its insert was completed. So each new key is read as well."""
+        """Note a table with incomplete inserts, and add its records whose keys have changed to `unknown`.
+
+        A row may have had another key by the time its insert was completed. So each new key is read as well.
+        """
         partial = self._catalog.notes.partial
-        partial += [table] if has_new and table not in partial else []
+        if has_new and table not in partial:
+            partial.append(table)
         if table in partial:
             unknown += [record for _, _, record, _ in changes if isinstance(record, dict) and PREVIOUS_KEY in record]
 
@@ -326,7 +360,11 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             self._decoders[event.table] = definition, decoder
         decoder = self._decoders[event.table][1]
         rows = decoder.rows.decode_rows(event)
-        if (name := self._catalog.followed.get(key)) and (wide := decoder.find_outliers(rows)):
+
+        # A value may need a wider type, such as 2 in a boolean. A mirror or a load has the narrow one already.
+        name = self._catalog.followed.get(key)
+        wide = decoder.find_outliers(rows) if name else []
+        if name and wide:
             self._set_wide_columns(name, [*self._catalog.notes.wide.get(name, ()), *wide])
             if self._mirrors or self._position.tables.get(name, TableState()).load:
                 raise TableMismatch(f"its column {wide[0]} needs a wider type")
@@ -357,22 +395,24 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             rows = await self.fetch_rows(table, records)
         except (Permanent, KeyError):  # it was dropped or changed since
             rows = ()
-        if not rows or (definition := await self._describe_unchanged(table)) is None:
+        definition = await self._describe_unchanged(table) if rows else None
+        if definition is None:
             return self._request_loads({(self._database, table)}, "values that the log omits could not be read")
+
         generated = definition.generated
         for record, row in zip(records, rows, strict=True):
-            if row is not None:
-                record.pop(PREVIOUS_KEY, None)
-                omitted = record.pop(UNCHANGED, ())
-                record.update(
-                    {name: row.get(name) for name in omitted if record[CHANGE] == "insert" or name in generated}
-                )
-                if rest := [name for name in omitted if name not in record]:
-                    record[UNCHANGED] = rest
+            if row is None:
+                continue
+            record.pop(PREVIOUS_KEY, None)
+            omitted = record.pop(UNCHANGED, ())
+            # An update has left the omitted values as they were, except perhaps those of generated columns.
+            record.update({name: row.get(name) for name in omitted if record[CHANGE] == "insert" or name in generated})
+            if rest := [name for name in omitted if name not in record]:
+                record[UNCHANGED] = rest
         return ()
 
     async def _describe_unchanged(self, table: str) -> TableDefinition | None:
-        """Describe a table as it is in the log. Returns None if it has more than gained last columns since."""
+        """Describe a table as it is in the log. None: it has changed since, other than by new columns at its end."""
         key = self._catalog.fold_name((self._database, table))
         async with self.borrow_connection() as db:
             await self._catalog.refresh_table(db, key)
@@ -389,6 +429,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         definition = await self._describe_logged(name)
         assert definition is not None
         described = await self._describe_values(self._catalog.fold_name((self._database, name)), definition)
+
         converters = {column.name: column.to_json for column in described.columns.values()}
         alteration = Alteration(
             schema=described.schema,
@@ -406,18 +447,21 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         return Alter(name, alteration)
 
     async def _read_statement(self, step: Executed) -> Sequence[Event]:
-        (statement, query) = step
+        """Return the events for a TRUNCATE, for DDL, or for a statement that was logged instead of its rows."""
+        statement, query = step
         catalog = self._catalog
         offset = self._reader.position.offset
         if statement.kind == "truncate" and not (query.error_code or query.is_temporary):
             key = catalog.fold_name(statement.tables[0])
             name = catalog.followed.get(key)
             return [CatalogChange()] if name is None or catalog.skips_event(name, offset) else [Truncate(name)]
+
         async with self.borrow_connection() as db:
             if statement.kind != "unknown":
                 results = await catalog.apply_ddl(db, step, offset)
                 events = [own if isinstance(own, Reload) else await self._build_alter(own) for own in results]
                 return [CatalogChange(), *events]
+
             is_ours = self._server.fold_name(query.database) == self._server.fold_name(self._database)
             databases = {self._database, *(database for database, _ in catalog.children)}
             if is_ours or await mysql_server.may_reach(db, query, databases):
@@ -428,6 +472,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         return ()
 
     def _request_loads(self, tables: set[TableName] | None, reason: str) -> Sequence[Event]:
+        """Request loads for tables whose changes the log lacks, and for their children. None: all followed tables."""
         catalog = self._catalog
         events = list[Event]()
         for key in catalog.followed if tables is None else set(map(catalog.fold_name, tables)):
@@ -443,7 +488,8 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
     async def find_log_end(self) -> LogOffset:
         reached = self._reader.position.offset
         async with self.borrow_connection() as db:
-            if (end := await self._server.find_log_end(db)) < reached:
+            end = await self._server.find_log_end(db)
+            if end < reached:
                 raise self._explain_loss("its binary log has begun anew, as after RESET MASTER or a restore")
             if end.number > self._position.log.offset.number and end.number not in self._file_sizes:
                 self._file_sizes = await self._server.measure_files(db)
@@ -485,7 +531,8 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
 
     async def read_page(self, table: str, part: Any, context: CollectContext) -> TablePage:
         page = await super().read_page(table, part, context)
-        if self._stream is not None and (described := self._relations.get(table)) is not None:
+        described = self._relations.get(table)
+        if self._stream is not None and described is not None:
             columns = described.columns.values()
             self._set_wide_columns(
                 table, [column.name for column in columns if column.fallback and column.field == column.fallback[1]]
@@ -494,14 +541,19 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
 
     async def read_schema(self, table: str) -> Schema:
         await super().read_schema(table)  # it checks the names of the columns
-        if (logged := await self._describe_logged(table)) is None:
+        logged = await self._describe_logged(table)
+        if logged is None:
             return Schema()
         return (await self._describe_values(self._catalog.fold_name((self._database, table)), logged)).schema
 
     async def begin_snapshot(self, db: Mysql, table: str) -> None:
-        """MySQL does not tell the position of a snapshot. It lies between the ends of the log before and after."""
+        """Take a snapshot, and note its place in the log.
+
+        Only MariaDB tells that place. In MySQL it lies between the ends of the log before and after.
+        """
         if self._stream is None:  # a preview
             return
+
         for _ in range(SNAPSHOT_ATTEMPTS):
             await db.execute("COMMIT")
             before = await self._server.find_log_end(db)
@@ -509,16 +561,19 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             await db.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
             await db.execute("START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY")
             if self._server.is_mariadb:
-                before = await mysql_server.read_snapshot_offset(db)
-            if (after := before if self._server.is_mariadb else await self._server.find_log_end(db)) == before:
+                before = after = await mysql_server.read_snapshot_offset(db)
+            else:
+                after = await self._server.find_log_end(db)
+            if after == before:
                 break
         self._catalog.notes.skips[table] = before, after
 
 
 def _derive_server_id(owner: str) -> int:
-    """The server ends an earlier connection with the same id, such as that of a frozen node.
+    """Return the id with which a task reads the log; 0 for a random one.
 
-    The owner of a copy without a node has no time of creation, and may not be unique. It gets a random id.
+    The server ends an earlier connection with the same id, such as that of a frozen node. The owner of a copy without
+    a node has no time of creation, and may not be unique, so it gets a random id.
     """
     return zlib.crc32(owner.encode()) | 1 << 31 if " " in owner else 0
 
@@ -529,14 +584,19 @@ def _format_time(seconds: float) -> str:
 
 
 def _may_cascade(event: Rows, rows: Sequence[RowPair] | None, cascade: Cascade) -> bool:
-    """`rows`: those of the event; None if they are unknown."""
-    if event.kind == "delete" or rows is None:
-        return cascade.on_delete if event.kind == "delete" else cascade.on_update
+    """Check whether a change of a parent may have made a foreign key act. `rows`: None if they are unknown."""
+    if event.kind == "delete":
+        return cascade.on_delete
+    if rows is None:
+        return cascade.on_update
+
     names = {name.lower() for name in cascade.columns}
-    return any(
-        cascade.on_delete
-        if after is None
-        else cascade.on_update and any(name.lower() in names and after[name] != before.get(name) for name in after)
-        for before, after in rows
-        if before is not None
-    )
+    for before, after in rows:
+        if before is None:
+            continue
+        if after is None:  # the update of a system-versioned table can be a delete
+            if cascade.on_delete:
+                return True
+        elif cascade.on_update and any(name.lower() in names and after[name] != before.get(name) for name in after):
+            return True
+    return False

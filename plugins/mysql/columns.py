@@ -114,6 +114,7 @@ def parse_column(clause: Sequence[str], collation: str, server: ServerRules) -> 
             parsed = _take_attribute(tokens, parsed)
     except IndexError:
         raise UnknownSyntax from None
+
     column = parsed.column
     collation = server.resolve_collation(column.collation) if column.type_name in _WITH_CHARSET else ""
     if collation == "binary":  # it changes the type
@@ -146,26 +147,38 @@ def _take_expression(tokens: deque[str]) -> list[str]:
 
 
 def _take_type(tokens: deque[str]) -> str:
+    """Take a type with its arguments and its sign, and spell it as SHOW COLUMNS does. Raises UnknownSyntax."""
     name = tokens.popleft().lower()
     name = _SYNONYMS.get(name, name)
     _take_word(tokens, "PRECISION")
     arguments = list(split_lists(_take_group(tokens)[1:-1])) if tokens and tokens[0] == "(" else []
-    sign = " unsigned" * (_take_word(tokens, "UNSIGNED", "SIGNED") == "UNSIGNED")
+    sign = " unsigned" if _take_word(tokens, "UNSIGNED", "SIGNED") == "UNSIGNED" else ""
     listed = ",".join("".join(argument) for argument in arguments) or _DEFAULT_ARGUMENTS.get(name, "")
+
     if name in ("enum", "set"):
         if not all(len(member) == 1 and re.fullmatch(r"'([^'\\]|'')*(?<! )'", member[0]) for member in arguments):
             raise UnknownSyntax
         return f"{name}({listed})"
-    if name in _PLAIN_TYPES and (not listed or (name in _TIMES and listed == "0")):
+    return _format_type(name, listed, sign)
+
+
+def _format_type(name: str, listed: str, sign: str) -> str:
+    """Spell a type other than ENUM and SET. `listed`: its arguments. Raises UnknownSyntax."""
+    needs_no_arguments = not listed or (name in _TIMES and listed == "0")
+    if name in _PLAIN_TYPES and needs_no_arguments:
         return name + sign
-    listed += ",0" * (name == "decimal" and "," not in listed)
+
+    if name == "decimal" and "," not in listed:
+        listed += ",0"
     is_sized = name in (*_INTEGERS, *_TIMES, *_DEFAULT_ARGUMENTS, "varchar", "varbinary")
-    if listed and (is_sized or (name in ("float", "double") and "," in listed)):
+    is_float_with_scale = name in ("float", "double") and "," in listed
+    if listed and (is_sized or is_float_with_scale):
         return normalize_declaration(f"{name}({listed}){sign}")
     raise UnknownSyntax
 
 
 def _take_attribute(tokens: deque[str], parsed: ParsedColumn) -> ParsedColumn:
+    """Take one attribute of a column, and return the column with it. Raises UnknownSyntax."""
     changes: dict[str, Any] = {}
     match word := tokens.popleft().upper():
         case "NULL":
@@ -213,26 +226,35 @@ def find_fill_value(parsed: ParsedColumn) -> Any:
     """
     column = parsed.column
     tokens = list(parsed.default or ())
-    tokens = tokens[1:-1] if tokens[:1] == ["("] else tokens
-    if column.is_generated or column.is_counter or (column.is_json and tokens and tokens[0].upper() != "NULL"):
+    if tokens[:1] == ["("]:
+        tokens = tokens[1:-1]
+    has_json_default = column.is_json and tokens and tokens[0].upper() != "NULL"
+    if column.is_generated or column.is_counter or has_json_default:
         raise ValueError
+
     if list(map(str.upper, tokens)) == ["NULL"] or (not tokens and column.is_nullable):
         if column.type_name == "timestamp" and not (parsed.says_null or tokens):  # explicit_defaults_for_timestamp
             raise ValueError
         return None
+
+    # Without a default, a NOT NULL column gets zero, its first member, or the empty text.
     if column.type_name in (*_INTEGERS, "decimal", "double"):
         return _convert_number("".join(tokens) or "0", column)
     if not tokens and column.type_name == "enum":
         tokens = _list_members(column)[:1]
-    if not (match := re.fullmatch(r"(?:_utf8mb4 )?'((?:[^'\\\ufffd]|'')*)'", " ".join(tokens) or "''")):
+    match = re.fullmatch(r"(?:_utf8mb4 )?'((?:[^'\\\ufffd]|'')*)'", " ".join(tokens) or "''")
+    if not match:
         raise ValueError
     return _convert_text(match[1].replace("''", "'"), column)
 
 
 def _convert_number(literal: str, column: FormColumn) -> Any:
+    """Return the value that a column stores for a literal. Raises ValueError if the server may change it."""
     literal = {"TRUE": "1", "FALSE": "0", "B'1'": "1", "B'0'": "0"}.get(literal.upper(), literal)
-    if not (match := re.fullmatch(r"('?)(-?\d+(?:\.\d+)?)\1", literal)) or re.fullmatch(r"-[0.]+", match[2]):
+    match = re.fullmatch(r"('?)(-?\d+(?:\.\d+)?)\1", literal)
+    if not match or re.fullmatch(r"-[0.]+", match[2]):  # no plain number, or a negative zero
         raise ValueError
+
     if column.declaration == "double":
         return float(match[2])
     if column.type_name == "decimal":
@@ -245,9 +267,11 @@ def _convert_number(literal: str, column: FormColumn) -> Any:
 
 
 def _convert_text(text: str, column: FormColumn) -> str:
+    """Return a text if a column is certain to store it as it is. Otherwise raise ValueError."""
     name = column.type_name
     patterns = {"date": r"[1-9]\d{3}-(?!00)\d\d-(?!00)\d\d", "char": r"(.*\S)?"}
     patterns["datetime"] = patterns["date"] + r" \d\d:\d\d:\d\d"
+
     is_stored = name in _TEXTS and not text.endswith(" ") and not column.is_json
     is_stored = is_stored or (name in patterns and re.fullmatch(patterns[name], text) is not None)
     is_stored = is_stored or (name == "enum" and f"'{text}'" in _list_members(column))
@@ -267,18 +291,19 @@ def _list_numbers(column: FormColumn) -> list[int]:
 def is_widening(old: FormColumn, new: FormColumn) -> bool:
     """Check whether the type of `new` holds each value of `old`, and whether a SELECT then gives the same value."""
     names = (old.type_name, new.type_name)
-    is_unsigned = ["unsigned" in column.declaration for column in (old, new)]
+    keeps_sign = "unsigned" in old.declaration or "unsigned" not in new.declaration
     if (old.charset, old.storage[2:]) != (new.charset, new.storage[2:]) or old.is_generated:
         return False
     if old.declaration == new.declaration:
         return True
+
     if set(names) <= set(_INTEGERS):
         steps = _INTEGERS.index(names[1]) - _INTEGERS.index(names[0])
         is_plain = not re.search(r"tinyint\(1\)|zerofill", old.declaration + new.declaration)
-        return is_plain and steps > 0 and is_unsigned[0] >= is_unsigned[1]
+        return is_plain and steps > 0 and keeps_sign
     if names == ("decimal", "decimal"):
         (old_digits, old_scale), (digits, scale) = _list_numbers(old), _list_numbers(new)
-        is_plain = "zerofill" not in old.declaration and is_unsigned[0] >= is_unsigned[1]
+        is_plain = "zerofill" not in old.declaration and keeps_sign
         return is_plain and scale == old_scale and digits >= old_digits
     if names in (("enum", "enum"), ("set", "set")):
         return "?" not in old.declaration and new.declaration.startswith(old.declaration[:-1] + ",")
@@ -286,7 +311,10 @@ def is_widening(old: FormColumn, new: FormColumn) -> bool:
 
 
 def _is_longer(old: FormColumn, new: FormColumn, family: Sequence[str]) -> bool:
-    """`family`: a type with a length, and then those of up to 1, 2, 3 and 4 bytes for the length."""
+    """Check that `new` holds at least as much as `old`.
+
+    `family`: a type with a length, and then those of up to 1, 2, 3 and 4 bytes for the length.
+    """
     old_rank = family.index(old.type_name)
     rank = family.index(new.type_name)
     if old_rank:

@@ -16,7 +16,8 @@ async def read_definitions(db: Database, schema: str | None, table: str | None, 
 
     async def select_rows(columns: str, view: str, schema_column: str, table_column: str, rest: str) -> list[Row]:
         where = f"{schema_column} = coalesce({PLACEHOLDER}, DATABASE())"
-        where += f" AND {table_column} = {PLACEHOLDER}" if table else ""
+        if table:
+            where += f" AND {table_column} = {PLACEHOLDER}"
         statement = f"SELECT {columns} FROM information_schema.{view} WHERE {where} {rest}"  # noqa: S608 -- constants
         rows = await db.fetch_rows(statement, schema, *filter(None, [table]))
         return [list(map(_decode_text, row)) for row in rows]
@@ -25,11 +26,14 @@ async def read_definitions(db: Database, schema: str | None, table: str | None, 
     rows = list[Row]()
     for name, column, declaration, kind in await select_rows(*_COLUMNS):
         rows.append(("column", name, column, "json" if (name, column) in documents else declaration))
-        rows += [(kind, name, column, "")] if kind else []
+        if kind:  # it has a default or a generation expression
+            rows.append((kind, name, column, ""))
     for name, constraint in await select_rows(*_CHECKS):
-        rows += [] if (name, constraint) in documents else [("check constraint", name, "", "")]
+        if (name, constraint) not in documents:
+            rows.append(("check constraint", name, "", ""))
     for query in _OTHER_OBJECTS:
         rows += await select_rows(*query)
+
     definitions = build_definitions(rows, types.SYSTEM, types.from_native_type)
     definitions.unlisted = await _find_hidden_kinds(db, schema, list(definitions.columns), is_mariadb=is_mariadb)
     return definitions
@@ -55,6 +59,7 @@ async def read_privileges(db: Database, schema: str | None, *, is_mariadb: bool)
 async def _find_hidden_kinds(
     db: Database, schema: str | None, tables: Iterable[str], *, is_mariadb: bool
 ) -> dict[str, str]:
+    """Map the kinds of objects that the user may not see all of to the privilege that would show them."""
     privileges = await read_privileges(db, schema, is_mariadb=is_mariadb)
     everywhere = privileges.get("*", set())
     hidden = {}

@@ -321,30 +321,18 @@ class Mysql(ServerDatabase):
         self.writer = MysqlWriter(self)
 
     async def connect(self) -> Self:
-        from asyncmy.converters import conversions
-
-        url = self._settings.url
-        timeout = self._settings.timeout
-        arguments = {
-            "host": self._settings.address or url.host,
-            "port": url.port,
-            "unix_socket": url.socket or None,
-            "user": url.user,
-            "password": (await self._settings.fetch_password()).encode(),  # the driver would encode it as Latin-1
-            "db": url.database or None,
-            "conv": {key: value for key, value in conversions.items() if key not in _AS_TEXT},
-            "autocommit": True,
-            "binary_prefix": True,
-            "connect_timeout": self._connect_timeout,
-        }
+        arguments = await self._build_driver_arguments()
         async with self.guard_call(self._connect_timeout):
             self.connection = await _open_connection(arguments, self._settings)
         self._transport = self.connection._transport  # noqa: SLF001 -- the driver has no options for keepalive
         detect_dead_peer(self._transport)
+
         self.is_mariadb = "MariaDB" in self.connection.server_version
         self.is_mysql_5 = self.connection.server_version.startswith("5.")
         exact = "utf8mb4_nopad_bin" if self.is_mariadb else "utf8mb4_bin"
         self.types = {**_TYPES, "name": f"VARCHAR(190) CHARACTER SET utf8mb4 COLLATE {exact}"}
+
+        timeout = self._settings.timeout
         limit = f"max_statement_time = {timeout}" if self.is_mariadb else f"max_execution_time = {timeout * 1000:.0f}"
         wait = max(1, int(self._lock_wait))
         waits = f"innodb_lock_wait_timeout = {wait}, lock_wait_timeout = {wait}, net_read_timeout = {STALL_TIMEOUT}"
@@ -352,6 +340,24 @@ class Mysql(ServerDatabase):
         await self.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
         [[self.max_packet]] = await self.fetch_rows("SELECT @@max_allowed_packet")
         return self
+
+    async def _build_driver_arguments(self) -> dict[str, Any]:
+        from asyncmy.converters import conversions
+
+        url = self._settings.url
+        converters = {key: value for key, value in conversions.items() if key not in _AS_TEXT}
+        return {
+            "host": self._settings.address or url.host,
+            "port": url.port,
+            "unix_socket": url.socket or None,
+            "user": url.user,
+            "password": (await self._settings.fetch_password()).encode(),  # the driver would encode it as Latin-1
+            "db": url.database or None,
+            "conv": converters,
+            "autocommit": True,
+            "binary_prefix": True,
+            "connect_timeout": self._connect_timeout,
+        }
 
     @property
     def is_usable(self) -> bool:
@@ -410,16 +416,18 @@ class Mysql(ServerDatabase):
             cursor = self.connection.cursor(SSCursor)
             await cursor.execute(self._interpolate_values(statement, values))
             while fetched := await cursor.fetchmany(FETCH_ROWS):
-                if (size := size + add_rows(fetched)) > max_bytes:
+                size += add_rows(fetched)
+                if size > max_bytes:
                     break
             else:
                 await cursor.close()
                 return False
-        if not self._has_snapshot:
+
+        if self._has_snapshot:
+            await self._discard_result(cursor)
+        else:
             self._abort_connection()  # otherwise the driver reads on to the end of the result
             await self.connect()
-        else:
-            await self._discard_result(cursor)
         return True
 
     async def _discard_result(self, cursor: Any) -> None:
@@ -428,6 +436,7 @@ class Mysql(ServerDatabase):
 
         with contextlib.suppress(CollectError):  # then it only takes longer
             await self._kill_query()
+
         async with self.guard_call():
             try:
                 while await cursor.fetchmany(FETCH_ROWS):
@@ -560,8 +569,10 @@ class Mysql(ServerDatabase):
                 "a row with another key has the same value in a unique index, as the table's collation compares it",
                 code="refused",
             )
+
         if number in _READ_ONLY_ERRORS or (number == _PREVENTED_BY_OPTION and "read-only" in str(error)):
             return self._handle_read_only(str(error.args[-1]))
+
         is_from_server = any(number in numbers for numbers in SERVER_ERRORS)
         default = (Permanent, "query", "") if is_from_server else (Retryable, "unreachable", "")
         return self._build_error(strip_query_wrapper(str(error.args[-1])), *_ERRORS.get(number, default))
@@ -579,7 +590,7 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
         return f"table {name!r} has the engine {engine}, which has no transactions; run `{remedy}`"
 
     async def identify_server(self) -> Sequence[str]:
-        """MariaDB has no lasting id."""
+        """Use the UUID of MySQL as the id of the server. MariaDB has no lasting id."""
         [[database, instance]] = await self._db.fetch_rows("SELECT coalesce(DATABASE(), ''), RIGHT(UUID(), 17)")
         ids = await self._db.fetch_rows("SHOW VARIABLES LIKE 'server_uuid'")
         return f"{ids[0][1]} {database}" if ids else "", database, instance
@@ -619,6 +630,7 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
             if _get_error_number(error.__cause__) == NO_TABLE:
                 return None
             raise
+
         shown = await self._db.fetch_rows(f"SHOW FULL COLUMNS FROM {source}")
         indexes = await self._db.fetch_rows(f"SHOW INDEX FROM {source}")
         documents = await self._list_json_columns(schema, [name])
@@ -626,8 +638,9 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
 
     async def describe_tables(self, schema: str | None, names: Sequence[str]) -> Mapping[str, TableSchema]:
         tables = dict[str, TableSchema]()
-        for group in split_tables(names) if len(names) > 1 else ():
-            tables |= await self._describe_keyed_tables(schema, group)
+        if len(names) > 1:
+            for group in split_tables(names):
+                tables |= await self._describe_keyed_tables(schema, group)
         return {**tables, **await super().describe_tables(schema, [name for name in names if name not in tables])}
 
     async def _describe_keyed_tables(self, schema: str | None, names: Sequence[str]) -> dict[str, TableSchema]:
@@ -636,10 +649,12 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
         keyed = [name for name in names if "PRIMARY" in _parse_indexes(indexes[name])[0]]
         if not keyed:
             return {}
+
         sources = [self._db.quote_table(schema, name) for name in keyed]
         selected = ", ".join(f"t{number}.*, 1 AS {END_OF_TABLE}" for number in range(len(keyed)))
         joined = ", ".join(f"{source} AS t{number}" for number, source in enumerate(sources))
         described = split_columns(await self._describe_result(selected, joined))
+
         shown = group_rows(await self._select_for_tables(_COLUMNS, schema, keyed))
         documents = group_rows(await self._list_json_columns(schema, keyed))
         return {
@@ -668,23 +683,21 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
     async def _build_table_schema(
         self, source: str, described: Sequence[Column], shown: Sequence[Row], index_rows: Sequence[Row], json: list[str]
     ) -> TableSchema:
-        """`shown`, `index_rows`: as from SHOW FULL COLUMNS and SHOW INDEX. `json`: see `_list_json_columns`."""
+        """Add the details of the catalogue to the `described` columns of a table.
+
+        `shown`, `index_rows`: as from SHOW FULL COLUMNS and SHOW INDEX. `json`: see `_list_json_columns`.
+        """
         columns = {column.name: column for column in described}
         if invisible_key := await self._list_invisible_key(shown, columns):
             listed = self._db.quote_columns([row[0] for row in shown if row[0] in columns or row[0] in invisible_key])
             columns = {column.name: column for column in await self._describe_result(listed, source)}
+
         for column, declared, collation, _, _, default, *_ in shown:
             if column in columns:
-                members = declared.count("','") + 1 if columns[column].key_type == "enum" else 0
-                declaration = f"{declared} COLLATE {collation}" if collation else declared
-                columns[column] = _declare_column(columns[column], declaration, members=members)
-                if not columns[column].nullable and declared.startswith(TIME_KINDS) and "0000-00" in (default or ""):
-                    # other systems store a zero date as null
-                    nullable = msgspec.structs.replace(columns[column].field, nullable=True)
-                    fallback = (f"CAST({columns[column].quoted} AS CHAR) LIKE '0000-00%'", nullable)
-                    columns[column] = msgspec.structs.replace(columns[column], fallback=fallback)
+                columns[column] = _add_catalog_details(columns[column], declared, collation, default)
         for column in columns.keys() & json:
             columns[column] = _declare_column(columns[column], "json", kind="json", to_json=from_json)
+
         indexes, prefix_indexes = _parse_indexes(index_rows)
         primary = indexes.pop("PRIMARY", None)
         return TableSchema(
@@ -782,12 +795,13 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
         code = field.type_code
         quoted = self._db.quote_name(field.name)
         if code in (FieldType.DECIMAL, FieldType.NEWDECIMAL):
-            signs = (field.scale > 0) + (not field.flags & FieldFlag.UNSIGNED)
+            signs = (field.scale > 0) + (not field.flags & FieldFlag.UNSIGNED)  # `length` counts the point and the sign
             kind, convert = describe_decimal(field.length - signs, field.scale)
         elif code in _KINDS:
             kind, convert = _KINDS[code]
         else:
             kind, convert = ("binary", to_base64) if field.charsetnr == BINARY_CHARSET else ("text", None)
+
         return Column(
             name=field.name,
             quoted=quoted,
@@ -808,10 +822,10 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
         digits, scale, *_ = (*map(int, re.findall(r"\d+", declared)), 0, 0)
         flags = FieldFlag.UNSIGNED | {"enum": FieldFlag.ENUM, "set": FieldFlag.SET}.get(type_name, 0)
         is_text = collation not in ("", "binary") or type_name in ("uuid", "inet4", "inet6")
+
         field = _ResultField(name, code, digits + (scale > 0), scale, flags, 0 if is_text else BINARY_CHARSET)
-        column = _declare_column(
-            self._describe_column(field), f"{declared} COLLATE {collation}" if collation else declared
-        )
+        declaration = f"{declared} COLLATE {collation}" if collation else declared
+        column = _declare_column(self._describe_column(field), declaration)
         return _declare_column(column, "json", kind="json", to_json=from_json) if is_json else column
 
     async def _list_json_columns(self, schema: str | None, names: Sequence[str]) -> Sequence[Row]:
@@ -848,6 +862,7 @@ class MysqlReader(DigestingReader[Mysql]):
         elif column.kind == "json":
             text = f"CAST({column.quoted} AS CHAR)"
             changes |= {"expression": text, "select": text, "decode": None}
+
         if column.is_large or (column.kind in ("text", "binary") and (column.max_length or 0) > MAX_KEY_LENGTH):
             changes["max_length"] = MAX_KEY_LENGTH
         return msgspec.structs.replace(key, **changes)
@@ -858,7 +873,8 @@ class MysqlReader(DigestingReader[Mysql]):
         kind = {"integer": own, "number": "float64", "binary": "binary"}.get(column.kind, "text")
         if column.key_type == "bit":
             kind = "binary"
-            convert = any if own == "boolean" else convert
+            if own == "boolean":
+                convert = any
         elif own == "boolean":
             kind = "int8"
             convert = _convert_flag
@@ -866,6 +882,7 @@ class MysqlReader(DigestingReader[Mysql]):
             convert = JsonText
         elif own == "decimal" and convert is None and "zerofill" in column.declaration:
             convert = _strip_zerofill
+
         return msgspec.structs.replace(
             column,
             to_json=convert,
@@ -890,7 +907,7 @@ class MysqlReader(DigestingReader[Mysql]):
         return RowPage(packer.join_rows(), truncated)
 
     async def explain_missing_snapshot(self, table: TableName | None) -> str:
-        """The tables behind a view or a query are not known, so all tables of the database count."""
+        """Check the engine of a table. For a view or a query, whose tables are not known, check those of all."""
         schema, name = table or (None, "")
         engines = await self._db.fetch_rows(_TABLES.format(columns="table_name, engine") + _NAMED, schema, name)
         if not engines or engines[0][1] is None:
@@ -926,7 +943,10 @@ class MysqlReader(DigestingReader[Mysql]):
         return self._db.is_mariadb
 
     async def is_lock_awaited(self, sources: Sequence[str]) -> bool:
-        """A new reader has to queue behind such a session. Unlike the process list, this needs no privilege."""
+        """Try to read without waiting: a new reader has to queue behind a session that waits for an exclusive lock.
+
+        Unlike the process list, this needs no privilege.
+        """
         reads = " UNION ALL ".join(f"(SELECT 1 FROM {source} LIMIT 0)" for source in sources)
         try:
             async with self._db.transaction(read_only=True):
@@ -936,17 +956,22 @@ class MysqlReader(DigestingReader[Mysql]):
         return False
 
     async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:
-        """Only MyISAM has a reliable time of the last change. It is in seconds, so a recent one proves nothing."""
+        """Read when MyISAM tables were last changed; no other engine has a reliable time.
+
+        It is in seconds, so a recent one proves nothing.
+        """
         if not (self._db.is_mariadb or self._db.is_mysql_5):
             try:
                 await self._db.execute("SET information_schema_stats_expiry = 0")
             except Permanent:  # not every compatible server has it
                 return {}
+
         settled = " AND engine = 'MyISAM' AND update_time < now() - INTERVAL 1 SECOND"
         statement = _TABLES.format(columns="table_name, concat(update_time)") + settled
-        rows = await (
-            self._db.fetch_rows(statement + _NAMED, schema, name) if name else self._db.fetch_rows(statement, schema)
-        )
+        if name:
+            rows = await self._db.fetch_rows(statement + _NAMED, schema, name)
+        else:
+            rows = await self._db.fetch_rows(statement, schema)
         return dict(map(tuple, rows))
 
     def _select_digest(self, columns: Sequence[Column]) -> str:
@@ -963,10 +988,10 @@ class MysqlEditor(DatabaseEditor[Mysql]):
     def choose_column(self, field: Field, key: Sequence[Field] = (), *, compact: bool = False) -> Field:
         column = mysql_types.choose_column(field)
         if any(part.name == field.name for part in key) and column.native:
+            # The columns of variable size share what the others leave of an index.
             sized = sum(mysql_types.choose_column(part).type.kind in ("text", "binary", "json", "null") for part in key)
-            max_bytes = (mysql_types.MAX_KEY_BYTES - mysql_types.MAX_FIXED_KEY_BYTES * (len(key) - sized)) // (
-                sized or 1
-            )
+            free_bytes = mysql_types.MAX_KEY_BYTES - mysql_types.MAX_FIXED_KEY_BYTES * (len(key) - sized)
+            max_bytes = free_bytes // (sized or 1)
             return mysql_types.fit_into_key(column, max_bytes, self._get_exact_collation())
         if compact and column.native and column.native[1].startswith(("varchar", "char", "varbinary")):
             return mysql_types.choose_column(Field(field.name, Type(column.type.kind), field.nullable))
@@ -988,7 +1013,7 @@ class MysqlEditor(DatabaseEditor[Mysql]):
         return None if declaration in _MARIADB_TYPES and not self._db.is_mariadb else declaration
 
     def is_declared_as(self, column: Column, field: Field) -> bool:
-        """The catalogue adds the collation of the table. That of MariaDB also adds the display width of an integer."""
+        """Ignore what the catalogue adds: the collation of the table, and in MariaDB an integer's display width."""
         stored = column.declaration
         wanted = field.native[1] if field.native else ""
         if " COLLATE " not in wanted:
@@ -1003,18 +1028,17 @@ class MysqlEditor(DatabaseEditor[Mysql]):
 
     async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
         actions = [f"MODIFY {self.format_column(column)}" for column in change.columns]
-        if change.key is not None:
-            actions = ["DROP PRIMARY KEY"] * bool(table.key) + actions
-            actions += [f"ADD PRIMARY KEY ({self._db.quote_columns(change.key)})"] if change.key else []
+        if change.key is not None and table.key:
+            actions.insert(0, "DROP PRIMARY KEY")
+        if change.key:
+            actions.append(f"ADD PRIMARY KEY ({self._db.quote_columns(change.key)})")
         await self._db.execute(f"ALTER TABLE {self._db.quote_table(schema, name)} {', '.join(actions)}")
 
     @contextlib.asynccontextmanager
     async def lock_definition(self, table: str) -> AsyncIterator[None]:
         """Take a named lock, because ALTER TABLE ends a transaction. That only keeps the connection out of the pool."""
-        name = (
-            "collect_"
-            + hashlib.blake2b(f"{self._db.settings.url.database} {table}".encode(), digest_size=16).hexdigest()
-        )
+        digest = hashlib.blake2b(f"{self._db.settings.url.database} {table}".encode(), digest_size=16).hexdigest()
+        name = f"collect_{digest}"
         async with self._db.transaction():
             [[locked]] = await self._db.fetch_rows(f"SELECT GET_LOCK({PLACEHOLDER}, {self._db.lock_wait})", name)
             if not locked:
@@ -1090,21 +1114,24 @@ class MysqlWriter(DatabaseWriter[Mysql]):
         """Insert rows with statements that fit into max_allowed_packet. The server disconnects after a larger one."""
         count = len(columns[0])
         upper_bound = 2 * len(to_json([prefix, columns, suffix])) + 16 * count * len(columns)  # escapes and prefixes
-        if upper_bound > self._db.max_packet and count > 1:
+        may_be_too_large = upper_bound > self._db.max_packet
+        if may_be_too_large and count > 1:
             await self._insert_in_packets(prefix, [column[: count // 2] for column in columns], suffix)
             await self._insert_in_packets(prefix, [column[count // 2 :] for column in columns], suffix)
-        elif upper_bound > self._db.max_packet or not (
-            self._db.is_mariadb and await self._try_bulk_insert(prefix, columns, suffix)
-        ):
-            rows = (f"({', '.join(map(self._db.connection.escape, row))})" for row in zip(*columns, strict=True))
-            statement = f"{prefix} {', '.join(rows)} {suffix}"
-            if (size := len(statement.encode("utf-8", "surrogateescape")) + PACKET_HEADER) > self._db.max_packet:
-                raise Permanent(
-                    f"{self._db.label}: the row needs {size:,} bytes, but max_allowed_packet is "
-                    f"{self._db.max_packet:,}; raise that setting on the server",
-                    code="refused",
-                )
-            await self._db.execute(statement)
+            return
+        if not may_be_too_large and self._db.is_mariadb and await self._try_bulk_insert(prefix, columns, suffix):
+            return
+
+        rows = (f"({', '.join(map(self._db.connection.escape, row))})" for row in zip(*columns, strict=True))
+        statement = f"{prefix} {', '.join(rows)} {suffix}"
+        size = len(statement.encode("utf-8", "surrogateescape")) + PACKET_HEADER
+        if size > self._db.max_packet:
+            raise Permanent(
+                f"{self._db.label}: the row needs {size:,} bytes, but max_allowed_packet is "
+                f"{self._db.max_packet:,}; raise that setting on the server",
+                code="refused",
+            )
+        await self._db.execute(statement)
 
     async def _try_bulk_insert(self, prefix: str, columns: Sequence[Sequence[Any]], suffix: str) -> bool:
         """Use MariaDB's binary bulk protocol, which is three times as fast. Returns False if the rows do not fit it."""
@@ -1129,11 +1156,16 @@ class MysqlWriter(DatabaseWriter[Mysql]):
             return [base64.b64decode(value, validate=True) if isinstance(value, str) else value for value in values]
         if column.key_type == "bit":
             return [None if value is None else int(value).to_bytes(8) for value in values]
-        if int in classes and classes <= _INTEGER_TYPES and max(filter(None, values), default=0) > MAX_INT64:
+
+        if _has_large_integers(values, classes):
             return [None if value is None else str(value) for value in values]  # the driver would make it negative
         if Decimal in classes:
             return [format(value, "f") if isinstance(value, Decimal) else value for value in values]
-        values = serialize_values(column, values, classes)
+
+        return self._respell_values(column, serialize_values(column, values, classes))
+
+    def _respell_values(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
+        """Spell the texts of JSON documents and of times as the server takes them."""
         if column.kind == "json" and not self._db.is_mariadb:
             return [text and respell_numbers(text) for text in values]
         return [value and _format_utc_time(value) for value in values] if column.kind in TIME_KINDS else values
@@ -1148,16 +1180,15 @@ class MysqlWriter(DatabaseWriter[Mysql]):
     def _match_value(self, column: Column, value: Any) -> SqlCondition:
         """Compare texts exactly, because a collation takes different ones for equal, and the rest as it is stored."""
         if value is not None and column.kind in ("text", "json"):
-            stored = (
-                f"CAST({PLACEHOLDER} AS JSON)" if column.kind == "json" and not self._db.is_mariadb else PLACEHOLDER
-            )
+            is_binary_json = column.kind == "json" and not self._db.is_mariadb
+            stored = f"CAST({PLACEHOLDER} AS JSON)" if is_binary_json else PLACEHOLDER
             trims = "rtrim({})" if column.declaration.startswith("char") else "{}"
             left, right = (self._db.exact_text.format(trims.format(side)) for side in (column.quoted, stored))
             return SqlCondition(f"{left} = {right}", (value,))
         return super()._match_value(column, value)
 
     def is_verbatim(self, column: Field, field: Field | None) -> bool:
-        """A boolean of MySQL is a `tinyint(1)`, which also holds other small numbers."""
+        """Pass numbers on to a boolean column. It is a `tinyint(1)`, which also holds other small numbers."""
         is_flag = column.native == (mysql_types.SYSTEM, "tinyint(1)")
         return is_flag and field is not None and (field.native == column.native or field.type.kind in INTEGER_RANGES)
 
@@ -1181,7 +1212,8 @@ async def _open_connection(arguments: dict[str, Any], settings: ConnectionSettin
     tunnel = settings.route.tunnel
     tls = settings.tls
     server = (settings.url.host, settings.url.port, tunnel)
-    if tls != "off" and (tls != "auto" or server not in _without_tls):
+    lacks_tls = tls == "auto" and server in _without_tls
+    if tls != "off" and not lacks_tls:
         try:
             return await connect(create_tls_context(settings))
         except asyncmy.errors.OperationalError as error:
@@ -1189,6 +1221,11 @@ async def _open_connection(arguments: dict[str, Any], settings: ConnectionSettin
                 raise
             _without_tls.add(server)
     return await connect(None)
+
+
+def _has_large_integers(values: Sequence[Any], classes: set[type]) -> bool:
+    """Check whether all values are integers, and one needs an unsigned type. `classes`: those of the values."""
+    return int in classes and classes <= _INTEGER_TYPES and max(filter(None, values), default=0) > MAX_INT64
 
 
 def _convert_flag(number: int) -> bool | int:
@@ -1215,7 +1252,22 @@ class _ResultField(NamedTuple):
     charsetnr: int
 
 
+def _add_catalog_details(column: Column, declared: str, collation: str | None, default: Any) -> Column:
+    """Give a column the type, the collation and the default that SHOW FULL COLUMNS has for it."""
+    members = declared.count("','") + 1 if column.key_type == "enum" else 0
+    declaration = f"{declared} COLLATE {collation}" if collation else declared
+    column = _declare_column(column, declaration, members=members)
+
+    if not column.nullable and declared.startswith(TIME_KINDS) and "0000-00" in (default or ""):
+        # Other systems store a zero date as null.
+        nullable = msgspec.structs.replace(column.field, nullable=True)
+        fallback = (f"CAST({column.quoted} AS CHAR) LIKE '0000-00%'", nullable)
+        return msgspec.structs.replace(column, fallback=fallback)
+    return column
+
+
 def _declare_column(column: Column, declaration: str, **changes: Any) -> Column:
+    """Give a column the type of a declaration, and a `Column.fallback` if that type is used in two ways."""
     value_type = mysql_types.from_native_type(declaration)
     native = (mysql_types.SYSTEM, declaration)
     if column.kind == "binary":
@@ -1223,6 +1275,7 @@ def _declare_column(column: Column, declaration: str, **changes: Any) -> Column:
         if column.key_type in ("enum", "set"):  # the catalogue cannot show all members that are bytes
             native = mysql_types.SYSTEM, "blob"
     column = msgspec.structs.replace(column, value_type=value_type, native=native, fallback=None, **changes)
+
     if declaration == "tinyint(1)":
         number = msgspec.structs.replace(column.field, type=Type("int8"), native=(mysql_types.SYSTEM, "tinyint"))
         return msgspec.structs.replace(column, fallback=(f"{column.quoted} NOT IN (0, 1)", number))
@@ -1248,8 +1301,10 @@ def _build_declaration(field: Any) -> str:
     if code == FieldType.TINY and field.length == 1 and not unsigned:
         return "tinyint(1)"
     if code in _TYPE_NAMES:
-        return _TYPE_NAMES[code] + " unsigned" * (unsigned and code in _BITS)
-    if 0 < (length := _get_max_length(field) or 0) <= 255:  # many longer ones would not fit into a row
+        return f"{_TYPE_NAMES[code]} unsigned" if unsigned and code in _BITS else _TYPE_NAMES[code]
+
+    length = _get_max_length(field) or 0
+    if 0 < length <= 255:  # many longer ones would not fit into a row
         return f"{'varbinary' if binary else 'varchar'}({length})"
     return "longblob" if binary else "longtext"
 
@@ -1264,6 +1319,8 @@ def _get_max_length(field: Any) -> int | None:
 
 
 def _decode_definition(value: Any) -> Any:
+    """Decode a value of SHOW CREATE. A default that is not UTF-8 becomes a hexadecimal literal."""
+
     def spell_bytes(match: re.Match[bytes]) -> bytes:
         literal = match[1] or b""
         if literal.decode(errors="ignore").encode() == literal:
@@ -1324,12 +1381,18 @@ def _parse_indexes(rows: Sequence[Row]) -> tuple[dict[str, TableIndex], dict[str
     whole = dict[str, TableIndex]()
     prefixed = dict[str, TableIndex]()
     for name, parts in parts_by_index.items():
-        (prefixed if any(part[7] for part in parts) else whole)[name] = TableIndex(
+        descending = tuple(part[4] for part in parts if part[5] == "D")
+        index = TableIndex(
             tuple(part[4] for part in parts),
             unique=not parts[0][1],
             not_null=not any(part[9] == "YES" for part in parts),
-            descending=tuple(part[4] for part in parts if part[5] == "D"),
+            descending=descending,
         )
+        has_prefix = any(part[7] for part in parts)
+        if has_prefix:
+            prefixed[name] = index
+        else:
+            whole[name] = index
     return whole, prefixed
 
 

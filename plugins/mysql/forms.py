@@ -93,6 +93,8 @@ def apply_clauses(form: TableForm, clauses: Sequence[Sequence[str]], server: Ser
 
 
 class _FormEditor:
+    """Applies the clauses of one ALTER TABLE to a form, and notes what they do to the values."""
+
     def __init__(self, form: TableForm, server: ServerRules, sql_mode: int) -> None:
         self._form = form
         self._server = server
@@ -138,7 +140,7 @@ class _FormEditor:
                 self._collation = unquote_name(tokens[words.count(" ", 0, match.end())]).strip("'")
 
     def _convert_texts(self) -> None:
-        """The server may also choose longer types for text, which are read in the same way."""
+        """Apply CONVERT TO. The server may also choose longer types for text, which are read in the same way."""
         collation = self._server.resolve_collation(self._collation)
         if (collation not in self._server.collations.values() and "_" not in collation) or collation == "binary":
             raise UnknownSyntax
@@ -147,22 +149,26 @@ class _FormEditor:
         self._need_load("its text was converted to another character set")
 
     def apply_column_clause(self, verb: str, tokens: Sequence[str], *, optional: bool) -> None:
-        """`tokens`: those after the verb. `optional`: it has IF EXISTS or IF NOT EXISTS."""
+        """Apply a clause on a column. `tokens`: those after the verb. `optional`: it has IF EXISTS or IF NOT EXISTS."""
         if verb == "ADD":
-            for definition in split_lists(tokens[1:-1]) if tokens[0] == "(" else [tokens]:
+            definitions = split_lists(tokens[1:-1]) if tokens[0] == "(" else [tokens]
+            for definition in definitions:
                 self._add_column(definition, optional=optional)
             return
+
         name = unquote_name(tokens[0]).lower()
         if name not in self._kept:
-            if not optional or name in self._old or any(new.column.name.lower() == name for new in self._placed):
+            is_in_other_clause = name in self._old or any(new.column.name.lower() == name for new in self._placed)
+            if not optional or is_in_other_clause:
                 raise UnknownSyntax
         elif verb == "DROP":
             self._drop_column(self._kept.pop(name))
         elif verb == "RENAME":
             renamed = replace(self._kept[name], name=unquote_name(tokens[-1]))
             self._change_column(name, ParsedColumn(renamed, says_null=True))
-        elif verb != "ALTER":
-            self._change_column(name, parse_column(tokens[verb == "CHANGE" :], self._collation, self._server))
+        elif verb in ("CHANGE", "MODIFY"):
+            definition = tokens[1:] if verb == "CHANGE" else tokens  # CHANGE names the old column first
+            self._change_column(name, parse_column(definition, self._collation, self._server))
         elif not re.match(r"(SET|DROP) DEFAULT\b", join_words(tokens[1:])):
             raise UnknownSyntax
 
@@ -172,7 +178,9 @@ class _FormEditor:
         parsed = parse_column(tokens, self._collation, self._server)
         name = parsed.column.name
         self._placed.append(parsed)
-        self._key = [name] if parsed.is_primary else self._key
+        if parsed.is_primary:
+            self._key = [name]
+
         try:
             value = find_fill_value(parsed)
         except ValueError:
@@ -194,17 +202,21 @@ class _FormEditor:
         old = self._old[name]
         new = parsed.column
         is_key = old.name in self._form.key
-        self._key = [new.name] if parsed.is_primary else self._key
+        if parsed.is_primary:
+            self._key = [new.name]
         if new.name != old.name and old.is_visible:
             self._change.renamed[old.name] = new.name
+
         if new.storage != old.storage:
-            is_used = any(column.is_generated for column in self._old.values()) and not new.collation
-            if is_widening(old, new) and not is_used and not (is_key and new.collation != old.collation):
+            may_feed_generated = any(column.is_generated for column in self._old.values()) and not new.collation
+            changes_key_collation = is_key and new.collation != old.collation
+            if is_widening(old, new) and not may_feed_generated and not changes_key_collation:
                 self._change.widened.append(new.name)
             else:
                 self._need_load(f"the type of column {old.name} has changed")
         if self._may_replace_values(old, parsed):
             self._need_load(f"the server may have given column {old.name} other values")
+
         if parsed.after is None:
             self._kept[name] = new
         else:
@@ -221,6 +233,7 @@ class _FormEditor:
         return loses_nulls or new.is_generated or new.is_counter > old.is_counter
 
     def finish(self, *, may_cascade: bool) -> FormChange:
+        """Put the new and the moved columns in their places, and find the key. Raises UnknownSyntax."""
         form = self._form
         columns = list(self._kept.values())
         for parsed in self._placed:
@@ -231,11 +244,13 @@ class _FormEditor:
         spellings = {column.name.lower(): column.name for column in columns}
         if len(spellings) < len(columns):
             raise UnknownSyntax
+
         kept_key = tuple(self._change.renamed.get(name, name) for name in form.key)
         wanted = kept_key if self._key is None else self._key
         key = tuple(spellings[name.lower()] for name in wanted if name.lower() in spellings)
         if key != kept_key:
             self._need_load("its key has changed")
+
         columns = [replace(column, is_nullable=False) if column.name in key else column for column in columns]
         columns += form.columns[len(form.columns) - form.hidden :]
         self._change.form = TableForm(columns, form.hidden, key, self._collation, form.may_cascade or may_cascade)

@@ -51,9 +51,9 @@ class GtidSet:
         self._parts: dict[str, str] = {}
         """A domain of MariaDB, or a server of MySQL with its tag -> its part of the text."""
         for member in filter(None, "".join(text.split()).split(",")):
-            (server, *parts) = member.split(":")
+            server, *parts = member.split(":")
             tag = ""
-            if not parts:
+            if not parts:  # a GTID of MariaDB
                 self.add_gtid(member)
             for part in parts:
                 if part[0].isdigit():
@@ -63,9 +63,11 @@ class GtidSet:
 
     def add_gtid(self, gtid: str) -> None:
         source, _, number = gtid.rpartition(":")
-        if not source:
+        if not source:  # MariaDB keeps the last GTID of each domain
             self._parts[gtid.partition("-")[0]] = gtid
             return
+
+        # MySQL keeps ranges of numbers. Merge the new number into them.
         known = self._parts.get(source, source)
         ranges = [[int(end) for end in part.split("-")] for part in known[len(source) :].split(":")[1:]]
         merged: list[list[int]] = []

@@ -30,6 +30,7 @@ class ChangeDecoder:
         added = set(names[len(names) - max(0, len(layout.columns) - len(logged.types)) :])
         layout = layout._replace(columns=[column for column in layout.columns if column.name not in added])
         columns = [column for column in described.columns.values() if column.name not in added]
+
         self.rows = ImageDecoder(logged, layout, columns)
         self._names = [column.name for column in columns]
         self._table = described.name
@@ -53,23 +54,29 @@ class ChangeDecoder:
         width = len(self._names)
         changes = []
         for before, after in rows:
-            if before is not None and len(before) < width and not (key and all(name in before for name in key)):
-                raise TableMismatch("the log does not identify a changed row; set binlog_row_image = FULL")
-            kind = "insert"
+            whole = before if before is not None and len(before) == width else None  # the old row with all its values
+            if before is not None and len(before) < width:
+                has_key = key and all(name in before for name in key)
+                if not has_key:
+                    raise TableMismatch("the log does not identify a changed row; set binlog_row_image = FULL")
+
             row = after
-            whole = before if before is not None and len(before) == width else None
             if after is not None and len(after) < width:
                 row = self._complete_row(before, after, unknown)
+
+            kind = "insert"
             if before is not None:
-                if row is not None and key and all(row[name] == before[name] for name in key):
+                keeps_key = row is not None and key and all(row[name] == before[name] for name in key)
+                if keeps_key:
                     kind = "update"
                 else:
                     old = whole or {name: before[name] for name in key}
-                    if row is not None and UNCHANGED in row:
+                    if row is not None and UNCHANGED in row:  # its omitted values are stored under the old key
                         row[PREVIOUS_KEY] = {name: old[name] for name in key}
                     old[CHANGE] = "delete"
                     old[CHANGED_AT] = changed_at
                     changes.append(Change(table, schema, old, whole))
+
             if row is not None:
                 row[CHANGE] = kind
                 row[CHANGED_AT] = changed_at
@@ -77,13 +84,15 @@ class ChangeDecoder:
         return changes
 
     def _complete_row(self, before: Record | None, after: Record, unknown: list[Record]) -> Record:
+        """Add the old values to a new row that lacks some. Those that are still missing are named in `UNCHANGED`."""
         known = {**(before or {}), **after}
         row = {name: known[name] for name in self._names if name in known}
         if omitted := [name for name in self._names if name not in row]:
             if not self._schema.key or any(name in omitted for name in self._schema.key):
                 raise TableMismatch(f"the log lacks the value of its column {omitted[0]}; set binlog_row_image = FULL")
             row[UNCHANGED] = omitted
-            unknown += [row] if before is None or not self._generated.isdisjoint(omitted) else []
+            if before is None or not self._generated.isdisjoint(omitted):
+                unknown.append(row)
         return row
 
 

@@ -58,7 +58,8 @@ class MysqlServer(NamedTuple):
         """Return the current file, its size, `binlog_do_db` and `binlog_ignore_db`, and MySQL's GTIDs."""
         version = [int(part) for part in self.variables["version"].split(".")[:2]]
         is_renamed = not self.is_mariadb and version >= [8, 2]
-        if not (rows := await db.fetch_rows("SHOW BINARY LOG STATUS" if is_renamed else "SHOW MASTER STATUS")):
+        rows = await db.fetch_rows("SHOW BINARY LOG STATUS" if is_renamed else "SHOW MASTER STATUS")
+        if not rows:
             raise Permanent(f"{db.label}: writes no binary log; set log_bin in its configuration", code="server")
         return rows[0]
 
@@ -78,8 +79,12 @@ class MysqlServer(NamedTuple):
 
     async def has_executed(self, db: Mysql, gtids: str | None) -> bool:
         """Check whether the server has all these transactions. Without any, nothing shows where it comes from."""
-        if not gtids or self.is_mariadb == (":" in gtids):
+        if not gtids:
             return False
+        are_from_mysql = ":" in gtids
+        if self.is_mariadb == are_from_mysql:  # they are those of the other system
+            return False
+
         if not self.is_mariadb:
             [[is_subset]] = await db.fetch_rows(f"SELECT GTID_SUBSET({PLACEHOLDER}, @@GLOBAL.gtid_executed)", gtids)
             return bool(is_subset) and self.variables.get("gtid_mode") == "ON"
@@ -93,7 +98,8 @@ class MysqlServer(NamedTuple):
         problems = {}
         if variables["log_bin"] != "ON":
             problems["log_bin"] = "the server writes no binary log; set log_bin in its configuration, and restart it"
-        if (value := variables["binlog_format"]) != "ROW":
+        value = variables["binlog_format"]
+        if value != "ROW":
             problems["binlog_format"] = (
                 f"the binary log does not name each changed row (binlog_format = {value}); set binlog_format = ROW on "
                 "the server: run `SET GLOBAL binlog_format = 'ROW'`, and add it to the configuration"
@@ -103,14 +109,18 @@ class MysqlServer(NamedTuple):
                 "the server is a replica that does not log the changes of its primary; set log_slave_updates in its "
                 "configuration and restart it, or follow the primary"
             )
+
         try:
             status = await self.read_log_status(db) if variables["log_bin"] == "ON" else ("", 0, "", "")
         except Permanent as error:
             if error.code != "permission":
                 raise
             return problems | {"privileges": await explain_grant(db, "REPLICATION SLAVE, REPLICATION CLIENT", "*.*")}
-        if database not in status[2].split(",") if status[2] else database in status[3].split(","):
-            option = "add it to binlog_do_db" if status[2] else "remove it from binlog_ignore_db"
+
+        included, excluded = status[2:4]
+        is_left_out = database not in included.split(",") if included else database in excluded.split(",")
+        if is_left_out:
+            option = "add it to binlog_do_db" if included else "remove it from binlog_ignore_db"
             problems["filter"] = f"the binary log leaves out the database {database}; {option}, and restart the server"
         return problems
 
@@ -136,24 +146,21 @@ class MysqlServer(NamedTuple):
         A transaction is logged before it is committed. With semi-synchronous replication, that may take seconds.
         """
         if self.is_mariadb:
-            end = await self.find_log_end(db)
-            while await read_snapshot_offset(db) < end:
-                await asyncio.sleep(WAIT_SECONDS)
-            prepared = set(await db.fetch_rows("XA RECOVER FORMAT = 'SQL'"))
-            deadline = time.monotonic() + XA_WAIT_SECONDS
-            while prepared and time.monotonic() < deadline:
-                await asyncio.sleep(WAIT_SECONDS)
-                prepared &= set(await db.fetch_rows("XA RECOVER FORMAT = 'SQL'"))
-            return
-        owners = await _read_gtid_owners(db)
-        count = await _count_anonymous_commits(db)
-        groups = 0
-        while owners or (count and groups < COMMIT_GROUPS):
+            await self._wait_for_mariadb_commits(db)
+        else:
+            await _wait_for_mysql_commits(db)
+
+    async def _wait_for_mariadb_commits(self, db: Mysql) -> None:
+        end = await self.find_log_end(db)
+        while await read_snapshot_offset(db) < end:
             await asyncio.sleep(WAIT_SECONDS)
-            owners = owners and owners & await _read_gtid_owners(db)
-            before = count
-            count = count and await _count_anonymous_commits(db)
-            groups += count < before
+
+        # See `XA_WAIT_SECONDS`.
+        prepared = set(await db.fetch_rows("XA RECOVER FORMAT = 'SQL'"))
+        deadline = time.monotonic() + XA_WAIT_SECONDS
+        while prepared and time.monotonic() < deadline:
+            await asyncio.sleep(WAIT_SECONDS)
+            prepared &= set(await db.fetch_rows("XA RECOVER FORMAT = 'SQL'"))
 
     async def measure_files(self, db: Mysql) -> dict[int, int]:
         """Return the number and the size of each file of the log."""
@@ -187,8 +194,24 @@ async def _is_replica(db: Mysql) -> bool:
     return any(int(count) for _, count in await db.fetch_rows("SHOW GLOBAL STATUS LIKE 'Slaves_running'"))
 
 
+async def _wait_for_mysql_commits(db: Mysql) -> None:
+    """Wait for the transactions that own a GTID now. Those without one are only counted; see `COMMIT_GROUPS`."""
+    owners = await _read_gtid_owners(db)
+    count = await _count_anonymous_commits(db)
+    groups = 0
+    while owners or (count and groups < COMMIT_GROUPS):
+        await asyncio.sleep(WAIT_SECONDS)
+        if owners:
+            owners &= await _read_gtid_owners(db)
+        if count:
+            before = count
+            count = await _count_anonymous_commits(db)
+            if count < before:
+                groups += 1
+
+
 async def _read_gtid_owners(db: Mysql) -> set[str]:
-    """A transaction owns its GTID from the time it is logged until it is committed."""
+    """Read which GTIDs are owned. A transaction owns its GTID from the time it is logged until it is committed."""
     [[owned]] = await db.fetch_rows("SELECT @@GLOBAL.gtid_owned")
     return {part for part in owned.replace(",", ":").split(":") if "#" in part}
 

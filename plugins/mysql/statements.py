@@ -76,12 +76,14 @@ def parse_statement(text: str, database: str) -> Statement:
     if join_words(tokens[:2]) == "SET STATEMENT":
         tokens = list(itertools.dropwhile(lambda token: token.upper() != "FOR", tokens))[1:] or tokens
     words = join_words(tokens)
+
     for start, kind in _CONTROL.items():
         if f"{words} ".startswith(f"{start} "):
             name = "".join(tokens[2:]) if kind.startswith("xa") else unquote_name(tokens[-1])
             return Statement(kind, name=name.lower())
     if _IRRELEVANT.match(words):
         return Statement("irrelevant")
+
     summary = re.sub(r"(\S*( TABLE\b| DATABASE\b)?).*", r"\1", words, count=1)
     if name_index := _count_words(r"(DROP|CREATE OR REPLACE) (DATABASE|SCHEMA)( IF EXISTS)?", words):
         return Statement("drops database", name=unquote_name(tokens[name_index]), summary=summary)
@@ -89,8 +91,10 @@ def parse_statement(text: str, database: str) -> Statement:
 
 
 def _parse_ddl(tokens: Sequence[str], words: str, database: str) -> Statement:
+    """Classify DDL on tables; anything else is "unknown". `words`: the `tokens`, as `join_words` writes them."""
+
     def read_table(name_index: int) -> list[TableName]:
-        return list(itertools.islice(_read_tables(tokens[name_index : name_index + 3], database), 1))
+        return _read_table(tokens, name_index, database)
 
     if name_index := _count_words(r"TRUNCATE( TABLE)?", words):
         return Statement("truncate", read_table(name_index))
@@ -107,18 +111,30 @@ def _parse_ddl(tokens: Sequence[str], words: str, database: str) -> Statement:
         # The server also logs a CREATE TABLE IF NOT EXISTS that does nothing.
         return Statement("changes table" if words.startswith("CREATE OR") else "keeps rows", read_table(name_index))
     if name_index := _count_words(r"ALTER( ONLINE| IGNORE)* TABLE( IF EXISTS)?", words):
-        rest = tokens[name_index + (3 if tokens[name_index + 1 : name_index + 2] == ["."] else 1) :]
-        tables = read_table(name_index)
-        for other in re.finditer(r" (RENAME( TO| AS)?(?! (COLUMN|INDEX|KEY)\b)|(WITH|TO|CONVERT) TABLE) ", words):
-            tables += read_table(words.count(" ", 0, other.end()))
-        clauses = list(split_lists(rest))
-        kinds = {classify_alteration(join_words(clause)) for clause in clauses}
-        if any(token.upper() == "IGNORE" for token in tokens[:name_index]):  # it deletes duplicates
-            kinds.add("changes rows")
-            clauses.append(["IGNORE"])
-        order: Sequence[Kind] = ("changes table", "changes rows", "keeps rows")
-        return Statement(next(kind for kind in order if kind in kinds), tables, clauses=clauses)
+        return _parse_alter_table(tokens, words, database, name_index)
     return Statement("unknown")
+
+
+def _parse_alter_table(tokens: Sequence[str], words: str, database: str, name_index: int) -> Statement:
+    """Classify an ALTER TABLE by the worst of its clauses. `name_index`: that of the token after TABLE."""
+    tables = _read_table(tokens, name_index, database)
+    for other in re.finditer(r" (RENAME( TO| AS)?(?! (COLUMN|INDEX|KEY)\b)|(WITH|TO|CONVERT) TABLE) ", words):
+        tables += _read_table(tokens, words.count(" ", 0, other.end()), database)
+
+    is_qualified = tokens[name_index + 1 : name_index + 2] == ["."]
+    clauses = list(split_lists(tokens[name_index + (3 if is_qualified else 1) :]))
+    kinds = {classify_alteration(join_words(clause)) for clause in clauses}
+    if any(token.upper() == "IGNORE" for token in tokens[:name_index]):  # it deletes duplicates
+        kinds.add("changes rows")
+        clauses.append(["IGNORE"])
+
+    order: Sequence[Kind] = ("changes table", "changes rows", "keeps rows")
+    return Statement(next(kind for kind in order if kind in kinds), tables, clauses=clauses)
+
+
+def _read_table(tokens: Sequence[str], name_index: int, database: str) -> list[TableName]:
+    """Return the table whose name begins at this token, in a list. It is empty if there is none."""
+    return list(itertools.islice(_read_tables(tokens[name_index : name_index + 3], database), 1))
 
 
 def classify_alteration(clause: str) -> Kind:

@@ -112,24 +112,23 @@ class TransactionReader:
             yield Gap(None, f"the server reports that its log lacks changes ({event.message})")
             yield from self._commit_transaction(event)
         elif self._open is None and self._rotation.file == self.position.file and event.end > self.position.at:
+            # Any other event between transactions, such as a heartbeat, only advances the position.
             self.position = replace(self.position, at=event.end)
             yield Commit(self.position)
 
     def _enter_file(self, header: FileHeader) -> Iterator[Step]:
         entered = replace(self.position, file=self._rotation.file, at=self._rotation.end, created=header.created)
-        known = [
-            position
-            for position in (self.position, self._resume)
-            if position and position.file == entered.file and position.created
-        ]
-        if any(position.created != header.created for position in known) or entered.offset < self.position.offset:
+        known = [position for position in (self.position, self._resume) if position and position.created]
+        is_other_file = any(own.file == entered.file and own.created != header.created for own in known)
+        if is_other_file or entered.offset < self.position.offset:
             raise self._explain_loss("its binary log has begun anew, as after RESET MASTER or a restore")
+
         yield from self._abandon_transaction()
         self.position = entered
         yield Commit(entered)
 
     def _get_transaction(self) -> _Transaction:
-        """MySQL 5.6 has no event before BEGIN."""
+        """Return the open transaction, and begin one if there is none. MySQL 5.6 has no event before BEGIN."""
         self._open = self._open or _Transaction(self.position)
         return self._open
 
@@ -141,9 +140,11 @@ class TransactionReader:
             yield from self._pass_step(transaction, event, len(event.data))
 
     def _pass_step(self, transaction: _Transaction, step: Step, size: int) -> Iterator[Step]:
+        """Hold a step until its transaction ends, or pass it on if that has outgrown `MAX_HELD_BYTES`."""
         if transaction.is_passed:
             yield step
             return
+
         transaction.held.append(step)
         transaction.size += size + _EVENT_BYTES
         if transaction.size > MAX_HELD_BYTES:
@@ -183,6 +184,7 @@ class TransactionReader:
             case kind if kind not in ("commit", "irrelevant"):
                 yield from self._pass_step(transaction, Executed(statement, event), len(event.text))
                 transaction.has_begun |= event.text.endswith(" START TRANSACTION")  # CREATE TABLE ... SELECT
+
         if statement.kind in ("commit", "rollback", "xa commit", "xa rollback") or not transaction.has_begun:
             yield from self._commit_transaction(event)
 
@@ -205,9 +207,11 @@ class TransactionReader:
         self._open = None
         yield from transaction.held
         if self._resume is None and self._gtids is not None:
-            self._gtids = self._gtids if transaction.gtid else None
-            if self._gtids is not None:
+            if transaction.gtid:
                 self._gtids.add_gtid(transaction.gtid)
+            else:  # the set would be incomplete from now on
+                self._gtids = None
+
         gtids = None if self._gtids is None else str(self._gtids)
         oldest = next(iter(self._prepared.values())).start if self._prepared else None
         self.position = BinlogPosition(self.position.file, event.end, self.position.created, gtids, prepared=oldest)

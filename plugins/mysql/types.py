@@ -140,7 +140,8 @@ def fit_into_key(column: Field, max_bytes: int, collation: str) -> Field:
     name = find_type_name(declaration)
     if name.endswith("blob"):
         return declare_field(column, f"varbinary({max_bytes})")
-    if name.endswith("text") or name == "json" or (not own and (column.type.length or 0) > max_bytes // 4):
+    is_too_long = not own and (column.type.length or 0) > max_bytes // 4
+    if name.endswith("text") or name == "json" or is_too_long:
         return declare_field(column, f"varchar({max_bytes // 4}) COLLATE {collation}")
     if name in ("char", "varchar", "enum", "set"):
         return declare_field(column, f"{declaration} COLLATE {own or collation}")
