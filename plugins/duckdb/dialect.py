@@ -196,13 +196,14 @@ class DuckdbCatalog(DatabaseCatalog[Duckdb]):
         return await self.read_view("triggers", "trigger_name, sql", schema, name)
 
     async def read_sequences(self, schema: str | None, name: str) -> Sequence[TableSequence]:
-        """The name of each sequence is a string literal."""
+        """Read the sequences of the numeric columns. The name of each is a string literal."""
         rows = await self.read_view("columns", "column_name, column_default, numeric_precision", schema, name)
-        return [
-            TableSequence(column, match[1])
-            for column, default, digits in rows
-            if digits and (match := re.fullmatch(r"nextval\(('(?:[^']|'')+')\)", default or ""))
-        ]
+        sequences = []
+        for column, default, digits in rows:
+            match = re.fullmatch(r"nextval\(('(?:[^']|'')+')\)", default or "")
+            if digits and match:
+                sequences.append(TableSequence(column, match[1]))
+        return sequences
 
     async def read_definitions(self, schema: str | None, table: str | None) -> Definitions:
         return await read_definitions(self._db, self._db.session, schema, table)
@@ -228,11 +229,12 @@ class DuckdbCatalog(DatabaseCatalog[Duckdb]):
         definitions = await self._read_catalogue_rows("tables", "sql", schema, names)
         referring = await self._read_catalogue_rows("constraints", "1", schema, names, key="referenced_table")
         triggers = await self._read_catalogue_rows("triggers", "1", schema, names)
+        unlinked = [name for name in names if not (referring[name] or triggers[name])]
         return {
             name
-            for name in names
+            for name in unlinked
             for (definition,) in definitions[name]
-            if not (referring[name] or triggers[name] or _has_words(definition, "DEFAULT|GENERATED ALWAYS|FOREIGN KEY"))
+            if not _has_words(definition, "DEFAULT|GENERATED ALWAYS|FOREIGN KEY")
         }
 
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
@@ -243,6 +245,7 @@ class DuckdbCatalog(DatabaseCatalog[Duckdb]):
         others = [name for name in names if not tables[name]]
         views = await self._read_catalogue_rows("views", "1", schema, others, key="view_name")
         existing = [name for name in names if tables[name] or views[name]]
+
         described = "constraint_type, constraint_column_names"
         constraints = await self._read_catalogue_rows("constraints", described, schema, existing)
         indexes = await self._read_catalogue_rows("indexes", "sql, is_unique", schema, existing)
@@ -257,6 +260,8 @@ class DuckdbCatalog(DatabaseCatalog[Duckdb]):
         required = {names[0] for kind, names in constraints if kind == "NOT NULL"}
         described = await self.describe_columns(table)
         columns = {column.name: replace(column, nullable=column.name not in required) for column in described}
+
+        # An index on an expression has parts that name no column, and is left out.
         indexed = [(names, True) for kind, names in constraints if kind in ("PRIMARY KEY", "UNIQUE")]
         spellings = {spelling: column.name for column in described for spelling in (column.name, column.quoted)}
         for sql, unique in index_rows:
@@ -267,6 +272,7 @@ class DuckdbCatalog(DatabaseCatalog[Duckdb]):
             for indexed_names, unique in indexed
             if None not in indexed_names
         ]
+
         key = next((names for kind, names in constraints if kind == "PRIMARY KEY"), ())
         return TableSchema(columns=columns, key=tuple(key), indexes=indexes)
 
@@ -281,16 +287,18 @@ class DuckdbCatalog(DatabaseCatalog[Duckdb]):
         own = duckdb_types.from_native_type(native)
         quoted = self._db.quote_name(name)
         plain = duckdb_types.to_native_type(own)
+
         kind = own.kind
         convert = None
         select = quoted if str(native) == plain or own.kind == "datetime" else f"CAST({quoted} AS {plain})"
         if own.kind == "decimal":
             select = f"CAST({quoted} AS VARCHAR)"
-            (kind, convert) = describe_decimal(own.precision or 0, own.scale)
+            kind, convert = describe_decimal(own.precision or 0, own.scale)
         elif own.kind == "interval":
             select = _ISO_INTERVAL.format(quoted)
         elif own.kind in (*types.INTEGER_RANGES, *types.FLOAT_KINDS):
             kind = "number" if own.kind in types.FLOAT_KINDS else "integer"
+
         return Column(
             name=name,
             quoted=quoted,
@@ -328,7 +336,7 @@ class DuckdbReader(DigestingReader[Duckdb]):
         return {"": digest_file_versions(self._db.settings.file, ".wal")}
 
     def _select_digest(self, columns: Sequence[Column]) -> str:
-        """The function `hash` is faster, but its values may change with the version of DuckDB."""
+        """Sum up MD5 hashes. The function `hash` is faster, but its values may change with the version of DuckDB."""
         values = ", ".join(column.quoted for column in columns)
         return f"count(*), sum(md5_number_lower(row({values})::VARCHAR))::VARCHAR"
 
@@ -347,9 +355,10 @@ class DuckdbReader(DigestingReader[Duckdb]):
         key = super().build_sort_key(column)
         if column.kind == "integer":
             return key
+        collation = ' COLLATE "binary"' if column.type == "VARCHAR" else ""
         return replace(
             key,
-            expression=key.expression + ' COLLATE "binary"' * (column.type == "VARCHAR"),
+            expression=key.expression + collation,
             select=f"CAST({column.quoted} AS VARCHAR)",
             decode=None,
             bind=lambda text: (f"CAST({PLACEHOLDER} AS {column.type})", str(text)),
@@ -395,11 +404,13 @@ class DuckdbEditor(DatabaseEditor[Duckdb]):
             name: replace(old.field, native=(duckdb_types.SYSTEM, old.type)) for name, old in table.columns.items()
         }
         fields |= {column.name: column for column in change.columns}
+
         rows = await self._db.catalog.read_view("columns", "column_name, ' DEFAULT ' || column_default", schema, name)
         parts = [self.format_column(fields[column]) + (default or "") for column, default in rows]
         constraints = await self._db.catalog.read_view("constraints", "constraint_type, constraint_text", schema, name)
         parts += [text for kind, text in constraints if kind in ("CHECK", "UNIQUE")]
-        if key := table.key if change.key is None else change.key:
+        key = table.key if change.key is None else change.key
+        if key:
             parts.append(f"PRIMARY KEY ({self._db.quote_columns(key)})")
         await self._db.execute(f"CREATE TABLE {self._db.quote_table(schema, copy)} ({', '.join(parts)})")
 
@@ -417,36 +428,42 @@ class DuckdbEditor(DatabaseEditor[Duckdb]):
     async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
         """Create the table again if possible. DuckDB cannot alter a key, or any column of a table with an index."""
         schema, name = self._db.locate_table(schema, name)
-        quoted = self._db.quote_table(schema, name)
-        copy = "_collect_altered"
         if await self._is_copyable(schema, name):
-            await self._create_copy(schema, name, copy, change)
-            indexes = await self._db.catalog.read_view("indexes", "sql", schema, name)
-            if not change.empty:
-                await self._db.execute(f"INSERT INTO {self._db.quote_table(schema, copy)} SELECT * FROM {quoted}")
-            await self._replace_table(schema, name, copy)
-            for (statement,) in indexes:
-                await self._db.execute(statement)
+            await self._rebuild_table(schema, name, change)
             return
+
         if change.key is not None and tuple(change.key) != table.key:
             raise Permanent(f"{self._db.label}: DuckDB cannot change the primary key of table {name}", code="query")
         for new in change.columns:
             old = table.columns[new.name]
-            alter = f"ALTER TABLE {quoted} ALTER {self._db.quote_name(new.name)}"
+            alter = f"ALTER TABLE {self._db.quote_table(schema, name)} ALTER {self._db.quote_name(new.name)}"
             if new.native and new.native != old.native:
-                await self._db.execute(f"{alter} TYPE {new.native[1]}{' USING NULL' * change.empty}")
+                using = " USING NULL" if change.empty else ""
+                await self._db.execute(f"{alter} TYPE {new.native[1]}{using}")
             if new.nullable != old.nullable:
                 await self._db.execute(f"{alter} {'DROP' if new.nullable else 'SET'} NOT NULL")
+
+    async def _rebuild_table(self, schema: str | None, name: str, change: TableChange) -> None:
+        """Replace a table by a changed copy, which gets its rows and its indexes."""
+        copy = "_collect_altered"
+        await self._create_copy(schema, name, copy, change)
+        indexes = await self._db.catalog.read_view("indexes", "sql", schema, name)
+        if not change.empty:
+            quoted = self._db.quote_table(schema, name)
+            await self._db.execute(f"INSERT INTO {self._db.quote_table(schema, copy)} SELECT * FROM {quoted}")
+
+        await self._replace_table(schema, name, copy)
+        for (statement,) in indexes:
+            await self._db.execute(statement)
 
     async def _replace_table(self, schema: str | None, name: str, new: str) -> None:
         await self._db.execute(f"DROP TABLE IF EXISTS {self._db.quote_table(schema, name)}")
         await self._db.execute(f"ALTER TABLE {self._db.quote_table(schema, new)} RENAME TO {self._db.quote_name(name)}")
 
     async def is_swappable(self, schema: str | None, name: str) -> bool:
-        is_plain = await self._is_copyable(schema, name) and not await self._has_clause(
-            schema, name, "DEFAULT|CHECK|UNIQUE"
-        )
-        return is_plain and not await self._db.catalog.read_view("indexes", "1", schema, name)
+        if not await self._is_copyable(schema, name) or await self._has_clause(schema, name, "DEFAULT|CHECK|UNIQUE"):
+            return False
+        return not await self._db.catalog.read_view("indexes", "1", schema, name)
 
     async def wait_for_readers(self) -> bool:
         return True

@@ -117,10 +117,13 @@ class SharedFile:
             if Path(name).resolve() != Path(name):  # DuckDB takes no descriptor, and follows links
                 self._close_instance()
                 raise Permanent(f"{Path(name).name} is a link, or lies behind one; use the file itself", code="path")
+
         options = "TYPE duckdb" if writes else "TYPE duckdb, READ_ONLY"
         if writes and not self.path.exists():
             self._create_file()
-            options += "" if self.path.exists() else f", STORAGE_VERSION '{STORAGE_VERSION}'"
+            if not self.path.exists():  # DuckDB creates it after all
+                options += f", STORAGE_VERSION '{STORAGE_VERSION}'"
+
         try:
             db.execute(f"ATTACH {quote_text(str(self.path))} AS {self._quoted} ({options}); USE {self._quoted}")
         except duckdb.Error as error:
@@ -128,6 +131,7 @@ class SharedFile:
                 raise
             time.sleep(POLL_INTERVAL)
             raise FileLocked(_describe_holder(str(error))) from None
+
         self._writable = writes
         self._attached_at = time.monotonic()
         threading.Thread(target=self._detach_when_idle, args=[self._attached_at], daemon=True).start()
@@ -198,7 +202,8 @@ def quote_text(text: str) -> str:
 
 
 def _describe_holder(message: str) -> str:
-    if (match := _HOLDER.search(message)) is None:
+    match = _HOLDER.search(message)
+    if match is None:
         return "another program"
     if is_suspended(int(match[2])):
         return f"the suspended process {match[1]}"

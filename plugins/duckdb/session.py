@@ -158,12 +158,14 @@ class Session:
             try:
                 result = await self._run_in_thread(operation)
             except FileLocked as locked:
-                since = since if str(locked) == holder else time.monotonic()
-                holder = str(locked)
+                if str(locked) != holder:
+                    holder = str(locked)
+                    since = time.monotonic()
             else:
                 while self._open_alerts and self._settings.alert:
                     await self._settings.alert(self._open_alerts.pop(), resolved=True)
                 return result
+
             text = (
                 f"waiting for {self._label}: {holder} has it open, and DuckDB lets only one program use a file while "
                 "it is written. Close it there; nothing is lost meanwhile"
@@ -245,18 +247,15 @@ class Session:
             raise self._translate_error(error) from error
 
     def _translate_error(self, error: Exception) -> CollectError:
-        kind = type(error).__name__
         message = strip_query_wrapper(str(error)).partition("\n\nLINE ")[0]
-        if isinstance(error, OSError) and (named := re.match(r"([\w ]+) Error: ", message)):  # through Arrow's reader
-            kind = {"INTERRUPT": "Interrupt", "IO": "IO"}.get(named[1], named[1].title().replace(" ", "")) + "Exception"
-        elif isinstance(error, OSError):
-            kind = "IOException"
+        kind = _name_error_class(error, message)
         text = f"{self._label}: {' '.join(message.replace(str(self.file.path), self._label).split())}"
-        self._needs_reset |= kind not in (*_CODES, "CatalogException", "BinderException") and self._db is not None
-        if "No space left" in text and kind not in (
-            "InvalidInputException",
-            "ConversionException",
-        ):  # may quote a value
+        is_statement_error = kind in (*_CODES, "CatalogException", "BinderException")
+        if not is_statement_error and self._db is not None:  # the instance may be damaged
+            self._needs_reset = True
+
+        may_quote_value = kind in ("InvalidInputException", "ConversionException")
+        if "No space left" in text and not may_quote_value:
             return Retryable(f"{text}; free some space", code="disk-full")
         if kind == "InterruptException":
             return Permanent(f"{text} after {self._settings.timeout:g} s; raise timeout", code="timeout")
@@ -264,11 +263,21 @@ class Session:
             return Permanent(f"{text}; SQL cannot use other files, the network or extensions", code="permission")
         if kind == "CatalogException" and re.search(r"(Table|Schema) with name .* does not exist", text):
             return Permanent(text, code="source-missing")
-        if self._db is None:
+        if self._db is None:  # the file could not be attached
             return Permanent(f"{text}; check that it is a DuckDB file, and its permissions", code="unusable")
         if kind in ("IOException", "FatalException", "OutOfMemoryException"):
             return Retryable(text, code="io")
         return Permanent(text, code=_CODES.get(kind, "query") if self._writes else "query")
+
+
+def _name_error_class(error: Exception, message: str) -> str:
+    """Return the name of DuckDB's class for an error. One that comes through Arrow's reader is an OSError."""
+    if not isinstance(error, OSError):
+        return type(error).__name__
+    named = re.match(r"([\w ]+) Error: ", message)
+    if not named:
+        return "IOException"
+    return {"INTERRUPT": "Interrupt", "IO": "IO"}.get(named[1], named[1].title().replace(" ", "")) + "Exception"
 
 
 @contextlib.contextmanager
@@ -285,7 +294,9 @@ def bind_parameters(db: "DuckDBPyConnection", statement: str, values: Sequence[A
         else:
             plain.append(value)
             parts[index] += f"${len(plain)}"
-    if len(parsed := db.extract_statements("".join(parts))) != 1:
+
+    parsed = db.extract_statements("".join(parts))
+    if len(parsed) != 1:
         fault = Fault(cause="the query must be one SELECT")
         raise Permanent(fault.cause, code="query", fault=fault)
     yield parsed[0], plain

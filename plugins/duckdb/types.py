@@ -101,9 +101,11 @@ def _choose_type(source: Type, *, nested: bool = False) -> tuple[Type, str]:
         )
         declarations = {"list": f"{parts[0]}[]", "map": f"MAP({', '.join(parts)})", "struct": f"STRUCT({members})"}
         return Type(source.kind, children=tuple(map(Field, names, stored))), declarations[source.kind]
+
     declaration = _NANOSECONDS[source.kind] if source.unit == "ns" else fill_declaration(TO_NATIVE, source)
     is_too_wide = source.kind == "decimal" and not 0 < (source.precision or 0) <= MAX_DECIMAL_DIGITS
-    declaration = "VARCHAR" if is_too_wide or (nested and declaration in _TOP_LEVEL_ONLY) else declaration
+    if is_too_wide or (nested and declaration in _TOP_LEVEL_ONLY):
+        declaration = "VARCHAR"
     return _look_up_flat_type(declaration), declaration
 
 

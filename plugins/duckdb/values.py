@@ -45,7 +45,8 @@ def build_page(table: pa.Table, *, truncated: bool = False) -> RowPage:
 
 def _normalize_column(column: pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
     own = arrow.from_arrow_type(column.type)
-    if column.type == (target := arrow.to_arrow_type(own)):
+    target = arrow.to_arrow_type(own)
+    if column.type == target:
         return column
     if own == types.BOOLEAN:
         return column.cast(pa.int8()).cast(target)
@@ -90,7 +91,8 @@ def can_store_special(target: Type, value: Any) -> bool:
 
 def encode_interval(text: str) -> str:
     """Turn a duration of ISO 8601 into a literal of DuckDB. Raises ValueError."""
-    if (match := _ISO_DURATION.fullmatch(text)) is None:
+    match = _ISO_DURATION.fullmatch(text)
+    if match is None:
         raise ValueError(f"{text!r:.100} is not a duration as in ISO 8601; give the field the type text")
     sign = -1 if match[1] else 1
     years, months, weeks, days, hours, minutes, seconds = (sign * Decimal(part or 0) for part in match.groups()[1:])

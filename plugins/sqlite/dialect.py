@@ -257,10 +257,12 @@ class Sqlite(Database):
                 isolation_level=None,
                 check_same_thread=False,
             )
+
             # SQLite takes no descriptor, and follows links. So ask it which file it has opened.
             if Path(db.execute("PRAGMA database_list").fetchone()[2]) != self.file:
                 db.close()
                 raise Permanent(f"{self.label}: became a link while it was opened; use the file itself", code="path")
+
             configure_sqlite(db)
             db.set_progress_handler(lambda: time.monotonic() > self._deadline, PROGRESS_STEPS)
             if not self._writes:
@@ -287,6 +289,7 @@ class Sqlite(Database):
     def _translate_error(self, error: Exception) -> CollectError:
         text = f"{self.label}: {error}"
         code = getattr(error, "sqlite_errorname", "")
+
         if code == "SQLITE_READONLY_DBMOVED":
             text = f"{self.label}: rows that this run committed are missing: the file was deleted"
             return Retryable(text, code="sink-lost")
@@ -294,6 +297,7 @@ class Sqlite(Database):
             return build_lock_wait_error(f"{text}; another program has locked the file")
         if code.startswith("SQLITE_FULL"):
             return Retryable(f"{text}; free some space", code="disk-full")
+
         if code == "SQLITE_INTERRUPT":
             return Permanent(
                 f"{text} after {self._timeout:g} s; raise timeout, or create an index on the columns of key and range",
@@ -303,6 +307,7 @@ class Sqlite(Database):
             return Permanent(f"{self.label}: a row is longer than {MAX_ROW_BYTES} bytes", code="refused")
         if isinstance(error, sqlite3.IntegrityError):
             return Permanent(text, code="refused")
+
         if code.startswith("SQLITE_IOERR") or isinstance(error, OSError):
             return Retryable(text, code="io")
         if str(error).startswith("no such table"):
@@ -328,7 +333,8 @@ class SqliteCatalog(DatabaseCatalog[Sqlite]):
             try:
                 await self.describe_columns(self._db.quote_name(table.name))
             except Permanent as error:
-                if not (missing := re.search(r"(?:no such module|(?:no such|unknown) tokenizer): (.*)", str(error))):
+                missing = re.search(r"(?:no such module|(?:no such|unknown) tokenizer): (.*)", str(error))
+                if not missing:
                     continue  # the table fails when it is read
                 reasons[table.name] = f"needs the SQLite extension {missing[1]}"
         return reasons
@@ -342,41 +348,57 @@ class SqliteCatalog(DatabaseCatalog[Sqlite]):
 
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
         entry = f"SELECT rootpage > 0 FROM sqlite_master WHERE name = {PLACEHOLDER} AND type IN ('table', 'view')"
-        if not (is_stored := await self._db.fetch_rows(entry, name)):
+        entries = await self._db.fetch_rows(entry, name)
+        if not entries:
             return None
+        is_stored = entries[0][0]  # it is neither a view nor a virtual table
+
         source = self._db.quote_name(name)
         described = await self._db.fetch_rows(f"PRAGMA table_xinfo({source})")
         not_null = {column: bool(strict) for _, column, _, strict, *_ in described}
         listed = await self._db.fetch_rows(f"PRAGMA index_list({source})")
-        collated = await self._db.fetch_rows(
-            f"SELECT 1 FROM sqlite_master WHERE tbl_name = {PLACEHOLDER} AND sql LIKE '%collate%'", name
-        )
-        indexes = []
-        can_sort_by_key = True
-        for _, index, unique, origin, partial in listed:
-            parts = [
-                row[2:5]
-                for row in await self._db.fetch_rows(f"PRAGMA index_xinfo({self._db.quote_name(index)})")
-                if row[5]
-            ]
-            names = tuple(part for part, _, _ in parts)
-            if not {collation.upper() for _, _, collation in parts} <= _COLLATIONS:
-                can_sort_by_key = can_sort_by_key and origin != "pk"
-            elif not partial and None not in names:
-                descending = tuple(part for part, downwards, _ in parts if downwards)
-                collations = tuple((part, self._db.quote_name(collation)) for part, _, collation in parts if collated)
-                indexes.append(TableIndex(names, bool(unique), all(map(not_null.get, names)), descending, collations))
+        indexes, can_sort_by_key = await self._describe_indexes(name, listed, not_null)
+
         columns = {column.name: column for column in await self.describe_columns(source)}
         for _, column, declaration, *_ in described:
             if column in columns:
                 columns[column] = _declare_column(columns[column], declaration, nullable=not not_null[column])
+
+        # Rows are read by their rowid, unless the primary key is one column that can be sorted.
         declared_key = key = [row[1] for row in sorted(described, key=lambda row: row[5]) if row[5]]
         if _has_rowid_key(described, listed):
             columns[key[0]] = msgspec.structs.replace(columns[key[0]], key_type=ROWID, nullable=False)
-        elif not (len(key) == 1 and can_sort_by_key) and is_stored[0][0]:  # a virtual table may not seek by rowid
+        elif not (len(key) == 1 and can_sort_by_key) and is_stored:  # a virtual table may not seek by rowid
             is_shadowed = ROWID in map(str.lower, columns)
-            key = [ROWID] if not is_shadowed and await self._has_rowid(source) else key
+            if not is_shadowed and await self._has_rowid(source):
+                key = [ROWID]
         return TableSchema(columns=columns, key=tuple(key), declared_key=tuple(declared_key), indexes=indexes)
+
+    async def _describe_indexes(
+        self, table: str, listed: Sequence[Row], not_null: Mapping[str, bool]
+    ) -> tuple[list[TableIndex], bool]:
+        """Describe the indexes that cover all rows with plain columns. `listed`: the rows of the pragma `index_list`.
+
+        Also returns whether the primary key can be sorted, which needs built-in collations.
+        """
+        collated = await self._db.fetch_rows(
+            f"SELECT 1 FROM sqlite_master WHERE tbl_name = {PLACEHOLDER} AND sql LIKE '%collate%'", table
+        )
+        indexes = []
+        can_sort_by_key = True
+        for _, index, unique, origin, partial in listed:
+            rows = await self._db.fetch_rows(f"PRAGMA index_xinfo({self._db.quote_name(index)})")
+            parts = [(column, downwards, collation) for _, _, column, downwards, collation, is_key in rows if is_key]
+            names = tuple(part for part, _, _ in parts)  # None stands for an expression
+
+            if not {collation.upper() for _, _, collation in parts} <= _COLLATIONS:
+                if origin == "pk":
+                    can_sort_by_key = False
+            elif not partial and None not in names:
+                descending = tuple(part for part, downwards, _ in parts if downwards)
+                collations = tuple((part, self._db.quote_name(collation)) for part, _, collation in parts if collated)
+                indexes.append(TableIndex(names, bool(unique), all(map(not_null.get, names)), descending, collations))
+        return indexes, can_sort_by_key
 
     async def describe_columns(self, source: str) -> Sequence[Column]:
         described = await self._db.run_in_thread(lambda db: db.execute(f"SELECT * FROM {source} LIMIT 0").description)
@@ -451,7 +473,7 @@ class SqliteReader(DatabaseReader[Sqlite]):
         return sqlite_types.build_misfit_test(f"{column.quoted} COLLATE BINARY", expected)
 
     def build_row_digest(self, columns: Iterable[Column]) -> Column:
-        """SQLite has no hash function of its own; see `_digest_values`. A function takes at most 127 arguments."""
+        """Digest with `_digest_values`, as SQLite has no hash function. A function takes at most 127 arguments."""
         names = [column.quoted for column in columns]
         parts = (f"typeof({name}) || hex(iif(typeof({name}) = 'real', quote({name}), {name}))" for name in names)
         digest = "''"
@@ -492,6 +514,7 @@ class SqliteEditor(DatabaseEditor[Sqlite]):
         target = self._db.quote_name(name)
         generated = (await self._db.catalog.read_write_rules(schema, name)).generated
         listed = self._db.quote_columns(column for column in table.columns if column not in generated)
+
         await self._db.execute(f"CREATE TABLE _collect_rebuilt AS SELECT {listed} FROM {target}")
         statements = [
             f"DROP TABLE {target}",
@@ -580,7 +603,7 @@ class SqliteWriter(DatabaseWriter[Sqlite]):
         return values
 
     def is_verbatim(self, column: Field, field: Field | None) -> bool:
-        """A column without a type holds any value. So does any column, if the source's is declared in the same way."""
+        """Pass values as they are to a column without a type, or to one that is declared as in the source."""
         is_alike = field is not None and field.native == column.native and column.type.kind != "binary"  # base64
         return column.type == NULL or is_alike
 
@@ -656,7 +679,8 @@ def _encode_decimal(value: Decimal, *, numeric: bool) -> str | float:
         return format(value, "f") if abs(value.adjusted()) <= MAX_PRECISION else str(value)
     if value == value.to_integral_value() and abs(value) < 2**63:
         return int(value)
-    if Decimal(repr(number := float(value))) != value:
+    number = float(value)
+    if Decimal(repr(number)) != value:
         raise ValueError(f"SQLite would round {value}; declare the column as DECIMAL_TEXT")
     return number
 
@@ -677,23 +701,25 @@ def _exceeds_int64(value: Any) -> bool:
 
 def _authorize_reader(action: int, first: str | None, second: str | None, *_: str | None) -> int:
     """Allow a query to read, also from virtual tables. The file is opened read-only."""
-    allowed = (
-        action in _READS
-        or (action == sqlite3.SQLITE_FUNCTION and (second or "").lower() not in _FORBIDDEN_FUNCTIONS)
-        or (action == sqlite3.SQLITE_PRAGMA and first in _PRAGMAS)
-        or (action == sqlite3.SQLITE_PRAGMA and first in _FULL_TEXT_PRAGMAS and second is None)
-        or (action in _ROW_WRITES and is_prepared_by_module(first or ""))
-    )
+    if action == sqlite3.SQLITE_FUNCTION:
+        allowed = (second or "").lower() not in _FORBIDDEN_FUNCTIONS
+    elif action == sqlite3.SQLITE_PRAGMA:
+        allowed = first in _PRAGMAS or (first in _FULL_TEXT_PRAGMAS and second is None)
+    elif action in _ROW_WRITES:
+        allowed = is_prepared_by_module(first or "")
+    else:
+        allowed = action in _READS
     return sqlite3.SQLITE_OK if allowed else sqlite3.SQLITE_DENY
 
 
 def _authorize_script(action: int, first: str | None, second: str | None, *_: str | None) -> int:
     """Allow all that stays within the file. VACUUM attaches a database without a name, and VACUUM INTO its target."""
-    forbidden = (
-        (action == sqlite3.SQLITE_ATTACH and first != "")
-        or (action == sqlite3.SQLITE_PRAGMA and str(first).lower() not in _SCRIPT_PRAGMAS)
-        or (action == sqlite3.SQLITE_FUNCTION and str(second).lower() in _FORBIDDEN_FUNCTIONS)
-    )
+    if action == sqlite3.SQLITE_ATTACH:
+        forbidden = first != ""
+    elif action == sqlite3.SQLITE_PRAGMA:
+        forbidden = str(first).lower() not in _SCRIPT_PRAGMAS
+    else:
+        forbidden = action == sqlite3.SQLITE_FUNCTION and str(second).lower() in _FORBIDDEN_FUNCTIONS
     return sqlite3.SQLITE_DENY if forbidden else sqlite3.SQLITE_OK
 
 
@@ -728,10 +754,13 @@ def _fetch_rows_within_size(db: sqlite3.Connection, statement: str, values: Sequ
     size = 0
     all_plain = True
     cursor = db.execute(statement, values)
-    while size <= max_bytes and (fetched := cursor.fetchmany(FETCH_ROWS)):
+    while size <= max_bytes:
+        fetched = cursor.fetchmany(FETCH_ROWS)
+        if not fetched:
+            break
         length, is_plain = _inspect_rows(fetched)
         rows += fetched
-        size = size + length
+        size += length
         all_plain = all_plain and is_plain
     return RowPage(rows, truncated=size > max_bytes, has_python_values=not all_plain)
 

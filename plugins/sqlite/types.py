@@ -111,7 +111,9 @@ def is_declaration(text: str) -> bool:
 def has_numeric_affinity(declaration: str) -> bool:
     """Check whether SQLite turns text that spells a number into that number."""
     name = declaration.lower()
-    return "int" in name or not (not name or any(part in name for part in ("char", "clob", "text", "blob")))
+    if "int" in name:
+        return True
+    return bool(name) and not any(part in name for part in ("char", "clob", "text", "blob"))
 
 
 def choose_column(field: Field) -> Field:
