@@ -106,15 +106,8 @@ def describe_column(column: sa.Column[Any], system: str) -> Field:
     own = Type(next((kind for classes, kind in _KINDS if isinstance(native, classes)), "text"))
     if name.endswith("INT128") or (system == "oracle" and own == types.INT64):
         own = types.DECIMAL
-    elif isinstance(native, sa.Numeric) and system == "sqlite":  # it does not enforce the declared digits
-        own = own if own == types.FLOAT64 else types.DECIMAL
     elif isinstance(native, sa.Numeric) and own != types.FLOAT64:
-        precision = native.precision
-        scale = native.scale
-        is_bounded = precision and scale is not None and 0 <= scale <= precision
-        if is_bounded and system == "firebird":  # it checks only that the digits fit into 16, 32 or 64 bits
-            precision = next((digits for digits in (10, 19) if (precision or 0) < digits), 39)
-        own = Type("decimal", precision, scale or 0) if is_bounded else types.DECIMAL
+        own = _describe_decimal(native.precision, native.scale, system)
     elif name.endswith("MONEY"):
         own = Type("decimal", 19, 4)
     elif isinstance(native, sa.DateTime):
@@ -124,6 +117,17 @@ def describe_column(column: sa.Column[Any], system: str) -> Field:
     elif own == types.TEXT and isinstance(native, sa.String):
         own = Type("text", length=native.length or None)
     return Field(str(column.name), own, bool(column.nullable), (system, name))
+
+
+def _describe_decimal(precision: int | None, scale: int | None, system: str) -> Type:
+    """Return the type that holds all values of a column that is declared with these digits."""
+    if system == "sqlite":  # it does not enforce the declared digits
+        return types.DECIMAL
+    if not precision or scale is None or not 0 <= scale <= precision:
+        return types.DECIMAL
+    if system == "firebird":  # it checks only that the digits fit into 16, 32 or 64 bits
+        return Type("decimal", next((digits for digits in (10, 19) if precision < digits), 39), scale)
+    return Type("decimal", precision, scale)
 
 
 def choose_field(field: Field, system: str) -> Field:
@@ -144,23 +148,34 @@ def declare_column(field: Field, key: Sequence[str], dialect: sa.Dialect) -> str
     system = get_system(dialect)
     own = field.type
     known = _DECLARATIONS.get(system, {})
-    kind = {"float32": "float64"}.get(own.kind, own.kind)
-    is_firebirds = system == "firebird" and field.native is not None
-    digits = min(own.precision or 99, 18 if is_firebirds and own.precision == 19 else 99)
-    if kind == "decimal" and digits <= _MAX_DIGITS.get(system, 38):
+    is_from_firebird = system == "firebird" and field.native is not None
+    digits = own.precision or 99
+    if is_from_firebird and digits == 19:  # see `_describe_decimal`
+        digits = 18
+    if own.kind == "decimal" and digits <= _MAX_DIGITS.get(system, 38):
         return f"NUMERIC({digits}, {own.scale})"
-    if kind in types.TIMED_KINDS:  # Firebird counts in units of 100 microseconds
-        is_exact = own.unit in ("s", "ms") or (own.unit == "us" and (system != "firebird" or is_firebirds))
-        kind = kind if is_exact and kind in known else ""
-    if kind == "binary" and field.name.lower() in map(str.lower, key):
-        kind = ""
+
     declare = dialect.type_compiler_instance.process
-    if kind != "text" and (kind in known or kind in _PORTABLE_TYPES):
+    kind = "float64" if own.kind == "float32" else own.kind
+    if not _is_stored_as_text(field, key, system) and (kind in known or kind in _PORTABLE_TYPES):
         return known.get(kind) or declare(_PORTABLE_TYPES[kind])
-    if length := limit_text(field, key):
-        length *= 2 if own.kind == "text" and field.name not in key else 1  # UTF-16
-        return known["varchar"].format(length) if known else declare(sa.Unicode(length))
-    return known.get("text") or declare(sa.UnicodeText())
+
+    length = limit_text(field, key)
+    if not length:
+        return known.get("text") or declare(sa.UnicodeText())
+    if own.kind == "text" and field.name not in key:
+        length *= 2  # UTF-16
+    return known["varchar"].format(length) if known else declare(sa.Unicode(length))
+
+
+def _is_stored_as_text(field: Field, key: Sequence[str], system: str) -> bool:
+    """Check for text, for bytes in a key, and for times that the database has no exact type for."""
+    own = field.type
+    if own.kind in types.TIMED_KINDS:
+        has_microseconds = system != "firebird" or field.native is not None  # Firebird counts in units of 100
+        is_exact = own.unit in ("s", "ms") or (own.unit == "us" and has_microseconds)
+        return not (is_exact and own.kind in _DECLARATIONS.get(system, {}))
+    return own.kind == "text" or (own.kind == "binary" and field.name.lower() in map(str.lower, key))
 
 
 def limit_text(field: Field, key: Sequence[str]) -> int | None:

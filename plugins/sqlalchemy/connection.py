@@ -66,6 +66,7 @@ class SqlAlchemyOptions(PluginOptions, kw_only=True):
         require_package("url", "sqlalchemy", "sqlalchemy")
         if not re.fullmatch(r"[a-z]\w*(\+\w+)?://[^\x00-\x1f#]*", self.url):
             raise InvalidOption("url", f"must be a URL like {_EXAMPLE_URL}")
+
         login = self.url.partition("://")[2].rpartition("@")[0]
         if ":" in login or re.search(r"(password|pwd)(=|%3d)", self.url, re.IGNORECASE):
             raise InvalidOption("url", "contains a password", remedy='remove it; set password = { secret = "NAME" }')
@@ -187,7 +188,8 @@ class DriverConnection:
     async def _check_url(self) -> "sa.URL":
         url = await self._call(_parse_url, self._options)
         network = self._context.network
-        if (route := get_route(network)).tunnel or route.tls:
+        route = get_route(network)
+        if route.tunnel or route.tls:
             raise Permanent(
                 "the plugin sqlalchemy has no SSH tunnels or TLS files; "
                 "remove them from the connection, and configure the driver instead",
@@ -195,6 +197,8 @@ class DriverConnection:
             )
         if is_command(network):
             return url
+
+        # A node confines what the driver may reach.
         for name, value in url.query.items():
             if name.lower() not in _PARAMETERS or not (isinstance(value, str) and _PLAIN_VALUE.fullmatch(value)):
                 raise Permanent(
@@ -202,6 +206,7 @@ class DriverConnection:
                     f"a node allows only plain words for: {', '.join(_PARAMETERS)}",
                     code="options",
                 )
+
         if not url.host:
             return url.set(database=str(self._context.roots.resolve(url.database or "")))
         if re.search(r"[;(){}=]", f"{url.username}{url.database}"):  # it could add to the driver's connection string
@@ -226,6 +231,7 @@ class DriverConnection:
             ) from None
         if engine.dialect.is_async:
             raise Permanent(f"{url.drivername} is a driver for asyncio; name another one in {THE_URL}", code="options")
+
         try:
             with _FIREBIRD_LOCK if url.get_backend_name() == "firebird" else contextlib.nullcontext():
                 self._db = engine.connect()
@@ -262,7 +268,7 @@ def describe_error(error: Exception, password: str | None = None) -> str:
 
 
 def _is_row_security_error(error: Exception | None) -> bool:
-    """Psycopg has the function of the server in `diag`, and pg8000 in the text."""
+    """Check the server's function that has raised an error. Psycopg has it in `diag`, and pg8000 in the text."""
     function = getattr(getattr(error, "diag", None), "source_function", None)
     return row_security.SERVER_FUNCTION in (function or str(error))
 

@@ -64,6 +64,8 @@ class TableCursor:
         since = self._since
         if since.keyed:
             return msgspec.to_builtins(_Window(top, max_time)), BoundaryPlan(BoundaryState(), [])
+
+        # Without keys in the sinks, the rows at the boundary must be identified, so that each is collected once.
         bound = ordering.pick_higher(top, since.value) if since.lag or top is None else top
         rows = BoundaryRows(since, bound, last)
         identify = self._build_identifier()
@@ -72,12 +74,15 @@ class TableCursor:
         schema = Schema(tuple(field for field in self._schema.fields if field.name in names))
         query = sa.select(*(self._table.c[field.name] for field in schema.fields)).order_by(*self._table.primary_key)
         query = query.where(sa.or_(self._select_unusable(max_time), *ranges))
+
         with contextlib.closing(select_records(self._db, query, schema)) as records:
             for record in records:
-                if (value := self._get_usable_value(record, max_time)) is None:
+                value = self._get_usable_value(record, max_time)
+                if value is None:
                     rows.null_cursor.add(identify(record))
                 else:
                     rows.add_row(identify(record), value)
+
         plan = plan_boundary(since, rows, last)
         window = _Window(top, max_time, plan.end, plan.covers_bound, plan.groups, plan.state.null_cursor is not None)
         return msgspec.to_builtins(window), plan
@@ -91,7 +96,10 @@ class TableCursor:
         return sa.true() if low is None else sa.or_(self._column.is_(None), self._select_range(low), *ranges)
 
     def filter_records(self, records: Iterator[Record], end: Position) -> Iterator[Record]:
-        """If the sinks have keys, rows above the upper bound are collected now and again with the next run."""
+        """Yield the records that the run collects.
+
+        If the sinks have keys, rows above the upper bound are collected now and again with the next run.
+        """
         window = msgspec.convert(end, _Window)
         since = self._since
         identify = self._build_identifier()
@@ -101,13 +109,17 @@ class TableCursor:
             (group, group.value is not None and group.build_value_filter(since), group.build_key_filter())
             for group in window.groups
         ]
+
         for record in records:
-            if (value := self._get_usable_value(record, window.max_time)) is None:
+            value = self._get_usable_value(record, window.max_time)
+            if value is None:
                 is_wanted = since.keyed or not window.knows_unusable
                 groups = [(group, has_key) for group, has_value, has_key in tests if not has_value]
             else:
                 is_wanted = is_new(value) and (since.keyed or not is_past_end(value))
                 groups = [(group, has_key) for group, has_value, has_key in tests if has_value and has_value(value)]
+
+            # A row at the boundary is also collected if one of its groups names its key.
             key = identify(record) if groups else None
             if is_wanted or any(has_key(group.identify_row(key, value)) for group, has_key in groups):
                 yield record

@@ -90,10 +90,12 @@ class TableReader:
     """Reads a table that must exist."""
 
     def __init__(self, db: sa.Connection, context: PluginContext, name: str) -> None:
-        if (table := reflect_table(db, context.options.schema, name)) is None:
+        table = reflect_table(db, context.options.schema, name)
+        if table is None:
             known = list_tables(db, context.options.schema)
             hint = suggest_nearest_name(name, known, f"check the name; it has: {', '.join(known) or 'no tables'}")
             raise Permanent(f"the database has no table {name!r}; {hint}", code="source-missing")
+
         self._db = db
         self._context = context
         self._table = table
@@ -124,6 +126,7 @@ class TableReader:
         query = sa.select(self._table).order_by(*key)
         if since is not None:
             query = query.where(self.open_cursor(since).select_candidates(context.shard.end))
+
         if context.resume is not None and "after" in context.resume:
             if list(context.resume["after"]) != sorted(self.schema.key):
                 raise self._build_change_error()
@@ -134,6 +137,7 @@ class TableReader:
         return query
 
     def read_batches(self, context: CollectContext) -> Generator[Batch, None, None]:
+        """Yield the batches of a shard. The module's docstring describes the two kinds of positions."""
         position = context.resume
         checksum = hashlib.blake2b(digest_size=16)
         is_keyed = self._has_exact_key()
@@ -141,27 +145,33 @@ class TableReader:
         since = context.request.since
         cursor = since and self.open_cursor(since)
         self._warn_of_lost_digits()
+
         with contextlib.closing(select_records(self._db, self._select_shard(context), self.schema)) as selected:
             records = cursor.filter_records(selected, context.shard.end) if cursor else selected
+
+            # Without an exact key, skip the rows that were read before, and check that they are still the same.
             for record in itertools.islice(records, count):
                 checksum.update(to_json(to_json_value(record)))
             if count and position["checksum"] != checksum.hexdigest():
                 raise self._build_change_error()
+
             for rows, size in split_records(records, context.batch_records, context.batch_bytes):
                 start = position
-                count = count + len(rows)
+                count += len(rows)
                 if is_keyed:
                     key = sorted(self.schema.key)
                     position = {"after": {name: dump_value(rows[-1][name], self._fields[name].type) for name in key}}
                 else:
                     checksum.update(b"".join(to_json(to_json_value(record)) for record in rows))
                     position = {"rows": count, "checksum": checksum.hexdigest()}
+
                 if not context.accepts_columns:
                     report_duplicate_keys(rows, self.schema.fields, self._context.count_changed_values)
                 values = rows if context.accepts_columns else list(map(to_json_value, rows))
                 batch = Batch(self._name, values, start, position, size, schema=self.schema)
                 yield cursor.complete_batch(batch, context.shard.end) if cursor else batch
-        if position is None:
+
+        if position is None:  # no row: a sink can still create an empty copy
             yield Batch(self._name, [], None, None, schema=self.schema)
 
     def _build_change_error(self) -> Permanent:

@@ -91,8 +91,8 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable, ListsC
         if self._shard.version_field and self._shard.mode == "upsert":
             await self._refuse_outdated_records(batch)
         await self._run(lambda writer: writer.add_batch(batch))
-        self._records = self._records + len(batch.records)
-        self._bytes = self._bytes + batch.bytes
+        self._records += len(batch.records)
+        self._bytes += batch.bytes
 
     async def _refuse_outdated_records(self, batch: Batch) -> None:
         copy = CopyContext(task=self._shard.task, stream=batch.stream, key=self._shard.key, mode="upsert")
@@ -150,11 +150,12 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable, ListsC
         stored = await super().describe_copy(copy)
         table = await self._run(lambda writer: writer.open_table(name=writer.name_table(copy.stream)))
         obstacle = f"table {table.name!r} does not exist; {self.context.refresh}"
+        is_shared = table.table is not None and table.own.owner != copy.task and not self.context.scope
         return replace(
             stored,
             schema=table.schema,
             has_columns=bool(table.schema.fields),
-            is_shared=table.table is not None and table.own.owner != copy.task and not self.context.scope,
+            is_shared=is_shared,
             repair_obstacle=stored.repair_obstacle if table.schema.fields else obstacle,
             ignores_case=True,
             keeps_old_rows=stored.keeps_old_rows and self.options.on_delete != "delete",

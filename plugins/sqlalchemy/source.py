@@ -59,7 +59,10 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns):
         return not options.table
 
     async def check_connection(self) -> None:
-        await (self.describe_stream("") if self.options.table else self.list_streams())
+        if self.options.table:
+            await self.describe_stream("")
+        else:
+            await self.list_streams()
 
     async def list_streams(self) -> list[str]:
         def list_names(db: "sa.Connection") -> list[str]:
@@ -83,8 +86,10 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns):
         table = await self._db.run(lambda db: self._open_table(db, request.stream))
         self.planned_columns = list(table.schema.index_fields())
         columns = hash_columns(self.planned_columns)
-        if (since := request.since) is None:
+        since = request.since
+        if since is None:
             return [ShardPlan(key="0", restarts=True, columns=columns)]
+
         name = self.options.table or request.stream
         max_time = find_future_limit(self.context.clock())
         last = msgspec.convert(request.source_state.get(name, ()), BoundaryState)
@@ -115,7 +120,8 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns):
     def _open_table(self, db: "sa.Connection", stream: str) -> "TableReader":
         from plugins.sqlalchemy.reading import TableReader
 
-        if not (name := self.options.table or stream):
+        name = self.options.table or stream
+        if not name:
             raise Permanent("this source cannot combine several tables into one; set table", code="options")
         self._db.set_row_security(db)
         return TableReader(db, self.context, name)

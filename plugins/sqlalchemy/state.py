@@ -120,6 +120,7 @@ class TargetStore:
         """Read the state without creating or locking anything."""
         if not (self._is_ready or sa.inspect(self.db).has_table(self._positions.name, self.schema)):
             return TargetState()
+
         content = self.db.scalar(sa.select(self._positions.c.content).where(self._is_own))
         state = TargetState()
         if content is not None:
@@ -127,6 +128,7 @@ class TargetStore:
             own_rows = f"the rows of {self._positions.name} and {self._chunks.name} whose target is '{self.target}'"
             require_state_format(stored_format, place=f"table {self._table!r}", state=f"that table and {own_rows},")
             state = msgspec.json.decode(content, type=TargetState)
+
         if self._scope_target:
             content = self.db.scalar(sa.select(self._positions.c.content).where(self._is_scope))
             self._other_tasks = state.tasks
@@ -158,9 +160,10 @@ class TargetStore:
             self._lock_state()
             state = self.read_state()
             before = state.list_chunks()
-            results = []
+            results = []  # it stays empty if the function must be called again
             with contextlib.suppress(CommitFirst):
                 results.append(change(state))
+
             for number in before - state.list_chunks():
                 self.db.execute(self._chunks.delete().where(self._select_chunk(number)))
             self._write_state(state)
@@ -169,7 +172,10 @@ class TargetStore:
                 return results[0]
 
     def _lock_state(self) -> None:
-        """Try again after an error: another writer may have created the same table or row, or committed first."""
+        """Begin a transaction that holds the lock, and create the tables and the row of the state if they are missing.
+
+        It tries again after an error: another writer may have created the same table or row, or committed first.
+        """
         update = self._positions.update().where(self._is_own).values(commits=self._positions.c.commits + 1)
         for attempt in itertools.count():
             self.db.rollback()

@@ -74,22 +74,24 @@ class DestinationTable:
         self._context = context
         self._state = state
         self.name = name
+
         self.own = state.tables.setdefault(name.lower(), TableState())
         self.table = reflect_table(store.db, store.schema, name)
         self.stored = Schema() if self.table is None else describe_table(store.db, self.table)
+
         made = {field.name.lower(): field for field in self.own.columns}
         self.foreign = {field.name for field in self.stored.fields if field.name.lower() not in made}
         fields = tuple(made.get(field.name.lower(), field) for field in self.stored.fields)
         self.schema = Schema(tuple(self.own.columns) if self.own.saved else fields, self.stored.key)
         self._columns = {} if self.table is None else {column.name.lower(): column for column in self.table.columns}
+
         self.own_rows: list[sa.ColumnElement[bool]] = []
         """The conditions for the rows that the sink may count and delete."""
         if context.scope and self.table is not None:
-            if self._context.scope.column not in self._columns or not is_text_column(
-                self._columns[self._context.scope.column]
-            ):
+            scope_column = self._columns.get(context.scope.column)
+            if scope_column is None or not is_text_column(scope_column):
                 raise build_missing_column_error(name, context.scope)
-            self.own_rows = [self._columns[self._context.scope.column] == context.scope.value]
+            self.own_rows = [scope_column == context.scope.value]
 
     def count_rows(self, limit: int | None) -> int:
         if self.table is None:
@@ -109,14 +111,13 @@ class DestinationTable:
 
     def admit_scope(self, task: str) -> None:
         """Raise CommitFirst until the scopes of a task own the table, or Permanent if they must not write there."""
-        if self.own.owner == (owner := name_shared_owner(task)):
+        owner = name_shared_owner(task)
+        if self.own.owner == owner:
             return
+
         has_rows = self.table is not None and self._db.scalar(sa.select(sa.func.count()).select_from(self.table))
-        if (
-            has_rows
-            or self.own.owner not in ("", name_main_task(task))
-            or self.name.lower().startswith(INTERNAL_PREFIX)
-        ):
+        has_other_owner = self.own.owner not in ("", name_main_task(task))
+        if has_rows or has_other_owner or self.name.lower().startswith(INTERNAL_PREFIX):
             raise Permanent(
                 f"table {self.name!r} belongs to another task or has rows from elsewhere, "
                 f"so {self._context.scope.noun}s cannot write there; choose another table",
@@ -136,7 +137,8 @@ class DestinationTable:
     @property
     def has_foreign_rules(self) -> bool:
         """Whether it has columns, indexes or constraints that the sink has not made."""
-        if (table := self.table) is None:
+        table = self.table
+        if table is None:
             return False
         indexes = [index for index in table.indexes if str(index.name).lower() != _name_scope_index(self.name)]
         has_index = any(not index.unique or list(index.columns) != list(table.primary_key) for index in indexes)
@@ -148,28 +150,40 @@ class DestinationTable:
         """Raise CommitFirst until the table has the columns. `starts_over`: its rows and its types need not be kept."""
         own = self.own
         columns = merge_columns((), fields)
-        if not columns and (not own.columns if own.step else self.table is None):
+        has_no_definition = not own.columns if own.step else self.table is None
+        if not columns and has_no_definition:
             return  # also if another writer has begun to create the table: only it knows the columns
+
         if own.step:
             self._continue_creation(columns, key)
         elif self.table is None:
             self._refuse_twin()
-            own.owner = own.owner if self._context.scope else ""
+            if not self._context.scope:
+                own.owner = ""
             own.step = "create"
             own.is_made = True
-        else:
-            starts_over = starts_over and own.is_made and bool(fields) and not self._context.scope
-            foreign = {name.lower() for name in self.foreign if not starts_over}
-            added = [field for field in fields if field.name.lower() not in foreign]
-            wanted = replace(own, columns=merge_columns(() if starts_over else own.columns, added))
-            wanted.key = list(key) if starts_over else own.key
-            if self._needs_new_table(wanted):
-                self._save_rows(wanted, starts_over=starts_over)
-            elif wanted.columns != own.columns:
-                own.columns = wanted.columns
-            elif not self._add_columns():
-                return
+        elif not self._change_columns(fields, key, starts_over=starts_over):
+            return
         raise CommitFirst
+
+    def _change_columns(self, fields: Sequence[Field], key: Sequence[str], *, starts_over: bool) -> bool:
+        """Take the next step that brings an existing table to these columns. Returns False if none is left."""
+        own = self.own
+        starts_over = starts_over and own.is_made and bool(fields) and not self._context.scope
+        if starts_over:
+            wanted = replace(own, columns=merge_columns((), list(fields)), key=list(key))
+        else:
+            foreign = {name.lower() for name in self.foreign}
+            added = [field for field in fields if field.name.lower() not in foreign]
+            wanted = replace(own, columns=merge_columns(own.columns, added))
+
+        if self._needs_new_table(wanted):
+            self._save_rows(wanted, starts_over=starts_over)
+        elif wanted.columns != own.columns:  # the state records new columns before they are added
+            own.columns = wanted.columns
+        else:
+            return self._add_columns()
+        return True
 
     def _refuse_twin(self) -> None:
         for existing in sa.inspect(self._db).get_table_names(self._store.schema):
@@ -177,19 +191,16 @@ class DestinationTable:
                 raise build_twin_error("table", self.name, existing)
 
     def _needs_new_table(self, wanted: TableState) -> bool:
-        def declare_columns(table: TableState) -> set[tuple[str, Any]]:
-            """The text of a key must be the same for equal values, so its type counts too."""
-            return {
-                (
-                    column.name.lower(),
-                    (
-                        declare_column(column, table.key, self._db.dialect),
-                        column.name in table.key and column.type.scale,
-                    ),
-                )
-                for column in table.columns
-                if column.name.lower() in self._columns
-            }
+        """Check whether the key or the declaration of an existing column must change."""
+
+        def declare_columns(table: TableState) -> set[tuple[str, str, Any]]:
+            """The text of a key must be the same for equal values, so its scale counts too."""
+            declared = set[tuple[str, str, Any]]()
+            for column in table.columns:
+                if column.name.lower() in self._columns:
+                    key_scale = column.name in table.key and column.type.scale
+                    declared.add((column.name.lower(), declare_column(column, table.key, self._db.dialect), key_scale))
+            return declared
 
         return wanted.key != self.own.key or not declare_columns(self.own) <= declare_columns(wanted)
 
@@ -203,6 +214,7 @@ class DestinationTable:
         return bool(missing)
 
     def _save_rows(self, wanted: TableState, *, starts_over: bool) -> None:
+        """Begin to create the table again: try its new definition, and save its rows as chunks."""
         table = self._require_table()
         own = self.own
         if not starts_over and self.has_foreign_rules:
@@ -215,12 +227,14 @@ class DestinationTable:
                 remedy=("remove them, or ", self._context.refresh),
                 code="schema-changed",
             )
+
         self._create_table(f"{INTERNAL_PREFIX}{self._store.target}", wanted, is_trial=True)
         records = iter(()) if starts_over else select_records(self._db, sa.select(table), self.schema)
         for rows, _ in split_records(records, 10_000, BATCH_BYTES):
             chunk = build_chunk(self.schema.fields, zip(*map(dict.values, rows), strict=True))
             self._load_columns(chunk, wanted.columns)  # raises if a value would change
             own.saved.append(self._store.add_chunk(self._state, chunk))
+
         own.columns = wanted.columns
         own.key = wanted.key
         own.step = "create"
@@ -243,12 +257,16 @@ class DestinationTable:
         table = define_table(self._db.dialect, self._store.schema, name, own)
         if self._context.scope and not own.key:
             sa.Index(_name_scope_index(name), table.c[self._context.scope.column])
-        for step in (table.drop, table.create, *[table.drop] * is_trial):
+
+        steps = [table.drop, table.create]
+        if is_trial:
+            steps.append(table.drop)
+        for step in steps:
             with self._begin_ddl() as other:
                 step(other, checkfirst=True)
 
     def _begin_ddl(self) -> contextlib.AbstractContextManager[sa.Connection]:
-        """In SQLite, the lock of the state would block a second connection."""
+        """Return the connection for DDL. In SQLite, the lock of the state would block a second one."""
         return contextlib.nullcontext(self._db) if self._db.dialect.name == "sqlite" else self._db.engine.begin()
 
     def _require_table(self) -> sa.Table:
@@ -271,6 +289,7 @@ class DestinationTable:
         indexes = [index for index in table.indexes if index.unique]
         unique = {column.name.lower() for rule in constraints for column in rule.columns}
         unique |= {column.name.lower() for index in indexes for column in index.columns}
+
         for keys in sa.inspect(self._db).get_multi_foreign_keys(self._store.schema).values():
             incoming = [key for key in keys if key["referred_table"].lower() == self.name.lower()]
             unique -= {name.lower() for key in incoming for name in key["referred_columns"]}
@@ -284,6 +303,7 @@ class DestinationTable:
         for chunk in (chunk for chunk in chunks if chunk.rows):
             values = self._load_columns(chunk, self.schema.fields)
             present.update(zip(*(self._encode_values(name, values[name]) for name in names), strict=True))
+
         columns = [self._columns[name] for name in names]
         stored = list(map(tuple, self._db.execute(sa.select(*columns).where(*self.own_rows))))
         absent = [values for values in stored if values not in present]
@@ -304,9 +324,11 @@ class DestinationTable:
             if key:
                 replaced = [*(column.name.lower() for column in self.own.columns), *filled]
                 columns = {name: [None] * len(chunk.rows) for name in replaced} | columns
+
             columns = {name: self._encode_values(name, values) for name, values in columns.items()}
             names = [self._columns[name].key for name in columns]
             rows = [dict(zip(names, row, strict=True)) for row in zip(*columns.values(), strict=True)]
+
             if key:
                 rows, deleted = self._change_rows(
                     rows, set(chunk.deleted), [self._columns[name.lower()] for name in key]
@@ -330,12 +352,8 @@ class DestinationTable:
         """List the columns that have values, although no default, no earlier run and none of the chunks fills them."""
         own = self._state.get_task(task).filled.get(self.name, ())
         others = [self._columns[name.lower()] for name in sorted(self.foreign) if name.lower() not in own]
-        filled = [
-            column.name
-            for column in others
-            if column.server_default is None and not column.primary_key
-            if self._has_values(column)
-        ]
+        manual = [column for column in others if column.server_default is None and not column.primary_key]
+        filled = [column.name for column in manual if self._has_values(column)]
         written = {field.name.lower() for chunk in chunks for field in chunk.fields} if filled else set()
         return [name for name in filled if name.lower() not in written]
 
@@ -349,8 +367,10 @@ class DestinationTable:
         others = {name.lower() for name in self.foreign}.intersection(fields) - set(journal.filled.get(self.name, ()))
         if not self.is_owned_by(task):
             has_written = journal.published is not None and self.name in journal.filled
-            columns = [self._columns[name] for name in others if upserts and has_written]
-            return [column.name for column in columns if self._has_values(column)]
+            if not (upserts and has_written):
+                return []
+            return [self._columns[name].name for name in others if self._has_values(self._columns[name])]
+
         for writer in self._state.tasks.values():
             others -= set(writer.filled.get(self.name, ()))
         if not (others and (self.own.is_made or self.name in journal.filled)):
@@ -374,6 +394,7 @@ class DestinationTable:
         kept = [field.name.lower() in self._columns for field in chunk.fields]
         rows = [tuple(itertools.compress(row, kept)) for row in chunk.rows]
         trial_key = key if all(name.lower() in self._columns for name in key) else ()
+
         try:
             with self._db.begin_nested():
                 self.write_chunks([Chunk(list(itertools.compress(chunk.fields, kept)), rows, chunk.deleted)], trial_key)
@@ -447,23 +468,32 @@ class DestinationTable:
 
         Keys are compared here. If the database takes two different keys for one, it refuses the second row.
         """
-        table = self._require_table()
         last = {tuple(row[column.key] for column in key): None if n in deleted else row for n, row in enumerate(rows)}
         others = [name for name in rows[0] if name not in {column.key for column in key}]
         stored = set(map(tuple, self._select_rows(key, list(last), ())))
         updates = {row_key: row for row_key, row in last.items() if row is not None and row_key in stored}
         differing = stored - self._find_equal_rows(key, updates, others)
+
+        changes = {row_key: row for row_key, row in last.items() if row_key in differing}
+        deleted_count = self._apply_changes(key, changes, others)
+        return [row for row_key, row in last.items() if row is not None and row_key not in stored], deleted_count
+
+    def _apply_changes(
+        self, key: Sequence[sa.Column[Any]], changes: Mapping[tuple[Any, ...], Record | None], others: Sequence[str]
+    ) -> int:
+        """Update the columns `others` of stored rows, or delete those that map to None. Returns the number deleted."""
+        table = self._require_table()
         names = [f"collect_key_{n}" for n in range(len(key))]
         where = [column == sa.bindparam(name, type_=column.type) for column, name in zip(key, names, strict=True)]
-        existing = [
-            (dict(zip(names, row_key, strict=True)), row) for row_key, row in last.items() if row_key in differing
-        ]
-        if gone := [values for values, row in existing if row is None]:
+        existing = [(dict(zip(names, row_key, strict=True)), row) for row_key, row in changes.items()]
+
+        gone = [values for values, row in existing if row is None]
+        if gone:
             self._db.execute(table.delete().where(*where), gone)
         changed = [values | {name: row[name] for name in others} for values, row in existing if row is not None]
         if changed and others:
             self._db.execute(table.update().where(*where), changed)
-        return [row for row_key, row in last.items() if row is not None and row_key not in stored], len(gone)
+        return len(gone)
 
     def _find_equal_rows(
         self, key: Sequence[sa.Column[Any]], rows: Mapping[tuple[Any, ...], Record], names: Sequence[str]
@@ -472,7 +502,8 @@ class DestinationTable:
         is_equal: dict[tuple[Any, ...], bool] = {}
         try:
             for stored in self._select_rows(key, list(rows), names):
-                if row := rows.get(row_key := tuple(stored[: len(key)])):
+                row_key = tuple(stored[: len(key)])
+                if row := rows.get(row_key):
                     matches = map(_is_same_value, map(row.get, names), stored[len(key) :])
                     is_equal[row_key] = is_equal.get(row_key, True) and all(matches)
         except (ValueError, TypeError, sa.exc.DataError):  # the driver cannot read a value, such as the date `infinity`

@@ -113,18 +113,24 @@ class Writer:
         return () if self._run.is_staged else self.open_table(name=self.name_table(stream)).schema.fields
 
     def add_batch(self, batch: Batch) -> None:
-        step = (batch.change if self._is_mirror else None) or ChangeStep()
+        """Keep an action or the converted rows of a batch for the next commit."""
+        step = self._get_step(batch)
+        name = self.name_table(batch.stream)
         if batch.change is not None and batch.stream:
-            self._names.add_table(self.name_table(batch.stream), batch.stream)
+            self._names.add_table(name, batch.stream)
+
         if step.action:
-            self._writes.append(_Write(self.name_table(batch.stream), step))
+            self._writes.append(_Write(name, step))
             for load in {step.load, ""}:
-                self._evolutions.pop((self.name_table(batch.stream), load), None)
-        elif batch.removes and self._is_shared(name := self.name_table(batch.stream)):
+                self._evolutions.pop((name, load), None)
+        elif batch.removes and self._is_shared(name):
             if not batch.is_only_version or self._may_have_keys(batch):
                 self._context.warn(explain_kept_rows(f"table {name!r}"))
         elif batch.records or batch.schema.fields:
             self._writes.append(self.convert_batch(batch))
+
+    def _get_step(self, batch: Batch) -> ChangeStep:
+        return batch.change if self._is_mirror and batch.change is not None else ChangeStep()
 
     def _may_have_keys(self, batch: Batch) -> bool:
         write = self.convert_batch(batch)
@@ -135,58 +141,84 @@ class Writer:
         return not conditions or any(counts)
 
     def _is_shared(self, name: str) -> bool:
-        return not (self._context.scope or self._run.is_staged) and self.open_table(name=name).is_foreign(
-            self._shard.task
-        )
+        if self._context.scope or self._run.is_staged:
+            return False
+        return self.open_table(name=name).is_foreign(self._shard.task)
 
     def convert_batch(self, batch: Batch) -> _Write:
-        step = (batch.change if self._is_mirror else None) or ChangeStep()
+        """Convert a batch for its table. Raises RecordsRefused for the records that do not fit."""
+        step = self._get_step(batch)
         name = self.name_table(batch.stream)
-        key = self._shard.key if self._shard.mode == "upsert" else ()
-        key = batch.schema.key if self._is_mirror else key
-        if self._is_mirror and not key:
-            raise Permanent(f"table {batch.stream!r} has no primary key; add one, or skip the table", code="options")
+        key = self._choose_key(batch)
         evolution, foreign = self._get_evolution(name, step.load, key)
-        own = _strip_change_fields(batch) if self._is_mirror else batch
-        self._protect_added_values(name, own, upserts=bool(key))
-        if self._context.scope:  # the declarations of one scope must not bind the others
-            fields = tuple(replace(field, nullable=True, native=None) for field in own.schema.fields)
-            own = replace(own, schema=replace(own.schema, fields=fields))
-        try:
-            values = evolution.convert_batch(own)
-        except RecordsRefused as refused:  # the node recognises a record by its identity
-            given = {id(record): original for record, original in zip(own.records, batch.records, strict=True)}
-            errors = [RecordError(given[id(error.record)], error.reason, code=error.code) for error in refused.errors]
-            raise RecordsRefused(errors) from None
+
+        values = self._convert_values(name, batch, evolution, upserts=bool(key))
         self._check_names(name, list(values))
         if reasons := self._find_refusals(evolution, foreign, values, key, len(batch.records)):
             raise RecordsRefused(
                 [RecordError(batch.records[index], reasons[index], code="type") for index in sorted(reasons)]
             )
+
+        chunk = self._build_chunk(batch, evolution, values)
+        names = {field.name.lower() for field in merge_columns((), evolution.schema.fields)}
+        has_key = {field.lower() for field in key} <= names
+        return _Write(name, step, evolution.schema.fields if has_key else (), key, chunk, batch.records)
+
+    def _choose_key(self, batch: Batch) -> Sequence[str]:
+        """Return the key by which rows are upserted: that of the source for a mirror, or else that of the sink."""
+        if not self._is_mirror:
+            return self._shard.key if self._shard.mode == "upsert" else ()
+        if not batch.schema.key:
+            raise Permanent(f"table {batch.stream!r} has no primary key; add one, or skip the table", code="options")
+        return batch.schema.key
+
+    def _convert_values(
+        self, name: str, batch: Batch, evolution: SchemaEvolution, *, upserts: bool
+    ) -> Mapping[str, list[Any]]:
+        """Return the values that the table stores, by field. Raises RecordsRefused with records of the `batch`."""
+        own = _strip_change_fields(batch) if self._is_mirror else batch
+        self._protect_added_values(name, own, upserts=upserts)
+        if self._context.scope:  # the declarations of one scope must not bind the others
+            fields = tuple(replace(field, nullable=True, native=None) for field in own.schema.fields)
+            own = replace(own, schema=replace(own.schema, fields=fields))
+
+        try:
+            return evolution.convert_batch(own)
+        except RecordsRefused as refused:  # the node recognises a record by its identity
+            given = {id(record): original for record, original in zip(own.records, batch.records, strict=True)}
+            errors = [RecordError(given[id(error.record)], error.reason, code=error.code) for error in refused.errors]
+            raise RecordsRefused(errors) from None
+
+    def _build_chunk(self, batch: Batch, evolution: SchemaEvolution, values: Mapping[str, list[Any]]) -> Chunk:
+        """Build the chunk for the converted values of a batch, without the fields that have no type yet."""
         typed = {name: column for name in values if (column := evolution.get_column(name)).type != types.NULL}
         if batch.records and not typed:
             reason = "it has no value from which a column could be made"
             raise RecordsRefused([RecordError(record, reason, code="type") for record in batch.records])
+
         for field, column in typed.items():
-            if columns.drops_duplicate_keys(column) and (count := count_duplicate_keys(iter_json_texts(values[field]))):
-                self._context.count_changed_values(field, DUPLICATE_KEY, count)
+            if columns.drops_duplicate_keys(column):
+                count = count_duplicate_keys(iter_json_texts(values[field]))
+                if count:
+                    self._context.count_changed_values(field, DUPLICATE_KEY, count)
+
         chunk = build_chunk(list(typed.values()), [values[name] for name in typed])
-        chunk.deleted = [
-            number
-            for number, row in enumerate(batch.records)
-            if batch.removes or (self._is_mirror and row.get(CHANGE) == "delete")
-        ]
-        has_key = {name.lower() for name in key} <= {
-            field.name.lower() for field in merge_columns((), evolution.schema.fields)
-        }
-        return _Write(name, step, evolution.schema.fields if has_key else (), key, chunk, batch.records)
+        if batch.removes:
+            chunk.deleted = list(range(len(batch.records)))
+        elif self._is_mirror:
+            chunk.deleted = [number for number, row in enumerate(batch.records) if row.get(CHANGE) == "delete"]
+        return chunk
 
     def _protect_added_values(self, name: str, batch: Batch, *, upserts: bool) -> None:
-        """Not part of the commit: its DDL would wait for ever if the same transaction had read the table."""
+        """Apply `check_added_values` to the fields that are new for a table.
+
+        It is not part of the commit: its DDL would wait for ever if the same transaction had read the table.
+        """
         checked = self._checked_fields.setdefault(name, set())
         new = set(map(str.lower, {field.name for field in batch.schema.fields}.union(*batch.records))) - checked
         task = self._shard.task
         upserts = upserts and bool(batch.records)  # without rows, the fields stay new
+
         if new and self.open_table(name=name).list_endangered_columns(task, new, upserts=upserts):
             table = self.open_table(name=name)  # another shard may have been first
             filled = table.list_endangered_columns(task, new, upserts=upserts)
@@ -201,32 +233,41 @@ class Writer:
             checked |= new
 
     def _get_evolution(self, name: str, load: str, key: Sequence[str]) -> tuple[SchemaEvolution, set[str]]:
+        """Return the evolution of a table or of its load, and the names of the columns that the user has made."""
         if (name, load) not in self._evolutions:
-            state = self._store.read_state()
-            task = state.get_task(self._shard.task)
-            table = self.open_table(state, name)
-            run = task.runs.get(self._shard.run, self._run)
-            if load or (run.is_staged and self._shard.replaces and not run.upserts):
-                self._require_ownership(table, self._shard.task)
-            keeps_types = self._context.scope or table.is_foreign(self._shard.task)
-            starts_over = table.own.is_made and bool(load or self._run.starts_over) and not keeps_types
-            load_id, loaded = task.loads.get(name, ("", TableChange[int](table=name)))
-            staged = loaded.columns if load and load_id == load else run.columns.get(name, [])
-            foreign = set() if starts_over else table.foreign
-            overrides = {name: parse_type(word) for name, word in self._options.types.items()}
-            evolution = SchemaEvolution(
-                self._context,
-                Schema(tuple(merge_columns(() if starts_over else table.schema.fields, staged))),
-                choose_field=functools.partial(columns.choose_field, system=self._system),
-                on_special=self._keep_special_value,
-                overrides=overrides
-                | ({self._context.scope.column: get_scope_type(self._context.scope)} if self._context.scope else {}),
-                fixed=foreign,
-                key=key,
-                fold_case=str.lower,
-            )
-            self._evolutions[name, load] = evolution, foreign
+            self._evolutions[name, load] = self._create_evolution(name, load, key)
         return self._evolutions[name, load]
+
+    def _create_evolution(self, name: str, load: str, key: Sequence[str]) -> tuple[SchemaEvolution, set[str]]:
+        state = self._store.read_state()
+        task = state.get_task(self._shard.task)
+        table = self.open_table(state, name)
+        run = task.runs.get(self._shard.run, self._run)
+        will_replace_rows = load or (run.is_staged and self._shard.replaces and not run.upserts)
+        if will_replace_rows:
+            self._require_ownership(table, self._shard.task)
+
+        # It begins with the stored columns, unless the table will be made anew, and with those that are staged.
+        keeps_types = self._context.scope or table.is_foreign(self._shard.task)
+        starts_over = table.own.is_made and bool(load or self._run.starts_over) and not keeps_types
+        load_id, loaded = task.loads.get(name, ("", TableChange[int](table=name)))
+        staged = loaded.columns if load and load_id == load else run.columns.get(name, [])
+        foreign = set() if starts_over else table.foreign
+
+        overrides = {field: parse_type(word) for field, word in self._options.types.items()}
+        if self._context.scope:
+            overrides[self._context.scope.column] = get_scope_type(self._context.scope)
+        evolution = SchemaEvolution(
+            self._context,
+            Schema(tuple(merge_columns(() if starts_over else table.schema.fields, staged))),
+            choose_field=functools.partial(columns.choose_field, system=self._system),
+            on_special=self._keep_special_value,
+            overrides=overrides,
+            fixed=foreign,
+            key=key,
+            fold_case=str.lower,
+        )
+        return evolution, foreign
 
     def _keep_special_value(self, column: Field, target: Type, value: Any) -> Any:
         is_text = "CHAR" in columns.declare_column(column, (), self._store.db.dialect) and target.unit == "ns"
@@ -258,31 +299,23 @@ class Writer:
         count: int,
     ) -> dict[int, str]:
         """Return why the database would refuse or change some rows, by their index."""
-        reasons = dict[int, str]()
-        for name in key:
-            limit = columns.MAX_KEY_LENGTH // len(key)
-            for index, value in enumerate(values.get(name, [None] * count)):
-                if value is None:
-                    reasons[index] = f"{name}: the key has no value"
-                    continue
-                column = evolution.get_column(name)
-                size = len((columns.dump_value(value, column.type) or "").encode("utf-16-le")) // 2
-                if size > limit and column.name not in foreign:
-                    reasons[index] = f"{name}: a field of the key may have at most {limit} characters"
+        reasons = _find_invalid_keys(evolution, foreign, values, key, count)
         for name, converted in values.items():
             column = evolution.get_column(name)
-            if column.name in foreign and column.type.kind in ("time", "datetime", "timestamp"):
+            is_foreign = column.name in foreign
+            if is_foreign and column.type.kind in ("time", "datetime", "timestamp"):
                 step = columns.find_resolution(column)
                 finer = (
                     index for index, value in enumerate(converted) if value and not columns.is_multiple(value, step)
                 )
                 reasons |= dict.fromkeys(finer, f"{name}: its column holds only multiples of {step} microseconds")
             reasons |= columns.find_rounded_documents(column, converted)
-            if column.name in foreign and not column.nullable:
-                reasons |= {
-                    index: f"{name}: its column is NOT NULL" for index, value in enumerate(converted) if value is None
-                }
-            if self._system == "oracle" and (empty := converted.count("") + converted.count(b"")):
+            if is_foreign and not column.nullable:
+                nulls = (index for index, value in enumerate(converted) if value is None)
+                reasons |= dict.fromkeys(nulls, f"{name}: its column is NOT NULL")
+
+            empty = converted.count("") + converted.count(b"") if self._system == "oracle" else 0
+            if empty:
                 self._context.count_changed_values(name, "an empty value was stored as null", empty)
         return reasons
 
@@ -308,35 +341,39 @@ class Writer:
         """
         tables = {name: self.open_table(state, name) for name in {write.table for write in writes}}
         hidden = {write.table for write in writes if run.is_staged or write.step.load}
-        scope = self._context.scope
-        unchecked = {name for name in hidden if not tables[name].has_foreign_rules or tables[name].own.step}
-        unchecked |= {name for name in hidden if self._run.starts_over and tables[name].own.is_made and not scope}
+        unchecked = {name for name in hidden if not self._needs_trial(tables[name])}
         if unchecked == tables.keys():
             return
-        kept = list[_Write]()
-        errors = list[RecordError]()
+
         trial = self._store.db.begin_nested()
         replaces = self._shard.replaces and (self._shard.mode != "upsert" or self._options.on_delete == "delete")
-        for name in hidden - unchecked if replaces or self._is_mirror else ():
-            with self._blame_table(name):
-                tables[name].delete_all()
+        if replaces or self._is_mirror:  # the hidden rows will take the place of the stored ones
+            for name in hidden - unchecked:
+                with self._blame_table(name):
+                    tables[name].delete_all()
+
+        kept = list[_Write]()
+        errors = list[RecordError]()
         for write in writes:
-            table = tables[write.table]
-            is_checked = write.table not in unchecked
             with self._blame_table(write.table):
-                if is_checked and write.step.action == "truncate":
-                    table.delete_all()
-                reasons = table.find_refusals(write.chunk, write.key) if is_checked else {}
+                reasons = {} if write.table in unchecked else _try_write(tables[write.table], write)
             errors += [RecordError(write.records[index], reason, code="refused") for index, reason in reasons.items()]
             kept.append(write.drop_rows(reasons) if reasons else write)
         trial.rollback()
+
         if errors:
             self._writes = kept
             raise RecordsRefused(errors)
 
+    def _needs_trial(self, table: DestinationTable) -> bool:
+        """Check whether a table has rules of the user that will still apply when its hidden rows are published."""
+        will_be_remade = self._run.starts_over and table.own.is_made and not self._context.scope
+        return table.has_foreign_rules and not table.own.step and not will_be_remade
+
     def _commit_writes(
         self, writes: list[_Write], expected: Position, to: Checkpoint, state: TargetState, *, searches: bool = False
     ) -> None:
+        """Store the writes and the position. `searches`: the database has refused a row, so find each such row."""
         shard = self._shard
         self._failed_table = ""
         task = state.get_task(shard.task)
@@ -345,10 +382,13 @@ class Writer:
         tables = {} if run.is_staged and not self._context.scope else self._prepare_tables(state, writes)
         if searches or run.is_staged or any(write.step.load for write in writes):
             self._refuse_records(state, writes, run)
+
         records = task.get_checkpoint(shard.run, shard.shard).committed_records or 0
         records += sum(len(write.chunk.rows) for write in writes)
-        records -= 0 if self._is_mirror else sum(len(write.chunk.deleted) for write in writes)
+        if not self._is_mirror:
+            records -= sum(len(write.chunk.deleted) for write in writes)
         task.commit_shard(shard, self._options.on_delete, expected, replace(to, committed_records=records))
+
         for write in writes:
             with self._blame_table(write.table):
                 if write.step.action:
@@ -369,6 +409,7 @@ class Writer:
                 else:
                     table = tables[write.table]
                     self._write_rows(state, shard.task, table, [write.chunk], write.key, in_order=searches)
+
         if shard.consumed:
             task.min_rows = {}
 
@@ -389,9 +430,9 @@ class Writer:
             task.loads[write.table] = (write.step.load, TableChange(table=write.table))
         elif write.step.action == "swap":
             self._swap_load(state, tables[write.table], write.step.load)
-        elif write.step.load:
+        elif write.step.load:  # a "truncate" during a load
             self._get_load(task, write.table, write.step.load).rows = []
-        else:
+        else:  # a "truncate" of the visible table
             self._write_rows(state, self._shard.task, tables[write.table], None, ())
 
     def _prepare_tables(self, state: TargetState, writes: list[_Write]) -> dict[str, DestinationTable]:
@@ -407,24 +448,31 @@ class Writer:
             own = [write for write in visible if write.table == name]
             if self._context.scope:
                 table.admit_scope(self._shard.task)
-            fields = list[Field]()
-            check: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
-            key = next((write.key for write in own if write.key), ())
-            if swap := next((write for write in own if write.step.action == "swap"), None):
-                self._require_ownership(table, self._shard.task)
-                staged = self._get_load(state.get_task(self._shard.task), name, swap.step.load)
-                fields = staged.columns
-                key = staged.key
-                check = self._report_lost_values(table, self._shard.task, staged, starts_over=True)
-            with self._blame_table(name), check:
-                fields = functools.reduce(merge_columns, (write.fields for write in own), fields)
-                table.prepare_columns(fields, key, starts_over=swap is not None)
-            is_change = self._is_mirror and not any(write.step.action or write.step.load for write in own)
+            self._prepare_table(state, table, own)
+
+            has_only_changes = self._is_mirror and not any(write.step.action or write.step.load for write in own)
             had_rows = self._context.scope and state.get_task(self._shard.task).min_rows.get(name)
-            if is_change and had_rows and not table.count_rows(1):
+            if has_only_changes and had_rows and not table.count_rows(1):
                 with self._names.blame(name):
                     raise build_lost_rows_error(name, self._context.scope.noun, self._context.refresh)
         return tables
+
+    def _prepare_table(self, state: TargetState, table: DestinationTable, writes: Sequence[_Write]) -> None:
+        """Give a table the columns for its writes. If one of them swaps in a load, it starts over with that load."""
+        fields = list[Field]()
+        key = next((write.key for write in writes if write.key), ())
+        check: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
+        swap = next((write for write in writes if write.step.action == "swap"), None)
+        if swap is not None:
+            self._require_ownership(table, self._shard.task)
+            staged = self._get_load(state.get_task(self._shard.task), table.name, swap.step.load)
+            fields = staged.columns
+            key = staged.key
+            check = self._report_lost_values(table, self._shard.task, staged, starts_over=True)
+
+        with self._blame_table(table.name), check:
+            fields = functools.reduce(merge_columns, (write.fields for write in writes), fields)
+            table.prepare_columns(fields, key, starts_over=swap is not None)
 
     def _get_load(self, task: Task, table: str, load: str) -> TableChange[int]:
         if task.loads.get(table, ("",))[0] != load:
@@ -489,9 +537,14 @@ class Writer:
     def _warn_of_lost_values(
         self, table: DestinationTable, task: str, change: TableChange[int], *, starts_over: bool
     ) -> None:
-        """A table that the sink has made loses the user's columns when it starts over."""
+        """Warn if a replacement will empty columns of the user. Rows that are updated in place keep their values.
+
+        A table that the sink has made loses the user's columns when it starts over.
+        """
+        if not (change.rows and table.foreign):
+            return
         is_remade = starts_over and table.own.is_made and not self._context.scope
-        if not (change.rows and table.foreign) or (not is_remade and self._choose_merge_key(table, task, change)):
+        if not is_remade and self._choose_merge_key(table, task, change):
             return
         if filled := table.list_user_values(task, self._store.read_chunks(change.rows)):
             self._context.warn(explain_lost_values(f"table {table.name!r}", filled))
@@ -525,11 +578,13 @@ class Writer:
             self._require_ownership(table, task)
             table.delete_all()
             min_rows.pop(table.name, None)
+
         if not self._context.scope:
             table.own.owner = "" if table.is_foreign(task) else task
             if table.own.owner:  # so any rows of other tasks are gone, and the new ones must not hide that
                 lost = {name for name, other in state.tasks.items() if name != task and other.min_rows.get(table.name)}
                 state.tasks = {name: other for name, other in state.tasks.items() if name not in lost}
+
         if table.table is not None:
             if in_order:
                 grown = sum(table.write_in_order(chunk, key, task) for chunk in chunks or ())
@@ -551,6 +606,8 @@ class Writer:
         changes = task.publish_run(run, self._options.on_delete, self._options.table)
         if changes is None:
             return
+
+        # Each change of a definition ends the transaction, so all tables are prepared before any row is written.
         tables = [(self.open_table(state, change.table), change) for change in changes]
         for table, change in tables:
             if self._context.scope:
@@ -565,10 +622,12 @@ class Writer:
                     table.prepare_columns(change.columns, change.key, starts_over=change.starts_over)
             else:
                 table.prepare_columns(change.columns, change.key)
+
         if any(change.replaces for change in changes):
             for other in state.tasks.values():
                 other.bookmarks = ""
         state.tasks[run.task] = task
+
         for table, change in tables:
             if change.replaces:
                 change.key = self._choose_merge_key(table, run.task, change)
@@ -619,9 +678,10 @@ class Writer:
             min_rows = state.get_task(task).min_rows
             for name, expected in min_rows.items():
                 table = self.open_table(state, name)
-                if not table.own.step and (rows := table.count_rows(MAX_VERIFIED_ROWS)) < min(
-                    expected, MAX_VERIFIED_ROWS
-                ):
+                if table.own.step:  # it is being created again
+                    continue
+                rows = table.count_rows(MAX_VERIFIED_ROWS)
+                if rows < min(expected, MAX_VERIFIED_ROWS):
                     loss = "does not exist" if table.table is None else f"has {rows} rows instead of {expected}"
                     losses.append(f"table {name!r} {loss}")
                     min_rows[name] = rows if accept else expected
@@ -648,12 +708,13 @@ class Writer:
                     yield Batch(copy.stream, rows, None, None, size, schema=table.schema)
 
     def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
-        """Without a primary key of the same fields, rows are deleted and inserted again."""
+        """Repair rows. Without a primary key of the same fields, they are deleted and inserted again."""
         name = self.name_table(copy.stream)
         self._shard = SinkContext(task=copy.task, run="", shard="", key=copy.key, mode="upsert")  # it fences no run
         self._run = RunEntry(0, upserts=True, is_staged=False)
         self._is_mirror = False
         self._evolutions = {}
+
         rows = replace(_strip_change_fields(repair.rows) if copy.changes else repair.rows, stream=copy.stream)
         try:
             write = self.convert_batch(rows) if rows.records else _Write(name, ChangeStep())
@@ -668,6 +729,7 @@ class Writer:
             table.prepare_columns(write.fields, copy.key)
             if digest_rows(self.read_copy(copy, repair.selection)) != repair.digest:
                 return False
+
             is_unique = set(map(str.lower, table.stored.key)) == set(map(str.lower, copy.key))
             written = [] if is_unique else [[row[field] for field in copy.key] for row in rows.records]
             deleted = table.delete_keys(copy.key, [*repair.deleted, *written])
@@ -676,6 +738,31 @@ class Writer:
             return True
 
         return self._store.change_state(repair_rows)
+
+
+def _find_invalid_keys(
+    evolution: SchemaEvolution, foreign: set[str], values: Mapping[str, list[Any]], key: Sequence[str], count: int
+) -> dict[int, str]:
+    """Return the index and the reason of each of `count` rows whose key is missing, or too long for its column."""
+    reasons = dict[int, str]()
+    for name in key:
+        limit = columns.MAX_KEY_LENGTH // len(key)
+        for index, value in enumerate(values.get(name, [None] * count)):
+            if value is None:
+                reasons[index] = f"{name}: the key has no value"
+                continue
+            column = evolution.get_column(name)
+            size = len((columns.dump_value(value, column.type) or "").encode("utf-16-le")) // 2
+            if size > limit and column.name not in foreign:
+                reasons[index] = f"{name}: a field of the key may have at most {limit} characters"
+    return reasons
+
+
+def _try_write(table: DestinationTable, write: _Write) -> dict[int, str]:
+    """Apply a write within a trial. Returns why the database refuses some of its rows, by their index."""
+    if write.step.action == "truncate":
+        table.delete_all()
+    return table.find_refusals(write.chunk, write.key)
 
 
 def _strip_change_fields(batch: Batch) -> Batch:
