@@ -103,7 +103,7 @@ class RowDecoder:
         key = self._schema.key
         offset = START + 5
 
-        # The old row comes first. An update has one only if its key has changed, or if the log has whole old rows.
+        # The old row comes first. An update usually has none, unless its key changed or the log has whole old rows.
         old = None
         if data[offset] != _NEW:
             old, offset = self._decode_row(data, offset)

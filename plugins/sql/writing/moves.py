@@ -174,7 +174,6 @@ class RowMover:
             for deletion in deletions
         ]
         return not await find_blocking_key(self.db, outside)
-        return []
 
     async def _protect_other_partitions(self, move: TableMove, partitions: SqlCondition) -> None:
         """Raise Permanent if an update by key would overwrite a row that is not to be replaced."""
