@@ -112,11 +112,11 @@ check: $(VENV)/ready
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
-	$(BIN)/python -m tests.wheel
+	$(BIN)/python -m tests.tools.wheel
 	$(MKDOCS) build
 
 docs: $(VENV)/ready
-	$(BIN)/python -m tests.reference
+	$(BIN)/python -m tests.tools.reference
 	$(MKDOCS) build
 
 docs-serve: $(VENV)/ready
@@ -170,13 +170,13 @@ $(PEERS)/ready $(MOVERS)/ready .venv-whole/ready:
 
 deploy-test: $(VENV)/ready
 	$(PIP) podman-compose
-	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -q -s tests/containers.py
+	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -q -s tests/tools/containers.py
 
 sidecar-test: $(VENV)/ready
-	$(BIN)/python -m pytest -q -s tests/sidecar.py
+	$(BIN)/python -m pytest -q -s tests/tools/sidecar.py
 
 upgrade-test install-test: %-test: $(VENV)/ready
-	$(BIN)/python -m pytest -q -s tests/release.py -k test_$*
+	$(BIN)/python -m pytest -q -s tests/tools/release.py -k test_$*
 
 dist: $(VENV)/ready
 	$(BIN)/python -m build --no-isolation
@@ -199,7 +199,7 @@ connectors: $(VENV)/ready .venv-clickhouse/ready
 
 orchestrators: $(VENV)/ready .venv-airflow/ready .venv-dagster/ready
 	for tool in airflow dagster; do .venv-$$tool/bin/python -m pip install --quiet ./collect_node || exit 1; done
-	$(BIN)/python -m pytest -q -s tests/orchestrators.py $(PYTEST_ARGS)
+	$(BIN)/python -m pytest -q -s tests/tools/orchestrators.py $(PYTEST_ARGS)
 
 # The drivers are not in $(VENV), where they would hide a missing dependency of the program.
 .venv-interop/drivers: | $(VENV)/ready

@@ -41,7 +41,7 @@ gets that author's facts with the next snapshot; facts of other authors are neve
 
 An earlier design copied segments forward one by one. It needed all replicas to agree when a copy was complete,
 and a second numbering. Compaction needs no agreement, and the same digests still compare replicas. `python -m
-tests.soak` measures memory, log and archive over the number of tasks (docs/internals/soak.md).
+tests.tools.soak` measures memory, log and archive over the number of tasks (docs/internals/soak.md).
 
 The folder imports `gossip`, `sharding`, pycrdt, pyroaring, msgspec, xxhash and the standard library.
 """

@@ -1,7 +1,7 @@
 """With REQUIRE_ALL=1 in the environment nothing may be skipped: what is missing is a failure. Several processes get the
-tests in the order that `tests.distribution` gives.
+tests in the order that `tests.support.distribution` gives.
 
-`make test` leaves out the tests with the marker `slow`: those that need a server (see `tests.servers`) or root, and the
+`make test` leaves out the tests with the marker `slow`: those that need a server (see `tests.support.servers`) or root, and the
 long ones. CI also runs those of them that have the marker `core`. CONTRIBUTING.md explains the tiers.
 """
 
@@ -19,12 +19,12 @@ from hypothesis.internal.conjecture import providers
 
 from node.tuning import freeze_loaded_objects
 from plugins.files.stores import uploads
-from tests.distribution import distribute_tests
-from tests.event_loops import patch_event_loops
-from tests.ports import NO_METADATA_SERVICE
-from tests.repetitions import IS_CAMPAIGN, is_campaign_case
+from tests.support.distribution import distribute_tests
+from tests.support.event_loops import patch_event_loops
+from tests.support.ports import NO_METADATA_SERVICE
+from tests.support.repetitions import IS_CAMPAIGN, is_campaign_case
 
-pytest_plugins = ["tests.forking.plugin", "tests.servers"]
+pytest_plugins = ["tests.forking.plugin", "tests.support.servers"]
 
 # Every run draws the same examples, so that a commit passes or fails for good. `make fuzz` explores others.
 settings.register_profile("explore", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow])

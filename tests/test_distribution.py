@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.distribution import SCENARIO_PREFIX, SIMULATION_PREFIX, distribute_tests
+from tests.support.distribution import SCENARIO_PREFIX, SIMULATION_PREFIX, distribute_tests
 
 
 def _make_test_ids(scenarios: int, worlds: int, small: int) -> list[str]:

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from tests import event_loops
+from tests.support import event_loops
 
 
 @pytest.mark.parametrize("turns", range(6))

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import wheel
+from tests.tools import wheel
 
 pytestmark = pytest.mark.core
 
@@ -65,7 +65,7 @@ def test_the_small_wheel_needs_the_same_versions_as_the_full_one() -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 def test_commands_and_workers_ignore_foreign_packages(tmp_path: Path) -> None:
-    """This is the editable install. `python -m tests.wheel` does the same with an installed wheel."""
+    """This is the editable install. `python -m tests.tools.wheel` does the same with an installed wheel."""
     wheel.check_collection(Path(sys.executable).parent, tmp_path)
 
 

@@ -19,7 +19,7 @@ import psutil
 
 from collect_node import AsyncClient
 from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
-from tests.servers import POSTGRESQL, find_program, run_postgresql
+from tests.support.servers import POSTGRESQL, find_program, run_postgresql
 
 MIN_SPEED, MAX_P99_SECONDS, MAX_MEMORY_GROWTH, MAX_DIFF_TIME = 0.5, 2.0, 1.25, 1.0
 STATE = "SELECT (SELECT sum(abalance::bigint * aid) FROM pgbench_accounts), (SELECT count(*) FROM pgbench_history)"

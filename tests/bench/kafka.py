@@ -31,7 +31,7 @@ from tests.interop.debezium import run_connect
 from tests.node.cli.copy.conftest import COMMAND
 from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.plugins.kafka.topics import ScratchTopic, build_config
-from tests.servers import run_kafka, run_postgresql
+from tests.support.servers import run_kafka, run_postgresql
 
 MAX_CHANGE_RATIO = 1.0
 MAX_MESSAGE_RATIO = 3.0

@@ -22,7 +22,7 @@ from tests.node.cli.copy.conftest import COMMAND
 from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.node.cli.migrate.conftest import READY, run_application
 from tests.plugins.databases import ScratchDatabase
-from tests.servers import POSTGRESQL, run_mariadb, run_postgresql
+from tests.support.servers import POSTGRESQL, run_mariadb, run_postgresql
 
 TIME_LIMIT = 2.0
 PAUSE_LIMIT = 3.0

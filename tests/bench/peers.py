@@ -14,8 +14,8 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from tests.bench import rates
-from tests.ports import reserve_ports
-from tests.servers import find_program, run_redis, run_server
+from tests.support.ports import reserve_ports
+from tests.support.servers import find_program, run_redis, run_server
 
 PAGE = Path(__file__).parents[2] / "docs" / "internals" / "performance.md"
 TABLE = re.compile(r"(?<=<!-- make bench ONLY=peers -->\n).*?(?=<!-- end -->)", re.DOTALL)

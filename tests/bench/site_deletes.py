@@ -21,7 +21,7 @@ import psutil
 
 from tests.scenarios.mesh import wait_until
 from tests.scenarios.sites import start_site_mesh
-from tests.servers import run_postgresql
+from tests.support.servers import run_postgresql
 
 MAX_RATIO = 3.0
 

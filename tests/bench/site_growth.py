@@ -20,7 +20,7 @@ import psutil
 from collect_node import AsyncClient
 from tests.scenarios.mesh import Node, wait_until
 from tests.scenarios.sites import start_site_mesh
-from tests.servers import run_postgresql
+from tests.support.servers import run_postgresql
 
 TASKS = 5
 WARM_UP_RUNS = 2000

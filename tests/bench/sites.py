@@ -22,10 +22,10 @@ import psutil
 
 from collect_node.schema import sites as schema
 from node.sites.protocol import site_tokens
-from tests.relay import Relay
 from tests.scenarios.mesh import Node, wait_until
 from tests.scenarios.sites import SiteMesh, SiteNode, start_site_mesh
-from tests.servers import run_postgresql
+from tests.support.relay import Relay
+from tests.support.servers import run_postgresql
 
 DELAY = 0.05
 """Seconds in each direction."""

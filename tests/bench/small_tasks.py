@@ -28,7 +28,7 @@ from collect_node.client.client import AsyncClient
 from tests.bench import rates
 from tests.bench.load import count_ended_tasks
 from tests.scenarios.mesh import Mesh
-from tests.servers import run_postgresql
+from tests.support.servers import run_postgresql
 
 MIN_RATIO = 0.5
 BATCH, CONNECTIONS, REQUESTS = 500, 4, 64

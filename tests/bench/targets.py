@@ -27,7 +27,7 @@ from tests.bench.site_deletes import measure_cpu
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.ledgers import read_ledgers
 from tests.scenarios.mesh import LAN_SETUP, Mesh
-from tests.servers import run_postgresql
+from tests.support.servers import run_postgresql
 
 MIN_SPEEDUP = 2.5
 MAX_GROWTH = 1.5

@@ -22,7 +22,7 @@ from tests.combinations.cases import GROUP_SINKS
 from tests.combinations.transforms import MASK_KEY, MASK_SECRET
 from tests.node.cli.copy.conftest import COMMAND
 from tests.plugins.tables.targets import TARGETS
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 _CURSOR = ("--incremental", "version")
 _MASK = {"plugin": "fields", "mask": {"email": "hash"}, "mask_key": {"secret": MASK_SECRET}}

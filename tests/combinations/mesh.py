@@ -11,8 +11,8 @@ from tests.combinations.sinks import SITE
 from tests.combinations.sources import READER
 from tests.combinations.transforms import FUNCTION, MASK_KEY, MASK_SECRET
 from tests.node.running import RunningNode, wait_until_ready
-from tests.ports import reserve_ports
-from tests.waiting import HANG_TIMEOUT
+from tests.support.ports import reserve_ports
+from tests.support.waiting import HANG_TIMEOUT
 
 T = TypeVar("T")
 _CONFIG = f"""

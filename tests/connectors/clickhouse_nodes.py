@@ -30,7 +30,7 @@ from tests.plugins.test_routes import pki as pki  # noqa: PLC0414 -- a fixture
 from tests.plugins.test_routes import read_files, read_records
 from tests.scenarios import flights
 from tests.scenarios.mesh import COMMAND, Mesh, list_executors, submit_task, wait_for_end, wait_for_records, wait_until
-from tests.servers import run_clickhouse
+from tests.support.servers import run_clickhouse
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

@@ -13,9 +13,9 @@ from typing import Any
 import firebird.driver as firebird  # type: ignore[import-untyped]  # it has no marker
 import pytest
 
-from tests.ports import reserve_ports
 from tests.scenarios.mesh import Mesh, fetch_task, list_executors, submit_task, wait_for_records, wait_until
-from tests.servers import find_program, run_server
+from tests.support.ports import reserve_ports
+from tests.support.servers import find_program, run_server
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 PASSWORD = "swordfish"

@@ -34,7 +34,7 @@ from tests.scenarios.mesh import (
     wait_for_records,
     wait_until,
 )
-from tests.servers import find_program
+from tests.support.servers import find_program
 
 COUNT = 15_000
 ITEMS: list[dict[str, Any]] = [

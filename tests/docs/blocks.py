@@ -5,7 +5,7 @@ import textwrap
 import tomllib
 from pathlib import Path
 
-from tests.reference import PAGES, ROOT
+from tests.tools.reference import PAGES, ROOT
 
 DOCS = ROOT / "docs"
 PLUGIN = ROOT / "examples" / "plugin"

@@ -14,7 +14,7 @@ from redis import Redis
 from tests.docs.blocks import read_blocks
 from tests.plugins.databases import ScratchDatabase, connect_session
 from tests.plugins.queues import ScratchQueue
-from tests.reference import ROOT
+from tests.tools.reference import ROOT
 
 ORDER: dict[str, Any] = {"id": 1, "customer": 17, "region": "eu", "updated_at": "2024-03-02T10:00:00Z"}
 ORDERS = "id,customer_id,email\n" + "".join(f"{n},{n % 50},ann@example.com\n" for n in range(1000))

@@ -11,7 +11,7 @@ import pytest
 from collect_node import Client
 from tests.docs.blocks import DOCS, read_blocks
 from tests.node.running import RunningNode, module_node
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 __all__ = ["module_node"]
 PAGE = DOCS / "client.md"

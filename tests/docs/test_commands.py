@@ -25,7 +25,7 @@ from tests.node.cli.conftest import PAUSES
 from tests.node.provider import serve_provider
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.http_server import serve_api
-from tests.servers import find_program
+from tests.support.servers import find_program
 
 T = TypeVar("T")
 

@@ -14,7 +14,7 @@ from collect_node.schema.connections import SshTunnel
 from tests.docs.blocks import COMMAND, DOCS, read_blocks
 from tests.node.running import RunningNode
 from tests.node.services.secrets.test_connections import PASSWORD, create_shop
-from tests.servers import find_program
+from tests.support.servers import find_program
 
 PAGE = DOCS / "connections.md"
 CERTIFICATE = "req -x509 -newkey ed25519 -nodes -subj /CN=client -keyout client.key -out client.pem"

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.blocks import DOCS, read_blocks
-from tests.servers import find_frame_packages
+from tests.support.servers import find_frame_packages
 
 PAGE = DOCS / "guides" / "python-and-notebooks.md"
 RUN_CELLS = """

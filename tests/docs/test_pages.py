@@ -28,7 +28,7 @@ from plugins.options.decoding import OptionErrors, build_schema, decode_options
 from plugins.options.reference import describe_tables
 from plugins.registry import PluginInfo
 from tests.docs.blocks import ALL_PAGES, DOCS, PLUGIN, read_blocks, read_examples
-from tests.reference import PAGES, PART, ROOT, load_project_plugins, regenerate_page
+from tests.tools.reference import PAGES, PART, ROOT, load_project_plugins, regenerate_page
 
 TOML = {
     f"{page.relative_to(ROOT)} {number}": text

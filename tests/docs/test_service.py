@@ -22,7 +22,7 @@ from node.problems import build_refusal
 from node.services.catalog import SERVICES
 from tests.docs.blocks import read_blocks
 from tests.node.running import RunningNode, wait_until_ready
-from tests.reference import ROOT
+from tests.tools.reference import ROOT
 
 
 class Note(Struct):

@@ -15,7 +15,7 @@ from node.execution.jobs.job import JobRun
 from node.execution.stages import assembly
 from tests.docs.blocks import DOCS, read_blocks
 from tests.node.execution.conftest import JobHarness, job
-from tests.reference import ROOT, load_project_plugins
+from tests.tools.reference import ROOT, load_project_plugins
 
 PAGE = DOCS / "internals" / "architecture.md"
 

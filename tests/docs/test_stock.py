@@ -9,7 +9,7 @@ import tomllib
 from collections import Counter
 
 from tests.docs.blocks import ALL_PAGES, DEPLOY_README, GUIDES, read_blocks, read_commands, read_examples
-from tests.reference import ROOT
+from tests.tools.reference import ROOT
 
 OUTPUT_LANGUAGES = {"text", "console", "json"}
 """What a program prints."""

@@ -28,7 +28,7 @@ from tests.plugins.databases import ScratchDatabase, mysql, postgres
 from tests.plugins.packages import build_wheel
 from tests.plugins.queues import ScratchQueue
 from tests.scenarios.mesh import Mesh
-from tests.servers import find_program
+from tests.support.servers import find_program
 
 __all__ = ["bucket", "mysql", "postgres"]
 

@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from tests.docs.blocks import TUTORIALS, read_examples
-from tests.ports import reserve_ports
-from tests.reference import ROOT
-from tests.servers import find_program, run_postgresql
+from tests.support.ports import reserve_ports
+from tests.support.servers import find_program, run_postgresql
+from tests.tools.reference import ROOT
 
 pytestmark = pytest.mark.core
 

@@ -13,7 +13,7 @@ from pymongo import MongoClient
 from redis import Redis
 
 from tests.plugins.databases import ScratchDatabase, name_state_table
-from tests.servers import open_bucket
+from tests.support.servers import open_bucket
 
 
 class Destination:

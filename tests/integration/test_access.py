@@ -15,7 +15,7 @@ from node.api import access
 from node.app import NodeApp
 from node.membership.roster_sync import RosterSync
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from gossip.member import MemberState
 from node.app import NodeApp
 from node.services.audit.chain import AuditChain
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 TASK = {"source": {"plugin": "bench", "records": 1}, "sink": {"plugin": "discard"}}
 

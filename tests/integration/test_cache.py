@@ -19,10 +19,10 @@ from node.services.cache.memory import OVERHEAD, MemoryLevel
 from node.services.cache.mesh import DiskCache
 from node.services.cache.redis import RedisLevel
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
-from tests.ports import reserve_ports
 from tests.scenarios.mesh import wait_until
-from tests.servers import run_redis
-from tests.waiting import HANG_TIMEOUT
+from tests.support.ports import reserve_ports
+from tests.support.servers import run_redis
+from tests.support.waiting import HANG_TIMEOUT
 
 ENTRIES = {f"key {number}": f"value {number}".encode() for number in range(40)}
 

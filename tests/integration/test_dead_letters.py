@@ -17,7 +17,7 @@ from node.services.tasks.dead_letters import LetterWrites, WriteDeadLetters
 from plugins.registry import Registry
 from tests.node.execution.samples import STORES, CountSource, MemorySink, MemoryStore
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 
 class DeterministicSource(CountSource):

@@ -11,7 +11,7 @@ from node.app import NodeApp
 from state.replication import replicator
 from state.replication.messages import StoredAck
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
-from tests.waiting import HANG_TIMEOUT, NEVER
+from tests.support.waiting import HANG_TIMEOUT, NEVER
 
 TASK = b'{"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "every 1d"}'
 

@@ -20,7 +20,7 @@ from msgspec.json import encode
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.tasks import Task
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 SECRET = 'Zq7/kP+x "w"&<é>~Vb41'
 SECRET_REFERENCE = {"secret": "KEY"}

@@ -27,8 +27,8 @@ from plugins.mongodb.sink import MongoSink
 from tests.integration import test_postgresql_changes as postgresql
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import Mesh, wait_until
-from tests.servers import run_mongodb
-from tests.waiting import HANG_TIMEOUT
+from tests.support.servers import run_mongodb
+from tests.support.waiting import HANG_TIMEOUT
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 ACCOUNTS, BALANCE = 300, 100

@@ -15,9 +15,9 @@ import pytest
 from collect_node import AsyncClient, ProblemError, RunFailed
 from node.execution.jobs.trial import Sample
 from tests.plugins.databases import ScratchDatabase, connect_session
-from tests.ports import reserve_ports
 from tests.scenarios.mesh import Mesh, fetch_task, wait_until
-from tests.servers import run_mariadb, run_mysql
+from tests.support.ports import reserve_ports
+from tests.support.servers import run_mariadb, run_mysql
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 ACCOUNTS = 60

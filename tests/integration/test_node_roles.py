@@ -9,7 +9,7 @@ from aiohttp import ClientSession
 from collect_node import AsyncClient
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.scenarios.mesh import wait_until as answered
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 TASK = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
 

@@ -21,7 +21,7 @@ from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.sample_data import read_published_jsonl
 from tests.scenarios.mesh import COMMAND, Mesh, fetch_task, submit_task, wait_for_end, wait_until
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.core, pytest.mark.processes]
 

@@ -20,7 +20,7 @@ from node.execution.jobs.trial import Sample
 from tests.plugins.databases import ScratchDatabase, query_file
 from tests.scenarios.mesh import Mesh, fetch_task, wait_for_records, wait_until
 from tests.scenarios.test_replication import Server
-from tests.servers import LOGICAL_SERVERS, run_postgresql
+from tests.support.servers import LOGICAL_SERVERS, run_postgresql
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 on_each_version = pytest.mark.parametrize("server_name", LOGICAL_SERVERS)

@@ -14,7 +14,7 @@ from collect_node.schema.access import Secret
 from gossip.member import MemberState
 from node.app import NodeApp
 from tests.node.running import get_join_token, make_local_config, wait_for_task, wait_until_ready
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 CANARY = "canary-77d0c1e4"
 BINDING_ERROR = "may go only to api.example.com, not to 127.0.0.1"

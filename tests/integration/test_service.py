@@ -19,7 +19,7 @@ from node.service import Service, ServiceHost
 from node.services.catalog import SERVICES
 from node.spec.effective import decode_spec
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
-from tests.waiting import HANG_TIMEOUT, wait_until
+from tests.support.waiting import HANG_TIMEOUT, wait_until
 
 
 class ReadNote(Call[str], name="note"):

@@ -9,9 +9,9 @@ import pytest
 
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.sample_data import read_published_parquet
-from tests.ports import reserve_ports
 from tests.scenarios.mesh import Mesh, fetch_task, wait_until
-from tests.servers import run_postgresql
+from tests.support.ports import reserve_ports
+from tests.support.servers import run_postgresql
 
 pytestmark = pytest.mark.processes
 

@@ -23,7 +23,7 @@ from plugins.sql.connection import connect_database
 from plugins.sql.reading.source import SqlSourceOptions
 from tests.plugins.databases import ScratchDatabase, Session, connect_session
 from tests.scenarios.mesh import Mesh, Node, fetch_task, list_executors, set_rate, wait_for_end, wait_until
-from tests.servers import run_mongodb
+from tests.support.servers import run_mongodb
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 ROWS, BALANCE, TABLES = 12_000, 100, ("checking", "savings")

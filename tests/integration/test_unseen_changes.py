@@ -9,7 +9,7 @@ from collect_node.plugin.faults import WAITING, Fault
 from tests.integration.test_empty_input import Job, run_sqlite
 from tests.integration.test_mirror_rows import follow_shop, job, mirror_into, node, root
 from tests.plugins.databases import ScratchDatabase
-from tests.servers import LOGICAL_SERVERS
+from tests.support.servers import LOGICAL_SERVERS
 
 __all__ = ["job", "node", "root"]
 pytestmark = pytest.mark.slow

@@ -24,7 +24,7 @@ from plugins.sqlalchemy.sink import SqlAlchemySink
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.http_server import serve_api
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 pytestmark = [
     pytest.mark.core,

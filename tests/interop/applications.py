@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, ClassVar
 
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 
 class Application(abc.ABC):

@@ -10,8 +10,8 @@ from tests.interop.downloads import CACHE, fetch_jars, run_program
 from tests.plugins.kafka import events
 from tests.plugins.kafka.test_debezium import _home
 from tests.plugins.kafka.test_events import Feed, feed
-from tests.servers import find_program
-from tests.waiting import block_until
+from tests.support.servers import find_program
+from tests.support.waiting import block_until
 
 __all__ = ["_home", "feed"]
 

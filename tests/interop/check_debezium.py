@@ -13,7 +13,7 @@ from tests.interop.debezium import Connect, run_connect
 from tests.node.cli.copy.conftest import run_copy
 from tests.plugins.kafka import events
 from tests.plugins.kafka.topics import TIMEOUT, build_config
-from tests.servers import run_kafka
+from tests.support.servers import run_kafka
 
 pytestmark = pytest.mark.slow
 IS_RECORDING = bool(os.environ.get("RECORD_DEBEZIUM"))

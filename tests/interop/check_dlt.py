@@ -15,7 +15,7 @@ from tests.interop.downloads import install_application
 from tests.node.cli.copy.conftest import COMMAND, read_result, run_copy
 from tests.node.cli.copy.test_follow import wait_for
 from tests.node.cli.copy.test_servers import create_database, run_psql
-from tests.servers import ROOT
+from tests.support.servers import ROOT
 
 SHOP = r"""
 CREATE TABLE orders (id bigint PRIMARY KEY, updated_at int, "netTotal" numeric(38,10), note text, ratio float8,

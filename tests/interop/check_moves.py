@@ -17,7 +17,7 @@ from yarl import URL
 from tests.interop import oracle
 from tests.interop.databases import SOURCES, Workshop, manage_wagtail, publish_pages, run_wordpress
 from tests.interop.downloads import run_program
-from tests.servers import find_program
+from tests.support.servers import find_program
 
 pytestmark = pytest.mark.slow
 USE_WAGTAIL = """

@@ -17,8 +17,8 @@ from tests.interop import oracle
 from tests.interop.databases import Workshop
 from tests.interop.downloads import CACHE, run_program
 from tests.platforms import commands
-from tests.servers import ROOT, find_program
-from tests.wheel import clean_environment, wait_for_address
+from tests.support.servers import ROOT, find_program
+from tests.tools.wheel import clean_environment, wait_for_address
 
 pytestmark = pytest.mark.slow
 FOLDER = CACHE / "windows"

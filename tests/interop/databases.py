@@ -11,7 +11,7 @@ from yarl import URL
 
 from tests.interop import oracle
 from tests.interop.downloads import install_application, run_program, unpack_debian_package
-from tests.servers import POSTGRESQL, find_program
+from tests.support.servers import POSTGRESQL, find_program
 
 WORDPRESS_START = """<?php
 define('ABSPATH', $argv[1] . '/');

@@ -12,8 +12,8 @@ import psutil
 from yarl import URL
 
 from tests.interop.downloads import CACHE, fetch_jars
-from tests.ports import reserve_ports
-from tests.servers import find_program, run_server
+from tests.support.ports import reserve_ports
+from tests.support.servers import find_program, run_server
 
 CONNECT = "org.apache.kafka:connect-runtime:4.4.0"
 DEBEZIUM_VERSION = "3.7.1.Final"

@@ -5,7 +5,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.servers import ROOT, find_program
+from tests.support.servers import ROOT, find_program
 
 CACHE = ROOT / ".venv-interop"
 

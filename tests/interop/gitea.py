@@ -11,7 +11,7 @@ from yarl import URL
 
 from tests.interop.applications import Application, JsonApi, serve
 from tests.interop.downloads import install_conda_package, run_program
-from tests.ports import reserve_ports
+from tests.support.ports import reserve_ports
 
 SETTINGS = """
 WORK_PATH = {folder}

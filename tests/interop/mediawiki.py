@@ -11,7 +11,7 @@ from yarl import URL
 from tests.interop.applications import Application
 from tests.interop.databases import run_psql
 from tests.interop.downloads import CACHE, run_program, unpack_debian_package
-from tests.servers import ROOT, find_program
+from tests.support.servers import ROOT, find_program
 
 PASSWORD = "long-enough-password"
 QUERY = """

@@ -12,9 +12,9 @@ from yarl import URL
 from tests.interop.applications import Application, JsonApi, serve
 from tests.interop.databases import run_psql
 from tests.interop.downloads import install_application, run_program
-from tests.ports import reserve_ports
-from tests.servers import ROOT
-from tests.waiting import block_until
+from tests.support.ports import reserve_ports
+from tests.support.servers import ROOT
+from tests.support.waiting import block_until
 
 _UNLIMITED = {"per_second": 1000, "burst_count": 1000}
 SETTINGS = {

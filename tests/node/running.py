@@ -20,7 +20,7 @@ from node.config.config import KEYS, Config, load_config
 from node.service import Service
 from node.services.catalog import SERVICES
 from tests.scenarios.mesh import make_member_token
-from tests.waiting import HANG_TIMEOUT, wait_until
+from tests.support.waiting import HANG_TIMEOUT, wait_until
 
 T = TypeVar("T")
 FLAGS = {name for name, key in KEYS.items() if key.flag}

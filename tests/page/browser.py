@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Literal
 import pytest
 
 from collect_node import AsyncClient
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser, Page

@@ -16,7 +16,7 @@ from node.services.page.service import FILES, SECURITY_HEADERS
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import YEARLY_TASK, create_tenant
 from tests.page.browser import NEEDS_BROWSER, BrowserTab, launch_chromium, new_tab
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser

@@ -9,7 +9,7 @@ from pyrage import x25519
 from tests.node.provider import serve_provider
 from tests.node.running import RunningNode, wait_until_ready
 from tests.page.browser import NEEDS_BROWSER, BrowserTab, launch_chromium, new_tab
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @NEEDS_BROWSER

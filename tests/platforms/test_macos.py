@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.platforms import commands
-from tests.wheel import clean_environment
+from tests.tools.wheel import clean_environment
 
 pytestmark = pytest.mark.core
 

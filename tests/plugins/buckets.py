@@ -14,7 +14,7 @@ from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.clouds import Azure
 from plugins.files.stores.sftp import Sftp, SftpServer
 from plugins.files.stores.sftp_store import SftpStore
-from tests.servers import AZURE_KEY, open_bucket
+from tests.support.servers import AZURE_KEY, open_bucket
 
 PLACES = ("s3", "azurite", "sshd")
 """The fixtures of their servers."""

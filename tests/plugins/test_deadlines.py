@@ -30,7 +30,7 @@ from tests.plugins.buckets import Files
 from tests.plugins.http_server import respond_with, serve_api
 from tests.plugins.queues import ScratchQueue
 from tests.plugins.sample_data import make_request
-from tests.reference import ROOT, load_project_plugins
+from tests.tools.reference import ROOT, load_project_plugins
 
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 """Drivers forget sockets that go silent while they connect."""

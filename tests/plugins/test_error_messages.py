@@ -28,8 +28,8 @@ from tests.plugins.buckets import bucket
 from tests.plugins.databases import ScratchDatabase, postgres
 from tests.plugins.http_server import respond_with, serve_api
 from tests.plugins.sample_data import make_request
-from tests.reference import ROOT, load_project_plugins
 from tests.scenarios.rights import mount_tmpfs, needs_mounts
+from tests.tools.reference import ROOT, load_project_plugins
 
 __all__ = ["bucket", "postgres"]
 

@@ -9,7 +9,7 @@ from plugins import maturity
 from plugins.bench import BenchSource, DiscardSink
 from plugins.files.stores.schemes import STORE_OPTIONS
 from plugins.registry import Registry, UnknownPlugin
-from tests.reference import ROOT, load_project_plugins
+from tests.tools.reference import ROOT, load_project_plugins
 
 
 def make_entry_points(folder: Path, **entries: str) -> list[importlib.metadata.EntryPoint]:

@@ -29,9 +29,9 @@ from plugins.options.decoding import resolve_options
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.sample_data import make_request
 from tests.plugins.test_deadlines import FOR_EVER, PLUGINS, prepare_server
-from tests.ports import reserve_ports
-from tests.processes import find_child
-from tests.servers import find_program, run_mariadb, run_mongodb, run_postgresql, run_redis, run_sshd
+from tests.support.ports import reserve_ports
+from tests.support.processes import find_child
+from tests.support.servers import find_program, run_mariadb, run_mongodb, run_postgresql, run_redis, run_sshd
 
 pytestmark = pytest.mark.slow
 

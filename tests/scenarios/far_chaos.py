@@ -13,12 +13,12 @@ import pytest
 
 from sharding.ids import parse_task_id
 from sharding.slots import get_region
-from tests.repetitions import choose_seed
 from tests.scenarios import flights, ledgers
 from tests.scenarios.load import Load
 from tests.scenarios.mesh import Node, submit_task, wait_for_end, wait_for_records, wait_until
 from tests.scenarios.rights import needs_networks
 from tests.scenarios.test_regions import ROWS, RegionMesh, make_slow_spec, make_unnamed_spec, write_source
+from tests.support.repetitions import choose_seed
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "60"))
 DELAY, LOSS = 0.06, 0.01

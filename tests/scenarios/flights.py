@@ -20,7 +20,7 @@ from pyarrow import csv as arrow_csv
 
 from plugins.files.writing.manifest import MANIFEST_FILE
 from tests.plugins.databases import ScratchDatabase
-from tests.repetitions import IS_CAMPAIGN
+from tests.support.repetitions import IS_CAMPAIGN
 
 SOURCE = Path(__file__).parents[3] / "shared" / "data" / "flights.csv.zip"
 ALL_ROWS = 336_776

@@ -25,8 +25,8 @@ from collect_node.schema.tasks import TERMINAL, Shard, Task
 from node.address import shift_port
 from node.security.join_tokens import JoinToken
 from node.security.keys import load_cluster_key
-from tests.ports import reserve_ports
-from tests.waiting import HANG_TIMEOUT
+from tests.support.ports import reserve_ports
+from tests.support.waiting import HANG_TIMEOUT
 
 T = TypeVar("T")
 COMMAND = Path(sys.executable).with_name("collect-node")

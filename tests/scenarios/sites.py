@@ -13,8 +13,8 @@ import msgspec
 from collect_node import AsyncClient
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.sites import Site, SiteTask
-from tests.relay import Relay
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, wait_until
+from tests.support.relay import Relay
 
 MAIN_SETUP = NodeSetup(flags=("--profile", "local", "--sites", "127.0.0.1:0"))
 

@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.repetitions import choose_seed
 from tests.scenarios import flights
 from tests.scenarios.faults import FAULTS, SMALL_DISK, FaultContext, mount_small_disk
 from tests.scenarios.load import Load
 from tests.scenarios.net import NetMesh
 from tests.scenarios.rights import needs_networks
 from tests.scenarios.versions import build_later_version
+from tests.support.repetitions import choose_seed
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "0"))
 MIXED = bool(os.environ.get("CHAOS_MIXED"))

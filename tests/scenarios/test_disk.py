@@ -12,10 +12,10 @@ import pytest
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.tasks import Task
-from tests.repetitions import choose_seed
 from tests.scenarios import ledgers
 from tests.scenarios.mesh import Mesh, fetch_cluster, fetch_task, submit_task, wait_until
 from tests.scenarios.rights import mount_tmpfs, needs_mounts
+from tests.support.repetitions import choose_seed
 
 SEED = choose_seed()
 

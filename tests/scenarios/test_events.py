@@ -8,7 +8,7 @@ import pytest
 
 from collect_node import AsyncClient
 from tests.scenarios.mesh import LAN_SETUP, Mesh, submit_task
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 pytestmark = pytest.mark.processes
 

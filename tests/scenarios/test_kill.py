@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from tests.plugins.databases import ScratchDatabase, postgres
-from tests.repetitions import choose_seed
 from tests.scenarios import flights
 from tests.scenarios.mesh import (
     Mesh,
@@ -26,6 +25,7 @@ from tests.scenarios.mesh import (
     wait_for_records,
     wait_until,
 )
+from tests.support.repetitions import choose_seed
 
 __all__ = ["postgres"]
 

@@ -14,9 +14,9 @@ import pytest
 from plugins.sql.database import MAX_GROUP_TABLES
 from tests.plugins.databases import ScratchDatabase, connect_session
 from tests.plugins.sql.test_pool import kill_sessions
-from tests.repetitions import choose_seed
 from tests.scenarios.mesh import Mesh, Node, submit_task, wait_for_end, wait_until
 from tests.scenarios.test_small_tasks import HOLD, kill_workers
+from tests.support.repetitions import choose_seed
 
 ROUNDS = int(os.environ.get("CHAOS_ROUNDS", "3"))
 NAMES = [f"t{number:03}" for number in range(2 * MAX_GROUP_TABLES + 10)]

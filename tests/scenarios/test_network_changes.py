@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from node.security.roster import ROSTER_FILE, Roster
-from tests import waiting
 from tests.scenarios.mesh import BANNER, Node, fetch_task, submit_task, wait_until
 from tests.scenarios.net import DROP, NetMesh
 from tests.scenarios.rights import needs_networks
+from tests.support import waiting
 
 pytestmark = [pytest.mark.processes, pytest.mark.root, needs_networks]
 

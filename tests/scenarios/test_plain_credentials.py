@@ -8,7 +8,7 @@ from aiohttp.test_utils import RawTestServer
 
 from collect_node import ProblemError
 from tests.scenarios.mesh import Mesh, wait_for_end
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 MARKER = "9f3c1ab77d04e5fa6b21"
 FUNCTION = f"""

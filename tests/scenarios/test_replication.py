@@ -24,11 +24,11 @@ import pytest
 from collect_node import AsyncClient
 from collect_node.schema.tasks import TERMINAL
 from tests.plugins.databases import ScratchDatabase, connect_session
-from tests.ports import reserve_ports
-from tests.relay import Relay
 from tests.scenarios.banks import TOTAL, Bank, MongoBank, SqlBank, count_rows
 from tests.scenarios.mesh import Mesh, Node, list_executors, wait_until
-from tests.servers import run_mariadb, run_mongodb, run_mysql, run_postgresql
+from tests.support.ports import reserve_ports
+from tests.support.relay import Relay
+from tests.support.servers import run_mariadb, run_mongodb, run_mysql, run_postgresql
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SEED = int(os.environ.get("SCENARIO_SEED", "1"))

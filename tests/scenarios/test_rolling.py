@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.repetitions import choose_seed
 from tests.scenarios import flights
 from tests.scenarios.load import Load
 from tests.scenarios.mesh import (
@@ -20,6 +19,7 @@ from tests.scenarios.mesh import (
     wait_for_records,
     wait_until,
 )
+from tests.support.repetitions import choose_seed
 
 pytestmark = pytest.mark.processes
 

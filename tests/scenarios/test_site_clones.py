@@ -13,9 +13,9 @@ import pytest_asyncio
 from collect_node import Unconfirmed
 from collect_node.schema.sites import Site
 from tests.plugins.databases import ScratchDatabase
-from tests.relay import Relay
 from tests.scenarios.mesh import wait_until
 from tests.scenarios.sites import SiteMesh, SiteNode, start_site_mesh
+from tests.support.relay import Relay
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 PATIENCE = 120

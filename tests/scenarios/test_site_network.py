@@ -21,12 +21,12 @@ import pytest
 from yarl import URL
 
 from tests.plugins.databases import ScratchDatabase
-from tests.repetitions import choose_seed
 from tests.scenarios.mesh import Node, wait_until
 from tests.scenarios.net import DROP, REJECT, NetMesh
 from tests.scenarios.rights import needs_networks
 from tests.scenarios.sites import SiteNode
-from tests.servers import run_postgresql
+from tests.support.repetitions import choose_seed
+from tests.support.servers import run_postgresql
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.root, needs_networks]
 CUT_SECONDS = float(os.environ.get("SITE_CUT_SECONDS", "0"))

@@ -6,7 +6,7 @@ import pytest
 
 from tests.scenarios.rights import needs_networks
 from tests.scenarios.slow_urls import build_hosts, serve_slowly
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.root, needs_networks]
 

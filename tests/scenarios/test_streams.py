@@ -18,7 +18,7 @@ from tests.plugins.sample_data import read_sqlite_table
 from tests.scenarios import flights
 from tests.scenarios.mesh import Mesh, Node, submit_task, wait_for_end
 from tests.scenarios.test_systems import _run_mesh, _run_with_kill
-from tests.servers import open_bucket
+from tests.support.servers import open_bucket
 
 __all__ = ["bucket", "postgres"]
 

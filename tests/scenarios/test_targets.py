@@ -13,8 +13,8 @@ import pytest
 
 from collect_node.schema.results import RunResult
 from tests.scenarios.mesh import LAN_SETUP, Mesh, Node, list_executors, submit_task, wait_until
-from tests.servers import run_postgresql
-from tests.waiting import HANG_TIMEOUT
+from tests.support.servers import run_postgresql
+from tests.support.waiting import HANG_TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 

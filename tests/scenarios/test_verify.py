@@ -23,7 +23,7 @@ from tests.scenarios.mesh import (
     wait_until,
 )
 from tests.scenarios.test_disk import SEED
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 pytestmark = [pytest.mark.core, pytest.mark.processes]
 

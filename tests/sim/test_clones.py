@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.repetitions import list_seeds
 from tests.sim.clones import simulate_clones
+from tests.support.repetitions import list_seeds
 
 pytestmark = pytest.mark.core
 

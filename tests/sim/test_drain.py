@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.repetitions import list_seeds
 from tests.sim import faults
 from tests.sim.world import World
+from tests.support.repetitions import list_seeds
 
 FAULTS = tuple(name for name in faults.NAMES if name not in ("older copy", "empty disk", "weight"))
 """Disks keep what they say that they hold; the weight is what is tested."""

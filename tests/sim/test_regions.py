@@ -9,11 +9,11 @@ import pytest
 from gossip.identity import NodeId
 from node.core.protocol.messages import Envelopes, ReplicaMessage, SnapshotChunk
 from sharding.slots import get_region
-from tests.repetitions import list_seeds
 from tests.sim.node import SimNode
 from tests.sim.patching import apply_patches, wrap_attribute
 from tests.sim.regions import REGIONS, WAN_LINK, MultiRegionWorld
 from tests.sim.world import World
+from tests.support.repetitions import list_seeds
 
 SEEDS = list_seeds(suite=1, campaign=5)
 

@@ -13,7 +13,6 @@ from node.core.protocol.jobs import Job
 from node.core.task_view import TaskReader
 from sharding.ids import TaskId
 from sharding.slots import get_region
-from tests.repetitions import list_seeds
 from tests.sim import faults
 from tests.sim.model import ModelRunner
 from tests.sim.node import SimNode
@@ -21,6 +20,7 @@ from tests.sim.patching import apply_patches, wrap_attribute
 from tests.sim.regions import REGIONS, MultiRegionWorld
 from tests.sim.workload import SubmittedTask
 from tests.sim.world import World
+from tests.support.repetitions import list_seeds
 
 SEEDS = list_seeds(suite=1, campaign=3)
 PAUSE = {"on_partition": "pause"}

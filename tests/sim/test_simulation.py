@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.repetitions import list_seeds
 from tests.sim.run import WORLDS_PER_PROCESS, Result, get_forkserver, simulate_world, tune_process
+from tests.support.repetitions import list_seeds
 
 pytestmark = pytest.mark.core
 

@@ -17,7 +17,7 @@ from node.service import Service
 from node.services.catalog import SERVICES
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import create_tenant
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 from tui.keys import handle_key
 from tui.pages import MESH_PAGES, TASK_PAGES
 from tui.view import (

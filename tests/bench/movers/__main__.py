@@ -15,7 +15,7 @@ from tests.bench.movers import loading, report, transforming
 from tests.bench.movers.jobs import JOBS, TOOLS, Job
 from tests.bench.movers.lineitem import open_lab
 from tests.bench.movers.meters import Measurement, measure_job
-from tests.servers import ROOT
+from tests.support.servers import ROOT
 
 MEMORY_JOBS = "csv-parquet,parquet-pg"
 

@@ -15,7 +15,7 @@ import asyncpg
 import duckdb
 
 from tests.bench.movers.jobs import COLUMNS, COMPUTE, DATABASES, KEY, WHERE, Job, build_select_list
-from tests.servers import find_program, run_mariadb, run_postgresql
+from tests.support.servers import find_program, run_mariadb, run_postgresql
 
 WARM_UP_ROWS = 100
 _DEFINITION = ", ".join(f"{name} {kind}" for name, kind in COLUMNS.items())

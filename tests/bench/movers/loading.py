@@ -29,7 +29,7 @@ from collect_node.plugin.arrow import from_arrow_schema
 from collect_node.plugin.testing import FIRST_RUN, TASK_ID, FolderRoots, make_context
 from plugins.clickhouse.columns import format_column
 from tests.connectors.clickhouse_server import Database
-from tests.servers import run_clickhouse
+from tests.support.servers import run_clickhouse
 
 MAX_RATIO = 1.5
 BATCH_ROWS = 20_000

@@ -21,7 +21,7 @@ from collect_node.schema.tasks import TERMINAL
 from tests.bench.movers.jobs import COMPUTE, DATABASES, KEY, MASK_KEY, WHERE, Job
 from tests.bench.movers.lineitem import Lab
 from tests.scenarios.mesh import LAN_SETUP, Mesh
-from tests.servers import ROOT
+from tests.support.servers import ROOT
 
 POLL_INTERVAL = 0.2
 JOB_TIMEOUT = 900.0

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from tests.bench.movers.jobs import Job
 from tests.bench.movers.meters import Measurement
-from tests.servers import ROOT
+from tests.support.servers import ROOT
 
 MAX_DUCKDB_RATIO = 1.5
 MAX_PEER_RATIO = 1.1

@@ -9,7 +9,7 @@ from tests.bench.movers.jobs import Job
 from tests.bench.movers.lineitem import Lab, open_lab
 from tests.bench.movers.meters import NO_TELEMETRY, measure_job
 from tests.bench.movers.report import HEADER, Limit, format_line
-from tests.servers import ROOT, find_frame_packages
+from tests.support.servers import ROOT, find_frame_packages
 
 ROWS = 1_000_000
 MAX_EXPRESSION_RATIO = 2.0

@@ -15,7 +15,7 @@ from aiohttp.test_utils import TestServer
 
 from collect_node.plugin import Record
 from plugins.sql.url import parse_database_url
-from tests.servers import run_mariadb, run_mongodb, run_postgresql, run_rabbitmq, run_redis
+from tests.support.servers import run_mariadb, run_mongodb, run_postgresql, run_rabbitmq, run_redis
 
 CHUNK_SIZE = 1000
 """Records that a plain loop sends at once."""

@@ -17,7 +17,7 @@ from tests.bench import rates
 from tests.bench.whole import report
 from tests.bench.whole.jobs import JOBS, MAIN_JOBS, ROUTE_JOBS, ROUTE_TABLES, Commands, MissingToolError
 from tests.bench.whole.lab import Lab, Measurement
-from tests.servers import ROOT
+from tests.support.servers import ROOT
 
 MIN_SECONDS = 8
 SHORT_JOB_ROUNDS = 5

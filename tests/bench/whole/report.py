@@ -7,7 +7,7 @@ from typing import NamedTuple
 from tests.bench.movers.report import Limit, replace_block
 from tests.bench.whole.jobs import JOBS, MAIN_JOBS, ROUTE_JOBS
 from tests.bench.whole.lab import Measurement
-from tests.servers import ROOT
+from tests.support.servers import ROOT
 
 MAX_MEAN_RATIO = 2.5
 MAX_RATIO = 4

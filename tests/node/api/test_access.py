@@ -14,7 +14,7 @@ from node.api.auth import ApiToken, TokenFileError, read_token
 from node.problems import Refused
 from node.security.access_tokens import AccessTokens
 from node.security.keys import generate_cluster_key
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 
 @pytest.mark.parametrize(

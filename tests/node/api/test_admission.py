@@ -10,7 +10,7 @@ from aiohttp import ClientSession
 
 from collect_node import AsyncClient, ProblemError
 from tests.node.running import RunningNode
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 async def test_the_client_supports_every_enrollment_operation(tmp_path: Path) -> None:

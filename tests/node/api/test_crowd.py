@@ -16,7 +16,7 @@ from node.problems import Refused
 from node.services.tasks import bulk_routes
 from tests.node.api.conftest import serve_routes
 from tests.node.running import RunningNode
-from tests.waiting import HANG_TIMEOUT, NEVER
+from tests.support.waiting import HANG_TIMEOUT, NEVER
 
 TASK = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
 JSON_HEADER = "Content-Type: application/json\r\n"

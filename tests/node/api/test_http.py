@@ -22,7 +22,7 @@ from node.files import DataDirectory
 from node.problems import build_refusal
 from tests.node.api.conftest import ROUTES, make_route, serve_routes
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.waiting import HANG_TIMEOUT, NEVER, wait_until
+from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until
 
 pytestmark = pytest.mark.core
 

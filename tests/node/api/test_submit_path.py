@@ -16,7 +16,7 @@ from node.runtime.calls import SlotRouter
 from node.spec import effective
 from node.spec.check import parse_json
 from tests.node.running import RunningNode, wait_until_ready
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 class CallProfiler:

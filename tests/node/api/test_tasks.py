@@ -16,7 +16,7 @@ from collect_node.schema.tasks import Problem, Task, VerifyLine
 from node.services.tasks.bulk_routes import MAX_CONCURRENT_SUBMITS
 from node.services.tasks.submit import TaskSubmits
 from tests.node.running import RunningNode, wait_for_task
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 VALID_TASK: dict[str, Any] = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
 YEARLY_TASK = {**VALID_TASK, "schedule": "0 0 1 1 *"}

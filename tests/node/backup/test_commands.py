@@ -13,7 +13,7 @@ from node.cli.failures import FAILED, PARTLY, USAGE
 from node.clock import read_wall_ms
 from node.core.task_view import format_timestamp
 from tests.node.backup.conftest import CliRunner
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
 

@@ -18,7 +18,7 @@ from node.services.retention.service import RetentionService
 from plugins.files.writing.commits import OWNER_FILE
 from tests.node.backup.conftest import CliRunner
 from tests.node.running import RunningNode, make_local_config, wait_for_task, wait_until_ready
-from tests.waiting import HANG_TIMEOUT, wait_until
+from tests.support.waiting import HANG_TIMEOUT, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
 

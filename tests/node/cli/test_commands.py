@@ -23,7 +23,7 @@ from node.cli.commands import COMMANDS
 from node.cli.tasks.watch import TaskLines
 from tests.bench.load import run_benchmark
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.waiting import HANG_TIMEOUT, wait_until
+from tests.support.waiting import HANG_TIMEOUT, wait_until
 
 pytestmark = pytest.mark.core
 

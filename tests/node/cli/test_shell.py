@@ -10,7 +10,7 @@ import pytest
 
 from tests.node.cli.test_commands import YEARLY, Capture, run_cli, write_task
 from tests.node.running import RunningNode
-from tests.ports import reserve_ports
+from tests.support.ports import reserve_ports
 
 pytestmark = pytest.mark.slow
 

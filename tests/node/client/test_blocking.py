@@ -28,7 +28,7 @@ from collect_node import (
 )
 from collect_node.schema.spec import TaskFile
 from tests.node.running import RunningNode, module_node
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 __all__ = ["module_node"]
 E = TypeVar("E", bound=ClientError)

@@ -22,7 +22,7 @@ from node.services.catalog import SERVICES
 from sharding.ids import parse_task_id
 from tests.node.core.harness import CoreHarness, make_member
 from tests.node.host import get_server_url, open_host, serve_services
-from tests.waiting import HANG_TIMEOUT, NEVER
+from tests.support.waiting import HANG_TIMEOUT, NEVER
 
 VALID_TASK: dict[str, Any] = {"source": {"plugin": "files", "path": "in.csv"}, "sink": {"plugin": "log"}}
 

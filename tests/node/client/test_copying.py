@@ -13,7 +13,7 @@ import pytest
 
 from collect_node import CopyFailed, InvalidInput, NotInstalled, copy
 from node.cli.copy.command import copy_data
-from tests.waiting import NEVER, block_until
+from tests.support.waiting import NEVER, block_until
 
 pytestmark = pytest.mark.slow
 SLOW_COPY = """

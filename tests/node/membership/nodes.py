@@ -19,7 +19,7 @@ from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey, generate_cluster_key, increment_boot, load_cluster_key, load_node_keys
 from node.security.roster import ROSTER_FILE, Roster
 from tests.node.transport.kit import open_gated_context
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 class MembershipNode:

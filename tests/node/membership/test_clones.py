@@ -12,7 +12,7 @@ from node.membership.clones import CloneSearch
 from node.membership.join_client import JoinResult
 from node.membership.join_server import VERSION, JoinServer, Welcome, sign_answer
 from tests.node.membership.nodes import MembershipMesh, MembershipNode
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from node.security.keyring import KeyRing
 from node.security.keys import generate_cluster_key
 from node.security.roster import Roster, RosterEntry
 from tests.node.transport.kit import new_keys, open_gated_context
-from tests.waiting import NEVER, wait_until
+from tests.support.waiting import NEVER, wait_until
 
 
 async def test_a_flood_of_guessed_addresses_does_not_block_a_seed(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -27,7 +27,7 @@ from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey, KeyPair, NodeKeys, generate_cluster_key
 from node.security.roster import Roster, RosterEntry
 from tests.node.transport.kit import new_keys, open_gated_context
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 
 def make_entry(keys: NodeKeys, boot: int = 1) -> RosterEntry:

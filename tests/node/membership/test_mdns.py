@@ -15,7 +15,7 @@ from node.address import BadAddress
 from node.membership import mdns
 from node.membership.mdns import MdnsAdvert, MdnsBrowser, MdnsDiscovery, discover_nodes, parse_advert
 from tests.node.membership.proposing import record_proposals
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 Proposed = list[tuple[str, ...]]
 

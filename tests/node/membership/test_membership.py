@@ -26,8 +26,8 @@ from node.transport.base import CannotBind
 from node.transport.plane import ZmqPlane
 from tests.node.membership.nodes import MembershipMesh, MembershipNode
 from tests.node.transport.kit import open_gated_context
-from tests.ports import reserve_ports
-from tests.waiting import wait_until
+from tests.support.ports import reserve_ports
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

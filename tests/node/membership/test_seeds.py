@@ -20,7 +20,7 @@ from node.membership import seeds as formerly
 from node.membership import seeds as seeds_module
 from node.membership.seeds import FormerAddresses, SeedDiscovery, UnresolvedName, resolve_seed
 from tests.node.membership.proposing import record_proposals
-from tests.waiting import HANG_TIMEOUT, wait_until
+from tests.support.waiting import HANG_TIMEOUT, wait_until
 
 SERVICE = "_collect-node._tcp.example.org"
 

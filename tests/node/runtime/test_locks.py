@@ -22,7 +22,7 @@ from tests.node.execution.conftest import job
 from tests.node.execution.samples import registry
 from tests.node.runtime.alone import open_lone_locks
 from tests.node.wire import FakeRpcNetwork
-from tests.waiting import HANG_TIMEOUT, wait_until
+from tests.support.waiting import HANG_TIMEOUT, wait_until
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,7 @@ import pytest
 
 from node.files import CannotStart
 from node.runtime.promises import MIN_REWRITE_BYTES, LeaseFile
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 ITEMS = [b"one", b"two" * 50, b"three"]
 

@@ -24,7 +24,7 @@ from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
 from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.targets.test_runs import Shops, shops
 from tests.plugins.databases import ScratchDatabase
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 __all__ = ["shops"]
 pytestmark = pytest.mark.slow

@@ -32,7 +32,7 @@ from plugins.tables.scopes import hash_scope
 from state.facts import TargetTotals
 from tests.node.execution.conftest import JobHarness
 from tests.plugins.databases import ScratchDatabase, query_file
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 INCREMENTAL = {"mode": "incremental", "incremental": {"field": "id"}}
 COLLIDING_IDS = ("95fcaab9f940", "26862cf3730b")

@@ -8,7 +8,7 @@ from zmq.utils.monitor import parse_monitor_message
 from node.membership.join_client import HANDSHAKE_FAILURES
 from node.security.keys import KeyPair
 from node.transport.base import SyncContext
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 
 def is_admitted(address: str, server_key: bytes, pair: KeyPair | None) -> bool:

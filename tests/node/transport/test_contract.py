@@ -13,7 +13,7 @@ from node.transport.base import MessageTooLarge, Transport
 from node.transport.plane import ZmqPlane
 from tests.node.transport.kit import make_roster, new_keys, open_gated_context
 from tests.node.transport.memory import MemoryPlane, Network
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 MAX_MESSAGE_BYTES = 1000
 HWM = 20

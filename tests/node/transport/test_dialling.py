@@ -7,7 +7,7 @@ import pytest
 from node.security.roster import RosterEntry
 from tests.node.transport.kit import make_roster, new_keys
 from tests.node.transport.test_plane import PlaneNode
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize("address", ["nonsense", "*:5", "a:b:1", "[zz]:1", "", "\N{SNOWMAN}:1"])

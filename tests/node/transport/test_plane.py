@@ -19,7 +19,7 @@ from node.transport.gate import InsecureLibzmq, ZapHandler, require_secure_libzm
 from node.transport.plane import ZmqPlane, close_connection
 from tests.node.transport.kit import make_roster, new_keys, open_gated_context
 from tests.node.transport.strangers import is_admitted
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 class PlaneNode:

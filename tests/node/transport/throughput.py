@@ -16,7 +16,7 @@ from node.security.keys import NodeKeys
 from node.transport.base import BULK_HWM, MAX_BULK_BYTES
 from node.transport.plane import ZmqPlane
 from tests.node.transport.kit import make_roster, new_keys, open_gated_context
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def run_receiver(keys: NodeKeys, peer: NodeKeys, pipe: Connection) -> None:

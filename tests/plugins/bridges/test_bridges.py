@@ -33,7 +33,7 @@ from plugins.bridges.lines import ExecSink, ExecSource
 from plugins.bridges.singer import TapSource, TargetSink
 from plugins.bridges.step import ProgramStep
 from plugins.options.decoding import OptionErrors, decode_options
-from tests.waiting import HANG_TIMEOUT, wait_until
+from tests.support.waiting import HANG_TIMEOUT, wait_until
 
 PROGRAM = (sys.executable, "-IS", str(Path(__file__).with_name("program.py")))
 COUNTER = """n=${COLLECT_CURSOR:-0}; while [ $n -lt 8 ]; do n=$((n + 1)); echo "{\\"id\\": $n}"

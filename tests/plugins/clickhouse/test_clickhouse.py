@@ -11,7 +11,7 @@ from plugins.clickhouse.columns import choose_field, format_column, format_type,
 from plugins.clickhouse.sink import ClickHouseSink
 from plugins.network.net import NetworkRules
 from tests.plugins.generated_types import TYPES
-from tests.ports import reserve_ports
+from tests.support.ports import reserve_ports
 
 
 @given(TYPES)

@@ -91,7 +91,7 @@ def _enter_new_namespace() -> None:
 
 @contextlib.contextmanager
 def run_cloud(folder: Path) -> Iterator[Cloud]:
-    from tests.servers import run_server
+    from tests.support.servers import run_server
 
     with ThreadPoolExecutor(1, initializer=_enter_new_namespace) as thread, contextlib.ExitStack() as stack:
         cloud = Cloud(folder, thread)

@@ -23,7 +23,7 @@ from collect_node.schema.tasks import TERMINAL
 from tests.node.services.tenants.conftest import create_tenant
 from tests.plugins.credentials.cloud import EXTERNAL_ID, SERVERS, Cloud, build_arn, run_cloud
 from tests.scenarios.rights import needs_networks
-from tests.servers import run_server
+from tests.support.servers import run_server
 
 pytestmark = [pytest.mark.root, pytest.mark.processes, needs_networks]
 

@@ -23,8 +23,8 @@ from tests.plugins.files.test_file_sinks import make_batch
 from tests.plugins.files.test_remote_files import CSV, ROWS, collect_records
 from tests.plugins.files.test_tidy_folders import Task, make_rows
 from tests.plugins.sample_data import make_request
-from tests.processes import find_child
-from tests.servers import AZURE_KEY, run_sshd, sign_for_azure
+from tests.support.processes import find_child
+from tests.support.servers import AZURE_KEY, run_sshd, sign_for_azure
 
 
 @pytest.fixture(autouse=True)

@@ -14,7 +14,7 @@ from collect_node.plugin import Retryable
 from plugins.http.fetch import HttpRequest, fetch_response
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.plugins.http_server import serve_api
-from tests.waiting import NEVER, wait_until
+from tests.support.waiting import NEVER, wait_until
 
 
 async def test_the_timeout_runs_only_once_a_connection_is_free() -> None:

@@ -12,7 +12,7 @@ from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent
 from plugins.http import sign_in
 from plugins.http.template import render_template
 from tests.plugins.http_server import ITEMS, NOW, FakeApi, respond_with, serve_api
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 
 @pytest.fixture

@@ -15,8 +15,8 @@ from plugins.kafka.connection import KafkaConnection
 from plugins.kafka.options import KafkaOptions
 from plugins.network.net import NetworkRules, Route
 from tests.plugins.kafka.topics import ScratchTopic
-from tests.ports import reserve_ports
-from tests.servers import KAFKA_LISTENERS
+from tests.support.ports import reserve_ports
+from tests.support.servers import KAFKA_LISTENERS
 
 
 @pytest.fixture(scope="module")

@@ -23,8 +23,8 @@ from tests.plugins.databases import query_file
 from tests.plugins.files.parquet_runs import query_duckdb
 from tests.plugins.kafka.test_source import make_rows
 from tests.plugins.kafka.topics import TIMEOUT, ScratchTopic
-from tests.relay import Relay
 from tests.scenarios.mesh import Mesh, wait_until
+from tests.support.relay import Relay
 
 __all__ = ["_home"]
 

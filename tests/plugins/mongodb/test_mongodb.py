@@ -46,7 +46,7 @@ from plugins.mongodb.values import decode_documents, from_position, to_position
 from plugins.network.net import NetworkRules
 from plugins.options.decoding import OptionErrors, decode_options
 from tests.plugins.sample_data import make_request
-from tests.servers import run_mongodb
+from tests.support.servers import run_mongodb
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
 """The driver forgets a socket if its client is closed while it connects."""

@@ -6,7 +6,7 @@ import asyncpg
 import pytest
 
 from plugins.postgresql.pages import copy_page
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 
 @pytest.mark.parametrize("count", [1, 100_000], ids=["by the last row", "early"])

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.test_postgresql_changes import count_rows, start_replication
-from tests.servers import LOGICAL_SERVERS
+from tests.support.servers import LOGICAL_SERVERS
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

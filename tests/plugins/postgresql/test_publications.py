@@ -13,7 +13,7 @@ from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.testing import make_context
 from plugins.postgresql.changes import PostgresqlChanges
 from tests.plugins.databases import ScratchDatabase
-from tests.servers import LOGICAL_SERVERS
+from tests.support.servers import LOGICAL_SERVERS
 
 pytestmark = [pytest.mark.core, pytest.mark.slow, pytest.mark.parametrize("server", LOGICAL_SERVERS)]
 

@@ -18,7 +18,7 @@ from tests.integration.test_postgresql_changes import Replication, connect, star
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.postgresql.test_publications import open_source
 from tests.scenarios.mesh import wait_until
-from tests.servers import run_postgresql18
+from tests.support.servers import run_postgresql18
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

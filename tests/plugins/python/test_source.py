@@ -22,7 +22,7 @@ from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
 from plugins.registry import Registry
 from tests.node.running import RunningNode, wait_until_ready
-from tests.waiting import HANG_TIMEOUT, wait_until
+from tests.support.waiting import HANG_TIMEOUT, wait_until
 
 CODE = """\
 def broken(config):

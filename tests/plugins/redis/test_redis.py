@@ -30,7 +30,7 @@ from plugins.redis.lists import RedisList
 from plugins.redis.sink import RedisSink
 from plugins.redis.streams import RedisStream
 from tests.plugins.sample_data import make_request
-from tests.servers import run_redis
+from tests.support.servers import run_redis
 
 pytestmark = pytest.mark.core
 

@@ -10,7 +10,7 @@ from plugins.sql.url import parse_database_url
 from plugins.structure.plan import PHASES, DdlStatement, StructurePlan
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.structure.moving import Move
-from tests.servers import find_program
+from tests.support.servers import find_program
 
 APPLICATION = r"""
 CREATE TABLE shops (

@@ -14,7 +14,7 @@ from plugins.structure.rehearsal import rehearse_plan
 from tests.node.spec.credential_names import CREDENTIALS, ORDINARY
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.structure.moving import Move, create_owned_database, run_script
-from tests.servers import find_program
+from tests.support.servers import find_program
 
 APPLICATION = r"""
 CREATE EXTENSION citext;

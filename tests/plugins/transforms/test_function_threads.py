@@ -8,7 +8,7 @@ import pytest
 
 from collect_node import AsyncClient, Client
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 CODE = """\
 import os, pathlib, sqlite3, time

@@ -23,7 +23,7 @@ from collect_node.plugin.types import build_schema
 from collect_node.schema.results import RunResult
 from plugins.transforms.arrow_batches import ArrowBatch
 from tests.node.running import RunningNode, wait_until_ready
-from tests.waiting import HANG_TIMEOUT, wait_until
+from tests.support.waiting import HANG_TIMEOUT, wait_until
 
 CODE = """\
 import pyarrow as pa

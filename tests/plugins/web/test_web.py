@@ -19,7 +19,7 @@ from plugins.web.options import CrawlOptions
 from plugins.web.page import extract_html_page
 from plugins.web.urls import resolve_links
 from tests.plugins.http_server import FakeApi, serve_api
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def make_links(*targets: str) -> str:

@@ -10,7 +10,7 @@ import pytest
 from state.storage.log import LogLocation
 from state.storage.writer import LogWriter
 from tests.state.storage.files import read_all
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 
 def test_records_become_durable_in_order_and_are_reported_once(tmp_path: Path) -> None:

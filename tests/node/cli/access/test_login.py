@@ -19,9 +19,9 @@ from node.cli.app import run_command
 from node.cli.failures import FAILED, OK
 from tests.node.provider import RULES, FakeOidcProvider, serve_provider
 from tests.node.running import RunningNode, wait_until_ready
-from tests.ports import reserve_ports
-from tests.servers import ROOT, find_program, run_server
-from tests.waiting import HANG_TIMEOUT
+from tests.support.ports import reserve_ports
+from tests.support.servers import ROOT, find_program, run_server
+from tests.support.waiting import HANG_TIMEOUT
 
 Capture = pytest.CaptureFixture[str]
 

@@ -11,7 +11,7 @@ from node.cli.app import run_command
 from node.cli.failures import FAILED, OK, USAGE
 from node.execution.host.plugin_calls import PluginSettings
 from tests.node.running import RunningNode
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 Capture = pytest.CaptureFixture[str]
 

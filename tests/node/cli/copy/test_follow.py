@@ -26,7 +26,7 @@ from tests.plugins.databases import ScratchDatabase, query_file
 from tests.plugins.duckdb.test_duckdb import open_as_analyst
 from tests.plugins.files.parquet_runs import query_duckdb
 from tests.plugins.lakes.formats import FORMATS
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 LEFT = """
     SELECT slot_name FROM pg_replication_slots WHERE database = current_database()

@@ -14,7 +14,7 @@ from tests.node.cli.copy.test_many_tables import ONE_BY_ONE
 from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import Session, connect_session, name_state_table, open_session
 from tests.plugins.sql.writing.test_small_tables import sink
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 __all__ = ["sink"]
 

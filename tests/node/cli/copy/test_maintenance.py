@@ -6,7 +6,7 @@ from tests.node.cli.copy.conftest import run_copy
 from tests.node.cli.copy.test_follow import LOG, follow_source
 from tests.node.cli.copy.test_outages import FAST_RETRIES
 from tests.node.cli.copy.test_servers import create_database, run_psql
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 TAGS = "CREATE TABLE tags (name text PRIMARY KEY); INSERT INTO tags VALUES ('a')"
 FORBID_WRITES = "SET default_transaction_read_only = on"

@@ -20,7 +20,7 @@ from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
 from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.node.core.harness import make_spec
 from tests.node.execution.pipeline.real_jobs import RealTask
-from tests.relay import Relay
+from tests.support.relay import Relay
 
 FAST_RETRIES = ("--set", "retry.max_delay=10ms")
 

@@ -12,7 +12,7 @@ import pytest
 from tests.node.cli.copy.conftest import COMMAND, read_result
 from tests.node.cli.copy.test_files import select_rows, write_sales
 from tests.plugins.buckets import Place, SftpFolder, remote
-from tests.servers import AZURE_KEY
+from tests.support.servers import AZURE_KEY
 
 pytestmark = pytest.mark.slow
 __all__ = ["remote"]

@@ -13,7 +13,7 @@ import pytest
 
 from tests.node.cli.copy.conftest import COMMAND, read_error, read_result, run_copy
 from tests.node.cli.copy.test_functions import query
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,7 @@ from tests.node.cli.copy.conftest import COMMAND, locate_state, read_error, read
 from tests.node.cli.copy.test_losses import run_sql
 from tests.node.cli.copy.test_omissions import create_shop
 from tests.node.cli.copy.test_servers import create_database, run_psql
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 pytestmark = pytest.mark.slow
 INBOX = ("--set", "mode=incremental", "--set", "source.min_age=0")

@@ -14,7 +14,7 @@ import pytest
 from redis import Redis
 
 from tests.node.cli.copy.conftest import COMMAND, locate_state, read_error, read_result, read_tree, run_copy
-from tests.servers import POSTGRESQL, find_program
+from tests.support.servers import POSTGRESQL, find_program
 
 ORDERS = """
     CREATE TABLE orders (id int PRIMARY KEY, total numeric(12, 2), note text);

@@ -19,7 +19,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from tests.node.cli.copy.conftest import COMMAND, read_result
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 MAX_MODULES = 950
 """Imported by all processes of a tiny copy together, without numpy and pandas. Python 3.11 needs about 860."""

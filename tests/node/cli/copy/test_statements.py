@@ -17,7 +17,7 @@ import pytest
 from tests.node.cli.copy.conftest import COMMAND, read_result
 from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase, connect_session
-from tests.servers import run_mariadb, run_postgresql
+from tests.support.servers import run_mariadb, run_postgresql
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ from collect_node import copy
 from tests.node.cli.copy.conftest import COMMAND, locate_state, read_error, read_result, run_copy
 from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import query_sqlite
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.slow
 SHOPS = "shops/{target.id}.db"

@@ -20,8 +20,8 @@ from plugins.migration.record import MigrationReport
 from tests.node.cli.copy.conftest import COMMAND, _home, locate_state
 from tests.node.cli.copy.test_servers import run_psql
 from tests.plugins.databases import connect_session
-from tests.servers import POSTGRESQL, find_program
-from tests.waiting import block_until
+from tests.support.servers import POSTGRESQL, find_program
+from tests.support.waiting import block_until
 
 __all__ = ["_home"]
 

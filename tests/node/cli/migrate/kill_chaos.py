@@ -24,7 +24,7 @@ from tests.node.cli.migrate.conftest import (
 )
 from tests.node.cli.migrate.test_verdicts import FORUM, FORUM_QUERIES, FORUM_ROWS, FORUM_WRITES
 from tests.plugins.databases import ScratchDatabase
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 
 @pytest.mark.parametrize("follows", [False, True], ids=["once", "follow"])

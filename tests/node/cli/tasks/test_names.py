@@ -31,7 +31,7 @@ from node.cli.failures import FAILED, OK, PARTLY
 from tests.node.cli.copy.conftest import COMMAND
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
-from tests.waiting import HANG_TIMEOUT, block_until
+from tests.support.waiting import HANG_TIMEOUT, block_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
 

@@ -15,7 +15,7 @@ from tests.node.cli.tasks.test_streams import INCREMENTAL, SHOP, TO_FOLDER, TO_T
 from tests.node.running import RunningNode, module_node
 from tests.node.services.alerts.inbox import configure_alerts
 from tests.scenarios.mesh import wait_until
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 from tui.keys import handle_key
 from tui.view import UiState, build_task_row
 from tui.watcher import MeshWatcher

@@ -16,7 +16,7 @@ import pytest
 
 from collect_node import CopyFailed, InvalidInput, read
 from tests.node.client.data.conftest import list_leftovers
-from tests.processes import find_child
+from tests.support.processes import find_child
 
 pytestmark = pytest.mark.slow
 LARGE_ROWS = 100_000

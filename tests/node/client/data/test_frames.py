@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.servers import ROOT, find_frame_packages
+from tests.support.servers import ROOT, find_frame_packages
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ import asyncio
 import time
 
 from node.execution.host.loop import MAX_WAITING_JOBS, JobLoop, TimeSlice
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 
 async def test_jobs_that_yield_and_then_wait_do_not_block_the_queue() -> None:

@@ -18,7 +18,7 @@ from node.execution.workers.runner import Runner
 from plugins.network.net import NetworkRules
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import STORES, CountSource, MemorySink, MemoryStore, registry
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 FAULTY_JOB = JobKey("2", "run", "solo", "0")
 TOKEN = (7, "node", 1)

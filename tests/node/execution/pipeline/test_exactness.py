@@ -32,7 +32,7 @@ from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.stores.store import NewLocalFile
 from plugins.network.net import NetworkRules
 from plugins.registry import Registry
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 pytestmark = pytest.mark.core
 

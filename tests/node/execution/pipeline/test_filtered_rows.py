@@ -11,7 +11,7 @@ import pytest
 from collect_node import Client
 from tests.node.execution.pipeline.real_jobs import query_sqlite, use_fields
 from tests.node.running import RunningNode, wait_until_ready
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
 

@@ -15,7 +15,7 @@ from node.execution.host.plugin_host import Cadence
 from node.execution.jobs.job import COMMIT_GRACE_SECONDS, JobRun
 from tests.node.execution.conftest import JobHarness, job
 from tests.node.execution.samples import CountSource, MemoryStore, QueueSource
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 StoreFactory = Callable[[], tuple[dict[str, Any], MemoryStore]]
 COMMIT_EVERY_BATCH = Cadence(commit_bytes=1)

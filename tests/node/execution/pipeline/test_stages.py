@@ -12,7 +12,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.stages.assembly import list_stages
 from tests.node.execution.conftest import JobHarness, job
 from tests.node.execution.pipeline.test_pipeline import StoreFactory
-from tests.reference import ROOT, load_project_plugins
+from tests.tools.reference import ROOT, load_project_plugins
 
 MASK = {"transform": [{"plugin": "fields", "mask": {"email": "hash"}, "mask_key": {"secret": "KEY"}}]}
 

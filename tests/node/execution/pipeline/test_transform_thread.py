@@ -9,7 +9,7 @@ import pytest
 
 from plugins.transforms.expressions import evaluation
 from tests.node.execution.pipeline.real_jobs import RealTask, query_sqlite, use_fields, use_function
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 
 def create_task(folder: Path) -> RealTask:

@@ -23,7 +23,7 @@ from plugins.network.net import NetworkRules
 from plugins.registry import Registry
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import CountSource, FileSink
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 TIMEOUT = 120.0
 

@@ -26,7 +26,7 @@ from node.execution.workers.worker_pool import IDLE_TIMEOUT, KEEP_WARM_SECONDS
 from plugins.network.net import NetworkRules
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import MemoryStore, registry
-from tests.waiting import HANG_TIMEOUT, NEVER, block_until, wait_until
+from tests.support.waiting import HANG_TIMEOUT, NEVER, block_until, wait_until
 
 StoreFactory = Callable[[], tuple[dict[str, Any], MemoryStore]]
 SLOW = {"plugin": "heavy", "total": 10_000, "size": 10, "pause": 0.01}

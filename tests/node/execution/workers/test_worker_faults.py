@@ -17,7 +17,7 @@ from node.execution.workers import watchdog, worker_pool
 from node.execution.workers.watchdog import MemoryScope, Watchdog
 from tests.node.execution.conftest import job
 from tests.node.execution.workers.test_runner import Desk, rename_job
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.core, pytest.mark.processes]
 

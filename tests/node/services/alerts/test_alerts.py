@@ -29,9 +29,9 @@ from plugins.network.net import NetworkRules
 from plugins.registry import Registry
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.alerts.inbox import WebhookInbox, configure_alerts, serve_inbox, wait_for_alert
-from tests.reference import ROOT
 from tests.scenarios.mesh import wait_until
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
+from tests.tools.reference import ROOT
 
 WARNINGS: list[str] = []
 TROUBLES: dict[str, dict[str, Any]] = {}

@@ -12,7 +12,7 @@ from node.services.audit import chain as chains
 from node.services.audit.chain import AuditChain
 from node.services.audit.journal import AuditJournal, ReadAuditEntries
 from tests.node.services.audit.test_chain import DAY, make_entry
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 async def test_a_cancelled_write_does_not_overlap_the_next_write(

@@ -13,7 +13,7 @@ from node.runtime.events import MAX_BUFFERED_EVENTS, EventStream, StreamEvent
 from node.services import events as module
 from node.services.events import MeshEvents, PollEvents
 from tests.node.wire import FakeRpcNetwork
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 

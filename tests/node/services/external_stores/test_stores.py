@@ -27,7 +27,7 @@ from tests.node.running import get_join_token, make_local_config, wait_for_task,
 from tests.node.services.tenants.conftest import create_tenant
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.queues import ScratchQueue
-from tests.relay import Relay
+from tests.support.relay import Relay
 
 # pymongo leaves a socket to the garbage collector if a client is closed while its monitor connects
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")

@@ -24,7 +24,7 @@ from node.services.resources.rates import LOCK_TTL
 from plugins.http.session import CONNECTIONS_PER_HOST
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.scenarios import mesh
-from tests.waiting import NEVER, wait_until
+from tests.support.waiting import NEVER, wait_until
 
 
 def simulate_mean_limit(limit: AdaptiveLimit, latency: Callable[[int], float | None]) -> float:

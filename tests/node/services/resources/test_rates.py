@@ -15,7 +15,7 @@ from node.execution.host.shared_rate import SharedRate
 from node.problems import Refused
 from node.services.resources.rates import TokenSchedule
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def test_tokens_are_evenly_spaced_and_end_with_the_lock() -> None:

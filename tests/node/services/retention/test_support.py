@@ -10,7 +10,7 @@ from collect_node.client.client import AsyncClient
 from collect_node.client.errors import ProblemError
 from tests.node.execution.pipeline.real_jobs import query_sqlite
 from tests.node.running import RunningNode, module_node, wait_for_task
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 __all__ = ["module_node"]
 

@@ -33,7 +33,7 @@ from sharding.ids import parse_task_id
 from sharding.slots import get_region
 from tests.node.core.harness import CoreHarness, deliver_messages, make_member
 from tests.node.wire import FakeRpcNetwork
-from tests.waiting import HANG_TIMEOUT, wait_until
+from tests.support.waiting import HANG_TIMEOUT, wait_until
 
 TARGET = ("api.example.com", 443)
 LOOPBACK = NetworkRules(allow=["127.0.0.0/8"])

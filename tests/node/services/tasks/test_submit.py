@@ -22,7 +22,7 @@ from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, 
 from tests.node.host import open_host
 from tests.node.services.tasks.test_replicas import serve_tasks
 from tests.node.wire import FakeRpcNetwork
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 FIRST_SPEC, SECOND_SPEC = make_spec(), make_spec(priority=7)
 

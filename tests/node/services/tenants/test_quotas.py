@@ -17,7 +17,7 @@ from node.services.tenants.usage import DailyCounts, divide_quota
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import SMALL_TASK, YEARLY_TASK, change_tenant, create_tenant
 from tests.scenarios import mesh
-from tests.waiting import HANG_TIMEOUT, wait_until
+from tests.support.waiting import HANG_TIMEOUT, wait_until
 
 
 async def test_too_many_tasks_are_refused_but_a_repeated_request_is_not(node: RunningNode, owner: AsyncClient) -> None:

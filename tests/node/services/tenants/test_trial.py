@@ -14,7 +14,7 @@ from node.services.tasks.preview import MAX_CONCURRENT_TRIALS
 from tests.node.running import RunningNode
 from tests.node.services.alerts.inbox import serve_inbox
 from tests.node.services.tenants.conftest import SMALL_TASK, create_tenant, make_copy_spec
-from tests.servers import redis
+from tests.support.servers import redis
 
 __all__ = ["redis"]
 

@@ -24,7 +24,7 @@ from state.storage.archive import ArchiveRow, CorruptData, compress_facts, decom
 from tests.node.core.harness import make_member
 from tests.node.host import archive_batch
 from tests.node.runtime.alone import LoneNode
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 

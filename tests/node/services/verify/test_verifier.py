@@ -20,7 +20,7 @@ from tests.node.core.harness import make_member
 from tests.node.running import RunningNode, wait_for_task
 from tests.node.runtime.alone import LoneNode
 from tests.node.wire import FakeRpcNetwork
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 A, B = NodeId("a"), NodeId("b")
 

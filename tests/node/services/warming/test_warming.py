@@ -16,7 +16,7 @@ from tests.node.host import open_host
 from tests.node.running import make_local_config, wait_until_ready
 from tests.node.services.tasks.test_replicas import make_node_in_mesh
 from tests.plugins.http_server import FakeApi, serve_api
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 async def handle_request(request: web.Request) -> web.Response:

@@ -19,7 +19,7 @@ from collect_node.schema.sites import (
     SyncRequest,
 )
 from node.sites.protocol import site_tokens
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 
 class SiteCaller:

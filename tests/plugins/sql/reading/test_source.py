@@ -18,7 +18,7 @@ from plugins.sql.reading import scan, shards
 from plugins.sql.reading.source import SqlSource
 from tests.plugins.databases import ScratchDatabase, base, mysql, postgres
 from tests.plugins.sample_data import collect_run, make_request
-from tests.waiting import NEVER, block_until
+from tests.support.waiting import NEVER, block_until
 
 __all__ = ["base", "mysql", "postgres"]
 

@@ -14,7 +14,7 @@ from collect_node.plugin import Batch, Columns, Field, Permanent, Schema, build_
 from collect_node.plugin.options import InvalidOption
 from collect_node.plugin.values import convert_value, to_json_value
 from tests.plugins.transforms.expressions.support import apply_options, create_transform, list_values, to_columns
-from tests.reference import ROOT
+from tests.tools.reference import ROOT
 
 SCHEMA = build_schema(
     id="integer", qty="int32", big="integer", wide="decimal(38,0)", price="decimal(10,2)", rate="decimal",

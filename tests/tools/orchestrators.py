@@ -11,7 +11,7 @@ import pytest
 
 from collect_node import Client
 from tests.node.running import RunningNode, module_node
-from tests.reference import ROOT
+from tests.tools.reference import ROOT
 
 __all__ = ["module_node"]
 COMMANDS = {

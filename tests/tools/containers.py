@@ -67,7 +67,7 @@ async def kubernetes(tmp_path: Path) -> AsyncIterator[Callable[[str], Awaitable[
     """Runs a line against a new cluster. Only `podman build` runs outside of its network."""
     (folder := tmp_path / "kubernetes").mkdir()
     apart = ["unshare", "--net", "--pid", "--kill-child", "--mount-proc"]
-    cluster = await asyncio.create_subprocess_exec(*apart, "sh", tmp_path / "tests/kubernetes.sh", cwd=folder)
+    cluster = await asyncio.create_subprocess_exec(*apart, "sh", tmp_path / "tests/tools/kubernetes.sh", cwd=folder)
 
     async def run(line: str) -> str:
         inside = "" if line.startswith("podman build") else f"nsenter --net --target {cluster.pid} "
@@ -76,7 +76,7 @@ async def kubernetes(tmp_path: Path) -> AsyncIterator[Callable[[str], Awaitable[
         )
 
     async def is_ready() -> bool:
-        assert cluster.returncode is None, "tests/kubernetes.sh has ended; it says why above"
+        assert cluster.returncode is None, "tests/tools/kubernetes.sh has ended; it says why above"
         return (folder / "ready").exists()
 
     try:

@@ -28,12 +28,12 @@ from typing import TYPE_CHECKING
 import pytest
 
 from collect_node.schema.connections import SshTunnel
-from tests.ports import reserve_ports
+from tests.support.ports import reserve_ports
 
 if TYPE_CHECKING:
     from obstore.store import S3Store
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 START_TIMEOUT = 300.0
 """Seconds that a server gets to answer. It takes a few, but RabbitMQ has needed over two minutes on a busy host."""
 SERVER_NAMES = frozenset(

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Kubernetes on one host, with a registry at localhost:5000 and four volumes. Its files go into the current folder.
-# tests/containers.py starts it as the first process of new network, mount and process namespaces.
+# tests/tools/containers.py starts it as the first process of new network, mount and process namespaces.
 set -eu
 [ $$ = 1 ] || { echo "start it with: unshare --net --pid --kill-child --mount-proc" >&2; exit 2; }
 for program in containerd runc docker-registry /usr/lib/cni/bridge ip openssl etcd coredns \

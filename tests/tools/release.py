@@ -26,7 +26,7 @@ from tests.scenarios.continuity import Shop, ShopTasks, select_rows
 from tests.scenarios.load import Load
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, submit_task, wait_for_end, wait_until
 from tests.scenarios.versions import build_later_version
-from tests.wheel import SOURCE, run_command
+from tests.tools.wheel import SOURCE, run_command
 
 VERSION = tomllib.loads((SOURCE / "pyproject.toml").read_text())["project"]["version"]
 GROWING = {

@@ -37,7 +37,7 @@ from plugins.postgresql import types as postgresql_types
 from plugins.registry import PluginInfo, Registry
 from plugins.sqlite import types as sqlite_types
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 PAGES = sorted(DOCS.rglob("*.md"))
 PART = re.compile(r"(<!-- generated: (?P<name>[\w -]+) -->\n).*?(<!-- end -->)", re.DOTALL)

@@ -13,7 +13,7 @@ from urllib.request import urlopen
 
 from collect_node.launcher import INTERNAL_PACKAGES
 
-SOURCE = Path(__file__).resolve().parent.parent
+SOURCE = Path(__file__).resolve().parents[2]
 INTERNAL_FOLDER = "collect_node/_internal/"
 ROWS = 500
 START_SECONDS = 180

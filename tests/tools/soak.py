@@ -1,4 +1,4 @@
-"""`python -m tests.soak`: many short tasks through a real mesh; memory, disk and log over their number.
+"""`python -m tests.tools.soak`: many short tasks through a real mesh; memory, disk and log over their number.
 
 Tasks are submitted in rounds over HTTP, all ended ones are archived as they would be (profile `local`: three seconds
 after a slot falls quiet), and after each round the nodes are measured. `--plot FILE` draws the table as SVG.
@@ -89,7 +89,7 @@ def render_plot(points: Sequence[Measurement]) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m tests.soak", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.tools.soak", description=__doc__)
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--tasks", type=int, default=2_000_000)
     parser.add_argument("--step", type=int, default=100_000)
