@@ -62,7 +62,7 @@ class FollowedTarget:
         job = task.facts.job
         self.target = target
         self.status = replace(status, run=job.key.run, attempt_ms=job.load_ms, rows=0, tables={"": ""})
-        if job.fingerprints:  # a command waits until each target has caught up or has failed again
+        if job.is_command:  # a command waits until each target has caught up or has failed again
             self.status = replace(self.status, success_ms=0, error="", fault=None)
         self.attempt: asyncio.Task[None] | None = None
         self.due_at = 0.0
@@ -180,12 +180,12 @@ class FollowingShard:
         self._list_error: str = (job.plan and job.plan.snapshot) or ""
 
     async def run(self) -> dict[str, Any]:
-        if self._job.fingerprints:
+        if self._job.is_command:
             await self._refresh_list()
         await self._sync_store()
         self._control.shielded = True  # the loop passes a request to stop on to the targets
         watchers = [asyncio.create_task(self._watch_store())]
-        if self._is_endless and (self._job.fingerprints or self._job.key.shard.startswith("0-")):
+        if self._is_endless and (self._job.is_command or self._job.key.shard.startswith("0-")):
             watchers.append(asyncio.create_task(self._watch_list()))
         try:
             await self._follow_targets()
@@ -220,7 +220,7 @@ class FollowingShard:
         wanted = self._list_wanted().values()
         if not self._is_endless:
             return any(followed.due_at < math.inf for followed in wanted)
-        is_only_shard = self._job.fingerprints and self._job.key.shard == "0-g"
+        is_only_shard = self._job.is_command and self._job.key.shard == "0-g"
         return not is_only_shard or any(followed.has_begun or not followed.failures for followed in wanted)
 
     def _start_targets(self) -> None:
@@ -276,7 +276,7 @@ class FollowingShard:
 
     async def _refresh_list(self) -> None:
         targets, self._list_error = await refresh_list(self._plugins)
-        if self._job.fingerprints and not (self._list_error and self._own_list):
+        if self._job.is_command and not (self._list_error and self._own_list):
             self._own_list = {target.id: target for target in targets}
 
     async def _watch_list(self) -> None:

@@ -63,7 +63,7 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
             is_earlier = position and position.at * 1000 < job.load_ms  # a retry must not accept what is newer
             if names and is_earlier and ACCEPT_NEW_HINT in task.facts.job.hints:
                 names = replace(names.add(BoundNames(names.held_back)), held_back={})
-        if job.fingerprints and identity.is_command:  # the name of its slot depends on this time
+        if job.is_command and identity.is_command:  # the name of its slot depends on this time
             past = replace(past, created_ms=(identity.created_ms,))
         past = replace(past, accept_sink=past.accept_sink or generation > identity.generation)
     plugins = enter_target(
@@ -78,7 +78,7 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
         resume=None,
         records=0,
         replaces=False,
-        stream_resets={} if job.fingerprints else job.stream_resets,
+        stream_resets={} if job.is_command else job.stream_resets,
         arguments=msgspec.to_builtins(state),
     )
     solo = plugins.derive_plugins(replace(plugins.facts.job, key=replace(job.key, kind="solo", shard="0")))
@@ -93,7 +93,7 @@ def _starts_over(scoped: JobPlugins, identity: TaskIdentity, state: LogState) ->
     facts = scoped.facts
     job = facts.job
     assert job.past is not None
-    is_own = identity.is_command if job.fingerprints else identity.belongs_to_task(job.past)
+    is_own = identity.is_command if job.is_command else identity.belongs_to_task(job.past)
     stored: LogState | None = msgspec.convert(identity.target_log, LogState | None)
     is_new_run = stored is None or state.load_ms > stored.load_ms  # what the user has asked of a run applies once
     is_asked = is_new_run and _asks_for_refresh(job)
@@ -101,7 +101,7 @@ def _starts_over(scoped: JobPlugins, identity: TaskIdentity, state: LogState) ->
         if is_asked or (is_own and job.generation):  # an edit has made it follow the log
             return True
         raise _build_stop(facts, identity, "its rows are from another task or `collect copy` with the same name")
-    if job.fingerprints:  # a command has no lasting revisions, and no edit tells of its options
+    if job.is_command:  # a command has no lasting revisions, and no edit tells of its options
         own = build_log_identity(scoped)
         log = identity.log
         if log and log.is_temporary and not own.is_temporary:  # its checkpoint is useless
@@ -121,7 +121,7 @@ def _starts_over(scoped: JobPlugins, identity: TaskIdentity, state: LogState) ->
 
 
 def _asks_for_refresh(job: Job) -> bool:
-    if job.fingerprints:
+    if job.is_command:
         return bool(job.stream_resets)
     return job.replaces or (job.target in job.targets and job.target in job.target_resets)
 

@@ -82,7 +82,7 @@ async def plan_targets(plugins: JobPlugins) -> dict[str, Any]:
     if plugins.facts.captures_changes:
         await require_free_slots(plugins, targets)
     shards = cut_shards(sorted({hash_scope(target.id) for target in chosen}), _count_shards(plugins.facts))
-    if job.fingerprints:  # other commands may store their lists in the same place
+    if job.is_command:  # other commands may store their lists in the same place
         digest = hash_list(targets)
         shards = [replace(shard, columns=digest) for shard in shards]
     if list_error:

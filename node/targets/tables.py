@@ -57,7 +57,7 @@ class PlannedTable:
             cursor = find_cursor(job, end) if job.since or not self.plan else None
             stream = replace(stream, cursor=cursor, source_state=job.notes | (self.plan.notes if self.plan else {}))
         names = (job.names or BoundNames()).add(self.plugins.binder.found)
-        names = BoundNames(names.columns if job.fingerprints else {}, names.bound)  # a mesh has the columns
+        names = BoundNames(names.columns if job.is_command else {}, names.bound)  # a mesh has the columns
         return replace(self.state, stream=stream, rows=rows, names=select_names(names, stream.plan.name) or None)
 
     def build_bookmark(self, end: Checkpoint) -> Bookmark:
@@ -140,7 +140,7 @@ class TablePlanner(planning.RunPlanner):
             return stream
         plan = replace(stream.plan, sink_generation=identity.generation - 1)
         is_accepted = self._past.accept_sink or job.target_resets.get(job.target, 0) > plan.reset
-        if not (identity.belongs_to_task(self._past) or job.fingerprints) and job.replaces and job.mode != "full":
+        if not (identity.belongs_to_task(self._past) or job.is_command) and job.replaces and job.mode != "full":
             plan = replace(plan, task_generation=-1)
         elif plan.task_generation > job.generation and not is_accepted:
             raise Permanent(
@@ -183,13 +183,13 @@ class TablePlanner(planning.RunPlanner):
             plugins = await planning.narrow_to_only_stream(plugins, source)
             if keyed := plugins.facts.job.stream:
                 stream = replace(stream, sinks=keyed.sinks, warnings=keyed.warnings)
-        if job.fingerprints and state and state.stream.published_with_records:
+        if job.is_command and state and state.stream.published_with_records:
             self._require_own_rows(plugins.facts, stream.name, state)
         plugins.notices.pending = self._plugins.notices.pending
         plan = await self._ask_source(source, plugins) if source.sharded else None
         if plan and not source.declares_fields:
             await bind_sampled_names(plugins, plan.shards, source.schema)
-        shown = set(state.stream.plan.warnings) - {REPEATED_ROWS} if state and job.fingerprints else ()  # as from cron
+        shown = set(state.stream.plan.warnings) - {REPEATED_ROWS} if state and job.is_command else ()  # as from cron
         for warning in (text for text in stream.warnings if text not in shown):
             plugins.notices.warn(f"{stream.name}: {warning}" if stream.name else warning)
         assert job.past is not None
@@ -235,10 +235,10 @@ class TablePlanner(planning.RunPlanner):
         refresh = ("to replace its rows, ", facts.suggest_rerun())
         if state.sealed:
             raise Permanent("its cursor was encrypted with another key", remedy=refresh, code="checkpoint")
-        has_moved = state.address != self._address and (state.template == self._template or facts.job.fingerprints)
+        has_moved = state.address != self._address and (state.template == self._template or facts.job.is_command)
         if not has_moved or "incremental" not in (stream.mode, state.stream.plan.mode):
             return
-        if facts.job.fingerprints:
+        if facts.job.is_command:
             raise Permanent("its cursor belongs to another address or other options", remedy=refresh, code="connection")
         if not self._past.accept_sink:
             remedy = (*refresh, "; if the same data has only moved, ", facts.suggest_rerun("accept-sink"))
@@ -257,7 +257,7 @@ class TablePlanner(planning.RunPlanner):
         if history.run >= run:
             raise build_superseded_error(whole.key.run, history.run)
         begun = identity.run if identity and history.run < identity.run <= run and identity.run.endswith(digest) else ""
-        if identity and identity.is_command and job.fingerprints and not identity.belongs_to_task(past):
+        if identity and identity.is_command and job.is_command and not identity.belongs_to_task(past):
             past = replace(past, created_ms=(*past.created_ms, identity.created_ms))
             begun = "" if self._facts.needs_encryption else begun  # the key of its positions is gone
         return replace(
@@ -275,7 +275,7 @@ class TablePlanner(planning.RunPlanner):
 def _apply_resets(job: Job) -> Job:
     """A refresh of a target is one of all its tables. A command has no lasting revisions, so it takes its time."""
     reset = max(job.target_resets.get(job.target, 0), job.stream_resets.get("*", 0))
-    if not job.fingerprints:
+    if not job.is_command:
         return replace(job, stream_resets=job.stream_resets | {"*": reset})
     return replace(job, generation=0, reload=0, stream_resets={"*": job.load_ms} if reset else {})
 
@@ -285,7 +285,7 @@ def hash_source(facts: JobFacts, template: JobFacts | None = None) -> str:
     spec = facts.spec
     options = drop_operational_options(facts.source_class, extract_identity(spec.source))
     options = {name: value for name, value in options.items() if name not in facts.source_class.stream_filters}
-    if not facts.job.fingerprints:
+    if not facts.job.is_command:
         return hash_parts(options)
     if template and facts.job.past and options.keys() & _SELECTORS:  # the request is the same for one table and for all
         fixed = {name for name in _SELECTORS if options.get(name) == template.spec.source.get(name)}

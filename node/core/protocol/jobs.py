@@ -141,7 +141,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     and whether no shard failed. `positions`: the `hash_position` of each of the `shards`.
     `dead`, `skipped`, `had_records`: only for a job that publishes: the records that its shards have rejected and
     filtered out, and whether an earlier run has published records.
-    `fingerprints`: only for a job that publishes: the node is private, and its command asks before it replaces edits.
+    `is_command`: the job belongs to a command such as `collect copy`, which runs it on a private node.
     `past`: only for a job that plans or publishes.
     `load_ms`: see `PluginContext.load_time`; 0: when the job starts.
     `schema`: the `Schema` that the plan has inferred, as JSON values.
@@ -210,7 +210,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     dead: int = 0
     skipped: int = 0
     had_records: bool = False
-    fingerprints: bool = False
+    is_command: bool = False
     cursor: Any = None
     arguments: Any = None
     is_first_run: bool = False

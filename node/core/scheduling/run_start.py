@@ -456,7 +456,7 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         records=totals.written,
         dead=totals.dead,
         skipped=totals.skipped,
-        fingerprints=mesh_id == PRIVATE_MESH_ID,
+        is_command=mesh_id == PRIVATE_MESH_ID,
         had_records=publishes and not totals.written and _has_published_records(task),
         replaces=(spec.mode == "full" or refreshes) and run.request.kind != "letters",
         is_first_run=_is_first_run(task, run),

@@ -244,9 +244,7 @@ class NameBinder:
     def list_saved_names(self) -> BoundNames | None:
         """Return all names for the checkpoints of a command, whose next call may have no state, or of a target."""
         return (
-            self._earlier.add(self.found)
-            if (self._job.fingerprints or self._job.target) and self.needs_sample
-            else None
+            self._earlier.add(self.found) if (self._job.is_command or self._job.target) and self.needs_sample else None
         )
 
     def record_match(self, stream: str, name: str) -> None:

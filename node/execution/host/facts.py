@@ -114,7 +114,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return CheckpointCipher(
             key=key,
             encrypts=self.needs_encryption,
-            spares_log=self.job.fingerprints and self.follows_log and self.source_class.declares_fields,
+            spares_log=self.job.is_command and self.follows_log and self.source_class.declares_fields,
             refresh=self.suggest_rerun(stream=self.stream_name),
         )
 

@@ -400,7 +400,7 @@ async def choose_stream(facts: JobFacts, source: Source, name: str, label: str, 
     has_cursor |= source.compares_runs or isinstance(source, ReadsOffsets)
     reset = streams.find_last_reset(job.stream_resets, name)
     identity = streams.hash_stream_rules(spec, name, facts.registry)
-    if state and state.plan.identity == identity and (job.fingerprints or state.plan.task_generation == job.generation):
+    if state and state.plan.identity == identity and (job.is_command or state.plan.task_generation == job.generation):
         was_replaced = streams.replaces_copy(state.plan)  # a command with other options has another state
     stream = streams.choose_stream_settings(
         spec, name, described, facts.registry, has_cursor=has_cursor, was_replaced=was_replaced

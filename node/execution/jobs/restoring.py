@@ -85,7 +85,7 @@ async def take_over_copy(plugins: JobPlugins) -> None:
     """
     job = plugins.facts.job
     ask = plugins.process_host.ask
-    if ask is None or job.fingerprints or job.generation or job.past is None or job.past.last_run:
+    if ask is None or job.is_command or job.generation or job.past is None or job.past.last_run:
         return
     if plugins.facts.follows_log:
         if request := await _plan_log_takeover(plugins):

@@ -187,7 +187,7 @@ def _explain_taken_sink(facts: JobFacts, index: int, history: SinkHistory) -> st
         return ""
     job = facts.job
     upserts = facts.spec.sink[index].get("mode") == "upsert"
-    is_accepted = job.past is not None and job.past.accept_sink and not job.fingerprints
+    is_accepted = job.past is not None and job.past.accept_sink and not job.is_command
     for task, text in history.others.items():
         other = decode_identity(text)
         if upserts and not (other and other.tenant):
@@ -195,7 +195,7 @@ def _explain_taken_sink(facts: JobFacts, index: int, history: SinkHistory) -> st
         if other and (other.tenant or "default") != facts.spec.tenant:
             return "it belongs to another tenant; choose another sink"
         if other is None or name_main_task(task) != task or other.needs_own_table:
-            remedy = "" if job.fingerprints else f", or if that task is gone, {facts.suggest_rerun('accept-sink')}"
+            remedy = "" if job.is_command else f", or if that task is gone, {facts.suggest_rerun('accept-sink')}"
             if not is_accepted:
                 return f"it belongs to task {task}, which replaces or mirrors it; choose another sink{remedy}"
     return ""
@@ -221,7 +221,7 @@ def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     suspicious = spec.name is not None and (unknown or sink.has_leftovers)
     foreign = suspicious if identity is None else not identity.belongs_to_task(past)
     is_task = identity is not None and not identity.is_command and identity.row_filter is not None
-    if foreign or (is_task and job.fingerprints):  # a task that takes over a change stream adopts its identity
+    if foreign or (is_task and job.is_command):  # a task that takes over a change stream adopts its identity
         submitted = f", submitted at {_format_time(identity.created_ms)}" if identity else ""
         reason = (
             f"{_OTHER_TASK}{submitted}: `collect copy`, a task of another mesh, "
@@ -358,7 +358,7 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
         )
     repeats = job.mode != "full" and not state.deduplicates and history.run != job.sink_run
     others = map(decode_identity, history.others.values())
-    if repeats and not job.fingerprints and any(other and other.is_command and other.run for other in others):
+    if repeats and not job.is_command and any(other and other.is_command and other.run for other in others):
         await plugins.notices.raise_alert(
             "the sink has rows from an incremental `collect copy` with another name or region, whose cursor this task "
             "does not continue; if both read the same source, these rows are stored twice"
@@ -501,7 +501,7 @@ def needs_fingerprint(facts: JobFacts, index: int) -> bool:
 
     Neither does a stated replacement, which is never confirmed. Steps may change the rows.
     """
-    is_replaced = facts.job.fingerprints and facts.spec.mode == "full" and not facts.keeps_deleted_rows(index)
+    is_replaced = facts.job.is_command and facts.spec.mode == "full" and not facts.keeps_deleted_rows(index)
     return (
         is_replaced
         and facts.spec.sink[index].get("mode") != "replace"
@@ -611,9 +611,9 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         is_exclusive=_is_exclusive(facts, index),
         state_format=STATE_FORMAT,
         topic_prefix=facts.spec.sink[index].get("topic_prefix", ""),
-        log=build_log_identity(plugins) if job.fingerprints and facts.follows_log else None,
+        log=build_log_identity(plugins) if job.is_command and facts.follows_log else None,
         target_log=job.arguments if job.target and facts.follows_log else None,
-        is_command=job.fingerprints or bool(job.bookmarks),
+        is_command=job.is_command or bool(job.bookmarks),
     )
     return identity if job.mode == "full" else msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)
 

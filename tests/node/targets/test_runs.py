@@ -405,9 +405,9 @@ async def test_a_target_that_has_hung_gives_way_to_the_next_run(shops: Shops) ->
 
 
 async def test_a_command_does_not_run_the_list_of_another(shops: Shops) -> None:
-    job = await shops.plan(fingerprints=True)
+    job = await shops.plan(is_command=True)
     shops.write_list("b")
-    await shops.plan(fingerprints=True)
+    await shops.plan(is_command=True)
     reports = list[JobReport]()
     await JobRun(JobPlugins(job, shops.host), shops.host, reports.append).run()
     assert "another list" in reports[-1].error

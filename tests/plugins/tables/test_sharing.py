@@ -72,7 +72,7 @@ class Place:
             past=TaskPast((1,), "a"),
             replaces=True,
             generation=generation,
-            fingerprints=task == "command",
+            is_command=task == "command",
         )
         spec = msgspec.json.encode(msgspec.json.decode(solo.spec) | {"tenant": tenant})
         reports: list[JobReport] = []
