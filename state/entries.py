@@ -15,10 +15,10 @@ from state.facts import (
     EndedShard,
     LetterFact,
     OutcomeGroup,
+    PrunedRunsSummary,
     RunFact,
     RunPlan,
     RunProgress,
-    RunSummary,
     SubmitPart,
 )
 
@@ -45,7 +45,7 @@ class TaskFacts:
     """Ids of the dead letters that were erased."""
     commands: list[CommandFact] = field(default_factory=list)
     runs: dict[str, RunFacts] = field(default_factory=dict)
-    summaries: tuple[RunSummary, ...] = ()
+    summaries: tuple[PrunedRunsSummary, ...] = ()
     old_letters: dict[tuple[str, Writer], dict[str, LetterFact]] = field(default_factory=dict)
     """The dead letters of runs that a summary has replaced."""
 

@@ -13,7 +13,7 @@ MessagePack array of the struct named next to the key. New fields are added at t
     d|batch|index|run|writer|n        FinishedShards  shards that ended (immutable)
     l|batch|index|run|writer|n        LetterList      dead letters (immutable)
     x|batch|index|run|writer|n        ClearedLetters  dead letters that were replayed or erased (immutable)
-    s|batch|index|name|writer|hash|n  FactFragment    of a RunSummary (immutable)
+    s|batch|index|name|writer|hash|n  FactFragment    of a PrunedRunsSummary (immutable)
     e|writer                          StewardClaim    this writer is the slot's steward
 """
 
@@ -580,7 +580,7 @@ class RunSample(Fact, frozen=True, array_like=True):
     streams: dict[str, BoundedInt]
 
 
-class RunSummary(Fact, frozen=True, array_like=True):
+class PrunedRunsSummary(Fact, frozen=True, array_like=True):
     """Takes the place of a task's old runs; see `state.summaries`.
 
     replaces: writer -> the number of its last summary that this summary includes.

@@ -16,10 +16,10 @@ from state.facts import (
     LetterFact,
     LetterList,
     Outcomes,
+    PrunedRunsSummary,
     RunFact,
     RunPlan,
     RunProgress,
-    RunSummary,
     StewardClaim,
     SubmitPart,
     assemble_fragments,
@@ -91,7 +91,7 @@ class FactIndex:
         if task.summaries and summaries.is_fact_summarized(task.summaries, kind, name, author):
             return
         if isinstance(fact, FactFragment) and kind == "s":
-            if summary := assemble_fragments(self.fragments, "|".join(parts), fact, RunSummary):
+            if summary := assemble_fragments(self.fragments, "|".join(parts), fact, PrunedRunsSummary):
                 summaries.add_summary(task, summary)
         elif isinstance(fact, ClearedLetters) and fact.erased:
             task.erased |= set(fact.ids)

@@ -48,9 +48,9 @@ from state.facts import (
     EndedShard,
     Fields,
     LetterFact,
+    PrunedRunsSummary,
     RunFact,
     RunPlan,
-    RunSummary,
     ShardProgress,
     Totals,
     merge_fields,
@@ -379,7 +379,7 @@ def build_first_request(batch: TaskGroup) -> RunRequest:
     return RunRequest(FIRST_RUN, 0, batch.created_ms, "run")
 
 
-def pick_largest_summary(task: TaskFacts) -> RunSummary | None:
+def pick_largest_summary(task: TaskFacts) -> PrunedRunsSummary | None:
     """Return the summary that has counted the most runs."""
     return max(task.summaries, key=lambda summary: sum(summary.states.values()), default=None)
 

@@ -1,6 +1,6 @@
 """Decides which facts a summary replaces, and takes them out of the index.
 
-No node may delete another node's fact. So the steward writes a `RunSummary` of a task's old runs. Each replica then
+No node may delete another node's fact. So the steward writes a `PrunedRunsSummary` of a task's old runs. Each replica then
 ignores their facts, and leaves them out when it compacts. Digests cover envelopes, so replicas stay comparable.
 
 Invariant: a fact is removed only if a summary has taken it into account. A summary names the last run of each writer
@@ -13,10 +13,10 @@ from collections.abc import Iterable
 
 from state.entries import RunFacts, TaskFacts
 from state.envelope import Writer
-from state.facts import RunSummary
+from state.facts import PrunedRunsSummary
 
 ALL_WRITERS = "*"
-"""Stands for all writers in `RunSummary.through`. An import sets it, because it gives facts a new writer."""
+"""Stands for all writers in `PrunedRunsSummary.through`. An import sets it, because it gives facts a new writer."""
 
 
 def is_scheduled_run(run: str) -> bool:
@@ -30,12 +30,12 @@ def parse_run_revision(run: str) -> int | None:
     return int(match[1]) if match else None
 
 
-def is_run_pruned(summaries: Iterable[RunSummary], run: str) -> bool:
+def is_run_pruned(summaries: Iterable[PrunedRunsSummary], run: str) -> bool:
     """Check whether the run has ended and is no longer listed."""
     return any(run <= summary.last if is_scheduled_run(run) else run in summary.requested for summary in summaries)
 
 
-def is_fact_summarized(summaries: Iterable[RunSummary], kind: str, run: str, writer: str) -> bool:
+def is_fact_summarized(summaries: Iterable[PrunedRunsSummary], kind: str, run: str, writer: str) -> bool:
     """Check whether a summary replaces the fact with these key parts. In a summary's own key, `run` is its name."""
     if kind == "s":
         number, _, first_writer = run.partition("-")
@@ -49,7 +49,7 @@ def is_fact_summarized(summaries: Iterable[RunSummary], kind: str, run: str, wri
     )
 
 
-def add_summary(task: TaskFacts, summary: RunSummary) -> None:
+def add_summary(task: TaskFacts, summary: PrunedRunsSummary) -> None:
     """Add a summary that no other replaces, and forget what it replaces."""
     known = {other.name: other for other in sorted((*task.summaries, summary), key=_get_last_imported_run)}
     task.summaries = tuple(known[name] for name in sorted(known) if not is_fact_summarized([summary], "s", name, ""))
@@ -67,7 +67,7 @@ def add_summary(task: TaskFacts, summary: RunSummary) -> None:
     task.erased = (task.erased - dropped_ids).union(*(other.erased for other in task.summaries))
 
 
-def _get_last_imported_run(summary: RunSummary) -> str:
+def _get_last_imported_run(summary: PrunedRunsSummary) -> str:
     return summary.through.get(ALL_WRITERS, "")
 
 

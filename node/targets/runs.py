@@ -36,7 +36,7 @@ from node.spec.masks import hides_cursor
 from node.spec.targets import Target
 from node.targets.model import TargetStatus
 from node.targets.scope import enter_target
-from node.targets.states import TableState
+from node.targets.states import TargetTableState
 from node.targets.tables import PlannedTable, TablePlanner
 from plugins.capabilities import RunCommit, require_capability
 from state.facts import BoundNames, Totals
@@ -201,7 +201,7 @@ class TargetRun:
     def _record_failure(self, name: str, report: JobReport) -> None:
         self.failures.append(replace(report, error=f"table {name}: {report.error}") if name else report)
 
-    def _record_table(self, plugins: JobPlugins, state: TableState) -> None:
+    def _record_table(self, plugins: JobPlugins, state: TargetTableState) -> None:
         status = self.status
         stream = state.stream.plan
         cursor = state.stream.cursor

@@ -22,7 +22,7 @@ _SOURCE = "target"
 """The `Bookmark.source`. A scope has only one."""
 
 
-class TableState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class TargetTableState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The state of one table of one target.
 
     Attributes:
@@ -44,15 +44,15 @@ class TableState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     sealed: Any = None
 
 
-async def read_table_state(plugins: JobPlugins) -> TableState | None:
+async def read_table_state(plugins: JobPlugins) -> TargetTableState | None:
     """`plugins`: narrowed to a target and to its table. Returns None if no run has published that table."""
     return decode_table_state(plugins, await read_sink_history(plugins, 0))
 
 
-def decode_table_state(plugins: JobPlugins, history: SinkHistory) -> TableState | None:
+def decode_table_state(plugins: JobPlugins, history: SinkHistory) -> TargetTableState | None:
     if (bookmark := decode_bookmarks(history.bookmarks).get(_SOURCE)) is None:
         return None
-    state = msgspec.json.decode(bookmark.state, type=TableState)
+    state = msgspec.json.decode(bookmark.state, type=TargetTableState)
     if state.sealed is None:
         return state
     try:
@@ -62,7 +62,7 @@ def decode_table_state(plugins: JobPlugins, history: SinkHistory) -> TableState 
     return replace(state, stream=replace(state.stream, cursor=cursor, source_state=notes), sealed=None)
 
 
-def encode_table_state(plugins: JobPlugins, state: TableState, *, is_hidden: bool) -> Bookmark:
+def encode_table_state(plugins: JobPlugins, state: TargetTableState, *, is_hidden: bool) -> Bookmark:
     """Return the bookmark of the job's run. `is_hidden`: the state may hold a value that the task hides."""
     job = plugins.facts.job
     assert job.past is not None

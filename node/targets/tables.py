@@ -28,7 +28,7 @@ from node.spec.effective import compute_lower_bound, drop_operational_options
 from node.spec.schedule import format_run_instant
 from node.spec.streams import REPEATED_ROWS, merge_stream_rules
 from node.spec.write_modes import find_stated_mode, hash_filter
-from node.targets.states import TableState, decode_table_state, encode_table_state
+from node.targets.states import TargetTableState, decode_table_state, encode_table_state
 from state.facts import BoundNames, StreamPlan, StreamState
 
 _SELECTORS = ("table", "schema")
@@ -40,10 +40,10 @@ class PlannedTable:
 
     plugins: JobPlugins
     plan: FixedPlan | None
-    state: TableState
+    state: TargetTableState
     is_hidden: bool
 
-    def advance_state(self, end: Checkpoint) -> TableState:
+    def advance_state(self, end: Checkpoint) -> TargetTableState:
         """Return the state after a run that has ended here."""
         job = self.plugins.facts.job
         before = self.state.stream
@@ -82,9 +82,9 @@ class TablePlanner(planning.RunPlanner):
         self._known: dict[str, str] = {}
         self._may_continue = may_continue
         self._accepts_new = ACCEPT_NEW_HINT in task.job.hints
-        self._stored: dict[str, tuple[SinkHistory, TaskIdentity | None, TableState | None]] = {}
+        self._stored: dict[str, tuple[SinkHistory, TaskIdentity | None, TargetTableState | None]] = {}
         self.tables: list[PlannedTable] = []
-        self.finished: list[TableState] = []
+        self.finished: list[TargetTableState] = []
         self.failed: list[StreamPlan] = []
 
     async def plan_tables(self, known: dict[str, str]) -> None:
@@ -199,7 +199,7 @@ class TablePlanner(planning.RunPlanner):
             run="" if is_outdated else self._run,
             published_with_records=job.past.last_run_with_records,
         )
-        state = TableState(stream=before, template=self._template, address=self._address, listing=self._listing)
+        state = TargetTableState(stream=before, template=self._template, address=self._address, listing=self._listing)
         is_hidden = await may_reveal_values(plugins, source)
         self.tables.append(PlannedTable(plugins=plugins, plan=plan, state=state, is_hidden=is_hidden))
 
@@ -213,7 +213,7 @@ class TablePlanner(planning.RunPlanner):
             async with plugins.open_sink(0) as sink:
                 await sink.publish(plugins.facts.build_summary(0, (), 0))
 
-    def _require_own_rows(self, table: JobFacts, name: str, state: TableState) -> None:
+    def _require_own_rows(self, table: JobFacts, name: str, state: TargetTableState) -> None:
         """Check what a command cannot ask about before it starts: other lists, and tables that its own list lacks."""
         _, identity, _ = self._stored[name]
         if identity is None or find_stated_mode(self._spec, name, 0):
@@ -229,7 +229,7 @@ class TablePlanner(planning.RunPlanner):
                 code="target",
             )
 
-    def _require_usable_cursor(self, stream: StreamPlan, state: TableState) -> None:
+    def _require_usable_cursor(self, stream: StreamPlan, state: TargetTableState) -> None:
         """If an edit of the task has changed the source, the user has decided then whether the cursors stay."""
         facts = self._facts
         refresh = ("to replace its rows, ", facts.suggest_rerun())

@@ -45,7 +45,7 @@ class Task(Journal[int], omit_defaults=True):
     filled: dict[str, list[str]] = {}
 
 
-class TableState(msgspec.Struct):
+class SinkTableState(msgspec.Struct):
     """What the sink remembers about one table.
 
     `columns`: those that the sink has made, with their own types. `owner`: the task that has written all rows.
@@ -62,7 +62,7 @@ class TableState(msgspec.Struct):
 
 class TargetState(msgspec.Struct):
     tasks: dict[str, Task] = {}
-    tables: dict[str, TableState] = {}
+    tables: dict[str, SinkTableState] = {}
     last_chunk: int = 0
     format: int = STATE_FORMAT
 

@@ -28,7 +28,7 @@ from collect_node.plugin.values import build_converter
 from plugins.sqlalchemy.columns import build_loader, declare_column, dump_value, is_text_column, select_records
 from plugins.sqlalchemy.connection import describe_error
 from plugins.sqlalchemy.reading import describe_table, reflect_table, split_records
-from plugins.sqlalchemy.state import Chunk, CommitFirst, TableState, TargetState, TargetStore
+from plugins.sqlalchemy.state import Chunk, CommitFirst, SinkTableState, TargetState, TargetStore
 from plugins.tables.names import INTERNAL_PREFIX
 from plugins.tables.scopes import build_collation_error, build_missing_column_error, name_main_task, name_shared_owner
 
@@ -46,7 +46,7 @@ class _Declared(sa.types.UserDefinedType[Any]):
         return self.declaration
 
 
-def define_table(dialect: sa.Dialect, schema: str | None, name: str, own: TableState) -> sa.Table:
+def define_table(dialect: sa.Dialect, schema: str | None, name: str, own: SinkTableState) -> sa.Table:
     declared = {column.name: _Declared(declare_column(column, own.key, dialect)) for column in own.columns}
     names = {name.lower(): name for name in declared}
     key = [sa.PrimaryKeyConstraint(*(names[name.lower()] for name in own.key))] if own.key else []
@@ -74,7 +74,7 @@ class DestinationTable:
         self._context = context
         self._state = state
         self.name = name
-        self.own = state.tables.setdefault(name.lower(), TableState())
+        self.own = state.tables.setdefault(name.lower(), SinkTableState())
         self.table = reflect_table(store.db, store.schema, name)
         self.stored = Schema() if self.table is None else describe_table(store.db, self.table)
         made = {field.name.lower(): field for field in self.own.columns}
@@ -176,8 +176,8 @@ class DestinationTable:
             if existing.casefold() == self.name.casefold():
                 raise build_twin_error("table", self.name, existing)
 
-    def _needs_new_table(self, wanted: TableState) -> bool:
-        def declare_columns(table: TableState) -> set[tuple[str, Any]]:
+    def _needs_new_table(self, wanted: SinkTableState) -> bool:
+        def declare_columns(table: SinkTableState) -> set[tuple[str, Any]]:
             """The text of a key must be the same for equal values, so its type counts too."""
             return {
                 (
@@ -202,7 +202,7 @@ class DestinationTable:
                 other.exec_driver_sql(f"ALTER TABLE {preparer.format_table(self._require_table())} ADD {column}")
         return bool(missing)
 
-    def _save_rows(self, wanted: TableState, *, starts_over: bool) -> None:
+    def _save_rows(self, wanted: SinkTableState, *, starts_over: bool) -> None:
         table = self._require_table()
         own = self.own
         if not starts_over and self.has_foreign_rules:
@@ -239,7 +239,7 @@ class DestinationTable:
         self._create_table(self.name, own)
         own.step = "restore" if own.saved else ""
 
-    def _create_table(self, name: str, own: TableState, *, is_trial: bool = False) -> None:
+    def _create_table(self, name: str, own: SinkTableState, *, is_trial: bool = False) -> None:
         table = define_table(self._db.dialect, self._store.schema, name, own)
         if self._context.scope and not own.key:
             sa.Index(_name_scope_index(name), table.c[self._context.scope.column])

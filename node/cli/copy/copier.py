@@ -72,7 +72,7 @@ from plugins.registry import Registry
 from plugins.traits import TRAITS, get_traits
 from state import merge
 from state.commands import AbandonRun, Command, ReplaceSpec, RetryRun, StartRun
-from state.facts import FIRST_RUN, RunSummary
+from state.facts import FIRST_RUN, PrunedRunsSummary
 from state.storage.durable import replace_file
 
 POLL_INTERVAL = 0.2
@@ -449,12 +449,12 @@ class Copier:
             await self._node.start()
             self._node.keep_bookmarks(self._streams)
 
-    async def _submit_task(self, restored: RunSummary | None = None, *commands: Command) -> None:
+    async def _submit_task(self, restored: PrunedRunsSummary | None = None, *commands: Command) -> None:
         """Create the task with the state that its sink has kept."""
         await self._node.submit_task()
         if self._hides_fields and any(stream.saved or stream.columns for stream in self._streams):
             names = list_accepted_names(self._streams, accepts_all=self._options.accept_new)
-            restored = msgspec.structs.replace(restored or RunSummary(), names=names)
+            restored = msgspec.structs.replace(restored or PrunedRunsSummary(), names=names)
         if restored:
             await self._node.write_commands(commands, restored)
 

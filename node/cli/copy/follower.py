@@ -39,7 +39,7 @@ from plugins.options.decoding import find_nearest_name
 from plugins.traits import get_traits
 from state import merge
 from state.commands import AbandonRun, Command, ReplaceSpec, StartRun
-from state.facts import FIRST_RUN, RunSummary
+from state.facts import FIRST_RUN, PrunedRunsSummary
 
 STALE_SECONDS = 30.0
 """Even an idle log has checkpoints more often. The age of an older one counts as lag."""
@@ -335,10 +335,10 @@ class Follower(Copier):
         if not (self._saved_log and self._saved_log.names):
             super()._refuse_unknown_columns()
 
-    async def _submit_task(self, restored: RunSummary | None = None, *commands: Command) -> None:
+    async def _submit_task(self, restored: PrunedRunsSummary | None = None, *commands: Command) -> None:
         """A copy that starts over still holds back what is new."""
         names = self._saved_log and self._saved_log.names
-        await super()._submit_task(RunSummary(names=names) if names else restored, *commands)
+        await super()._submit_task(PrunedRunsSummary(names=names) if names else restored, *commands)
 
     async def _start_over(self) -> None:
         if self._options.streams:

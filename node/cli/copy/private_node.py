@@ -52,7 +52,7 @@ from plugins.network.net import NetworkRules
 from plugins.registry import Registry
 from state import merge
 from state.commands import Command
-from state.facts import BoundNames, RunSummary, merge_fields
+from state.facts import BoundNames, PrunedRunsSummary, merge_fields
 
 if TYPE_CHECKING:
     from node.membership.membership import Membership
@@ -264,7 +264,7 @@ class PrivateNode(LocalNode):
         )
         await self._store.write_facts(submission.slot, facts, durability=1)
 
-    async def write_commands(self, commands: Sequence[Command], restored: RunSummary | None = None) -> None:
+    async def write_commands(self, commands: Sequence[Command], restored: PrunedRunsSummary | None = None) -> None:
         """Store the commands together, so that a crash leaves all of them or none. Raises Refused."""
         task = self.open_task().id
         self.health.require_disk_room()

@@ -16,7 +16,7 @@ from node.core.scheduling.task import LiveTask
 from state import coverage, merge
 from state.entries import TaskFacts
 from state.envelope import Writer
-from state.facts import CarriedState, Fact, RunSummary, make_fact_key, merge_fields, split_into_fragments
+from state.facts import CarriedState, Fact, PrunedRunsSummary, make_fact_key, merge_fields, split_into_fragments
 from state.summaries import is_run_pruned, is_scheduled_run
 
 MAX_KEPT_SHARDS = 50_000
@@ -98,9 +98,9 @@ def _merge_by_max(mappings: Iterable[Mapping[str, Ordered]]) -> dict[str, Ordere
     return dict(sorted(item for mapping in mappings for item in mapping.items()))
 
 
-def _count_old_runs(old_runs: TaskFacts) -> RunSummary:
+def _count_old_runs(old_runs: TaskFacts) -> PrunedRunsSummary:
     """Count the old runs. Both sides of a partition run the same schedule, so only the side with more runs counts."""
-    base = merge.pick_largest_summary(old_runs) or RunSummary()
+    base = merge.pick_largest_summary(old_runs) or PrunedRunsSummary()
     states = Counter(base.states)
     totals = base.totals
     due_ms = base.due_ms
@@ -115,7 +115,7 @@ def _count_old_runs(old_runs: TaskFacts) -> RunSummary:
             totals = totals.add(replace(fact.totals, fields={}, schema_changes=(), warnings=(), names=None))
         if not is_scheduled_run(name):
             requested[name] = state
-    return RunSummary(states=dict(states), totals=totals, due_ms=due_ms, requested=requested)
+    return PrunedRunsSummary(states=dict(states), totals=totals, due_ms=due_ms, requested=requested)
 
 
 def _merge_carried_state(task: LiveTask, old: TaskFacts) -> Iterator[CarriedState]:
@@ -142,7 +142,7 @@ def _merge_carried_state(task: LiveTask, old: TaskFacts) -> Iterator[CarriedStat
     )
 
 
-def _attach_letters(live_task: LiveTask, summary: RunSummary) -> RunSummary:
+def _attach_letters(live_task: LiveTask, summary: PrunedRunsSummary) -> PrunedRunsSummary:
     """Note which dead letters outlive their run: those still listed. A writer may add or erase some in its last run."""
     task_facts = live_task.facts
     listed = merge.list_dead_letters(live_task.facts)

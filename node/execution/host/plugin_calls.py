@@ -19,7 +19,7 @@ from node.problems import Refused
 from node.remote.session_calls import SESSION_CALLS
 from sharding.ownership import Token
 from state.envelope import chunk_by_size
-from state.facts import BoundNames, Fields, RunSummary, StreamState
+from state.facts import BoundNames, Fields, PrunedRunsSummary, StreamState
 
 MAX_CACHE_BYTES = 3 << 20
 """Maximum bytes of one value, and of all values in one request. Twice this still fits in a message between nodes."""
@@ -130,7 +130,7 @@ class TakeOverCopy(Call[None], name="takeover.request"):
     """
 
     job: JobKey
-    state: RunSummary
+    state: PrunedRunsSummary
     runs: list[str]
     adopted_ms: int = 0
     revision: int = 0

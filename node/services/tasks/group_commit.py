@@ -61,7 +61,7 @@ def parse_member_key(key: str) -> tuple[str, int] | None:
     return None if match is None else (match[1], int(match[2]))
 
 
-class GroupCommit:
+class SubmitBatcher:
     """Stores concurrent submits as one batch.
 
     `write(terms, key, specs)`: creates the batch, and returns all its tasks.

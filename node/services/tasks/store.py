@@ -20,7 +20,7 @@ from node.spec.schedule import format_instant_after
 from sharding.ids import TaskId, parse_task_id
 from state.commands import Command, Delete, StartRun
 from state.entries import TaskGroup
-from state.facts import RunSummary, make_fact_key, split_into_fragments
+from state.facts import PrunedRunsSummary, make_fact_key, split_into_fragments
 
 
 class TaskStore:
@@ -81,7 +81,13 @@ class TaskStore:
             await self.write_facts(slot, [fact])
 
     def build_facts(
-        self, task: TaskId, commands: list[Command], key: str, restored: RunSummary | None = None, *, after: int = 0
+        self,
+        task: TaskId,
+        commands: list[Command],
+        key: str,
+        restored: PrunedRunsSummary | None = None,
+        *,
+        after: int = 0,
     ) -> list[FactWrite]:
         """Build the facts for the commands of one request.
 

@@ -28,7 +28,7 @@ from node.security.keyring import KeyRing
 from node.service import ServiceHost
 from node.services.tasks.companions import update_companions
 from node.services.tasks.dependencies import UpstreamReader
-from node.services.tasks.group_commit import GroupCommit, StoredTasks, SubmitTerms, can_join_group, parse_member_key
+from node.services.tasks.group_commit import StoredTasks, SubmitBatcher, SubmitTerms, can_join_group, parse_member_key
 from node.services.tasks.home_region import HomeRegions, get_pinned_region
 from node.services.tasks.losses import TaskLosses, should_keep_rows
 from node.services.tasks.replicas import ReadTask, Replicas
@@ -128,7 +128,7 @@ class TaskSubmits:
         self.upstream = UpstreamReader(host, replicas)
         self.check_queues = defaultdict[str | None, CheckQueue](CheckQueue)
         """By the tenant of the sender's token."""
-        self._groups = GroupCommit(self._write_group)
+        self._groups = SubmitBatcher(self._write_group)
         self._spec_cache: SpecCache | None = None
         """Kept from an earlier submit, because clients tend to send similar tasks in a row."""
 

@@ -1,8 +1,8 @@
 """Stores and publishes small runs in one transaction, without staging: many tables of a task, or many tasks of a table.
 
-The transaction reads the state and the catalogue once, lets `decide_write` judge each run, and then writes. It locks
-the state of published targets, and inserts that of new ones. So an older run cannot overwrite a newer one, and of two
-executors of the same run only one stores its rows.
+The transaction reads the state and the catalogue once, lets `choose_write_kind` judge each run, and then writes. It
+locks the state of published targets, and inserts that of new ones. So an older run cannot overwrite a newer one, and of
+two executors of the same run only one stores its rows.
 
 A run that cannot be stored as it is leaves the group: it is *declined*. It then takes the steps of a large run, which
 change columns, make dead letters and report errors. If the database refuses something, the group is cut in halves until
@@ -56,7 +56,7 @@ class WriteKind(enum.Enum):
     JOIN = "upsert them into a table of other tasks, and leave a `CompactState`"
 
 
-def decide_write(commit: RunCommit, state: StoredTarget, columns: Collection[str], rows: int) -> WriteKind | None:
+def choose_write_kind(commit: RunCommit, state: StoredTarget, columns: Collection[str], rows: int) -> WriteKind | None:
     """Return None to decline a run. `columns`, `rows`: those that its table has now."""
     run = commit.run
     _, name = _get_target(commit)
@@ -291,7 +291,7 @@ class GroupCommit:
         for (task, name), state in states.items():
             commit = targets[task, name]
             table = tables.get(name)
-            kind = decide_write(commit, state, index_columns(db, table), self._rows[_get_part(commit)])
+            kind = choose_write_kind(commit, state, index_columns(db, table), self._rows[_get_part(commit)])
             shape = _describe_shape(commit) if kind is WriteKind.JOIN else commit
             if name in occupied:
                 later.append(commit)

@@ -48,7 +48,7 @@ from plugins.sqlalchemy import tables
 from plugins.sqlalchemy.reading import select_after
 from plugins.sqlalchemy.sink import SqlAlchemySink
 from plugins.sqlalchemy.source import SqlAlchemySource
-from plugins.sqlalchemy.state import TableState, define_tables
+from plugins.sqlalchemy.state import SinkTableState, define_tables
 from tests.node.spec.test_ignored_options import make_checker, make_task
 
 pytestmark = [
@@ -374,7 +374,7 @@ async def test_a_mirror_follows_loads_and_changes(db: Database) -> None:
 @pytest.mark.parametrize("system", ["mssql", "oracle"])
 def test_the_statements_compile_for_other_databases(system: str) -> None:
     dialect = sa.make_url(f"{system}://").get_dialect()()
-    table = tables.define_table(dialect, "s", "t", TableState([*SCHEMA.fields], ["id", "c10"]))
+    table = tables.define_table(dialect, "s", "t", SinkTableState([*SCHEMA.fields], ["id", "c10"]))
     for created in (table, *define_tables("s")):
         assert "IDENTITY" not in str(sa.schema.CreateTable(created).compile(dialect=dialect))
     key = [*table.primary_key]
