@@ -1,7 +1,7 @@
 """Decides which facts a summary replaces, and takes them out of the index.
 
-No node may delete another node's fact. So the steward writes a `PrunedRunsSummary` of a task's old runs. Each replica then
-ignores their facts, and leaves them out when it compacts. Digests cover envelopes, so replicas stay comparable.
+No node may delete another node's fact. So the steward writes a `PrunedRunsSummary` of a task's old runs. Each replica
+then ignores their facts, and leaves them out when it compacts. Digests cover envelopes, so replicas stay comparable.
 
 Invariant: a fact is removed only if a summary has taken it into account. A summary names the last run of each writer
 that it has seen. So the runs from the other side of a partition stay until a later summary includes them. If both sides

@@ -1,8 +1,8 @@
 """With REQUIRE_ALL=1 in the environment nothing may be skipped: what is missing is a failure. Several processes get the
 tests in the order that `tests.support.distribution` gives.
 
-`make test` leaves out the tests with the marker `slow`: those that need a server (see `tests.support.servers`) or root, and the
-long ones. CI also runs those of them that have the marker `core`. CONTRIBUTING.md explains the tiers.
+`make test` leaves out the tests with the marker `slow`: those that need a server (see `tests.support.servers`) or root,
+and the long ones. CI also runs those of them that have the marker `core`. CONTRIBUTING.md explains the tiers.
 """
 
 import gc

@@ -35,7 +35,7 @@ IMPURE_MODULES = {
 }  # fmt: skip
 """Modules that use the clock, the disk, the network, threads or randomness."""
 
-ROOMS = (
+IMPORT_ORDER = (
     "collect_node", "gossip", "sharding", "state", "plugins",
     "node.clock", "node.address", "node.error_summary", "node.problems", "node.calls", "node.files", "node.tuning",
     "node.extensions",
@@ -45,7 +45,7 @@ ROOMS = (
     "node.targets",
     "node.sites", "node.services", "tui", "node.check", "node.local_node", "node.app", "node.cli", "node.__main__",
 )  # fmt: skip
-"""A room may import what stands before it, never what stands after it."""
+"""A folder or module may import those listed before it, never those after it."""
 
 LAYERS = {
     "collect_node": (
@@ -148,12 +148,12 @@ def build_import_graph() -> dict[str, set[str]]:
     return graph
 
 
-def find_room(module: str) -> str:
-    return max((name for name in ROOMS if is_below(module, (name,))), key=len)
+def find_import_unit(module: str) -> str:
+    return max((name for name in IMPORT_ORDER if is_below(module, (name,))), key=len)
 
 
 def find_folder(module: str) -> str:
-    """Loose files of `node` are rooms of their own."""
+    """Loose files of `node` count as folders of their own."""
     is_loose = module.count(".") == 1 and module.startswith("node.")
     return module if is_loose or (ROOT / module.replace(".", "/")).is_dir() else module.rpartition(".")[0]
 
@@ -189,13 +189,13 @@ def test_a_core_is_pure(path: Path) -> None:
     assert not clocks, f"reads the clock in line {clocks}"
 
 
-def test_rooms_import_only_what_stands_before_them() -> None:
+def test_folders_import_only_what_stands_before_them() -> None:
     wrong = [
         f"{module} imports {other}"
         for module, others in build_import_graph().items()
         for other in others
         if module != "node" != other
-        if ROOMS.index(find_room(other)) > ROOMS.index(find_room(module))
+        if IMPORT_ORDER.index(find_import_unit(other)) > IMPORT_ORDER.index(find_import_unit(module))
     ]
     assert not wrong, "\n".join(sorted(wrong))
 

@@ -187,16 +187,16 @@ async def of_tasks(
 
 def count_shard_calls(count: int) -> float:
     """Calls of the core for each shard of a run with so many shards, while time passes and a client watches."""
-    desk = CoreHarness()
-    desk.set_members()
-    (task,) = desk.submit(make_spec("many"))
+    harness = CoreHarness()
+    harness.set_members()
+    (task,) = harness.submit(make_spec("many"))
     with cProfile.Profile() as profile:
-        desk.end_plan(desk.only_job("plan", task), *(f"{number:06}" for number in range(count)))
+        harness.end_plan(harness.only_job("plan", task), *(f"{number:06}" for number in range(count)))
         for number in range(count):
-            desk.end_job(next(iter(desk.jobs.values())), written=1)
+            harness.end_job(next(iter(harness.jobs.values())), written=1)
             if number % 50 == 0:
-                desk.advance()
-                desk.get_reader(task).describe_task()
+                harness.advance()
+                harness.get_reader(task).describe_task()
     return _count_calls(profile) / count
 
 
@@ -209,17 +209,17 @@ class RunCost(NamedTuple):
 
 def measure_run_costs(*counts: int, keep: int = KEEP_RUNS) -> Iterator[RunCost]:
     """Of a task that runs each minute, after so many runs. Each is measured from one summary to the next."""
-    desk, done, cycle = CoreHarness(), 0, keep // 4 + 1
-    desk.set_members()
-    desk.core.scheduler.keep_runs = keep
-    (task,) = desk.submit(make_spec("many", schedule="* * * * *", mode="incremental", incremental={"field": "n"}))
-    ledger = desk.core.replicator.ensure_ledger(desk.get_reader(task).id.slot)
+    harness, done, cycle = CoreHarness(), 0, keep // 4 + 1
+    harness.set_members()
+    harness.core.scheduler.keep_runs = keep
+    (task,) = harness.submit(make_spec("many", schedule="* * * * *", mode="incremental", incremental={"field": "n"}))
+    ledger = harness.core.replicator.ensure_ledger(harness.get_reader(task).id.slot)
     for count in counts:
         profile, sizes = cProfile.Profile(), []
         for number in range(done, count - cycle):
-            desk.complete_next_run(number, notes={"file": number})
+            harness.complete_next_run(number, notes={"file": number})
         for number in range(count - cycle, done := count):
-            profile.runcall(desk.complete_next_run, number, notes={"file": number})
+            profile.runcall(harness.complete_next_run, number, notes={"file": number})
             ledger.compact()
             sizes.append(len(snapshot.encode_snapshot(ledger.build_snapshot())))
         yield RunCost(_count_calls(profile) / cycle, max(sizes))

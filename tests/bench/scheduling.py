@@ -38,32 +38,36 @@ def simulate_runs(
     specs: list[bytes], seconds: int, takes: Callable[[int, int, float], float], *, nodes: int
 ) -> Outcome:
     """`takes(task, node, share of the time that has passed)`: about how many seconds a shard takes."""
-    desks, chance = [CoreHarness(name, now=399.0, concurrency=64) for name in "abc"[:nodes]], random.Random(1)
-    for desk in desks:
-        desk.set_members(*(make_member(each.name) for each in desks))
-    advance_all(desks, 310, pace=1)
-    tasks = [desks[0].submit(raw, name=decode_spec(raw).name)[0] for raw in specs]
+    harnesses, chance = [CoreHarness(name, now=399.0, concurrency=64) for name in "abc"[:nodes]], random.Random(1)
+    for harness in harnesses:
+        harness.set_members(*(make_member(each.name) for each in harnesses))
+    advance_all(harnesses, 310, pace=1)
+    tasks = [harnesses[0].submit(raw, name=decode_spec(raw).name)[0] for raw in specs]
     running: dict[JobKey, tuple[int, float]] = {}
     peak = 0
     for now in range(seconds):
-        advance_all(desks, 1, pace=1)
-        for node, desk in enumerate(desks):
-            for key, job in list(desk.jobs.items()):
+        advance_all(harnesses, 1, pace=1)
+        for node, harness in enumerate(harnesses):
+            for key, job in list(harness.jobs.items()):
                 if key not in running:
                     took = takes(tasks.index(key.task), node, now / seconds) * chance.lognormvariate(0, 0.15)
                     running[key] = now, 0 if key.kind in ("plan", "publish") else took
                 if now >= sum(running[key]):
-                    finish_job(desk, job, running.pop(key)[1])
+                    finish_job(harness, job, running.pop(key)[1])
         peak = max(peak, len(running))
-    facts = (desks[0].get_run_fact(task, run) for task in tasks for run in desks[0].locate_task(task)[0].tasks[0].runs)
+    facts = (
+        harnesses[0].get_run_fact(task, run)
+        for task in tasks
+        for run in harnesses[0].locate_task(task)[0].tasks[0].runs
+    )
     return Outcome([(f.finished_ms - f.scheduled_ms) / 1000 for f in facts if f and f.finished_ms], peak)
 
 
-def finish_job(desk: CoreHarness, job: Job, seconds: float) -> None:
+def finish_job(harness: CoreHarness, job: Job, seconds: float) -> None:
     if job.key.kind == "plan":
-        desk.end_job(job, "planned", plans=tuple(ShardPlan(key=key, affinity="host") for key in "0123"))
+        harness.end_job(job, "planned", plans=tuple(ShardPlan(key=key, affinity="host") for key in "0123"))
     else:
-        desk.end_job(job, written=1000, seconds=seconds)
+        harness.end_job(job, written=1000, seconds=seconds)
 
 
 def measure_placement(plugin: str, slowness: tuple[int, ...]) -> float:

@@ -1,6 +1,6 @@
-"""A real `ServiceHost` around the core of a desk, for tests of services.
+"""A real `ServiceHost` around the core of a harness, for tests of services.
 
-The desk keeps time and carries out the core's effects, so a test decides what happens, and when. Log, archive and
+The harness keeps time and carries out the core's effects, so a test decides what happens, and when. Log, archive and
 data directory are real.
 """
 
@@ -47,33 +47,33 @@ from tests.node.wire import FakeRpcNetwork
 class HarnessDriver(CoreDriver):
     """`wait`: what happens while a write waits for disks."""
 
-    def __init__(self, desk: CoreHarness, data: Path, wire: FakeRpcNetwork, wait: Callable[[], None]) -> None:
+    def __init__(self, harness: CoreHarness, data: Path, wire: FakeRpcNetwork, wait: Callable[[], None]) -> None:
         """Call it on the running loop."""
         storage = Storage(data)
         super().__init__(
-            desk.core, storage, CompactionPolicy(), on_notice=desk.notices.append,
-            send=partial(wire.send, desk.name),
+            harness.core, storage, CompactionPolicy(), on_notice=harness.notices.append,
+            send=partial(wire.send, harness.name),
         )  # fmt: skip
-        wire.nodes[desk.name] = self.rpc
-        desk.core._read_archived = storage.batches.take_intact_facts
-        self._desk, self._wait = desk, wait
+        wire.nodes[harness.name] = self.rpc
+        harness.core._read_archived = storage.batches.take_intact_facts
+        self._harness, self._wait = harness, wait
         self._loop = asyncio.get_running_loop()
         self.load_state(data)
         storage.start()
 
     def flush(self) -> None:
-        self._desk.flush()
+        self._harness.flush()
 
     def write_facts(self, slot: int, facts: Iterable[Any], *, disks: int = 2) -> "asyncio.Future[int]":
-        write_id = self.core.write_facts(slot, list(facts), self._desk.now, self._desk.wall, disks=disks)
+        write_id = self.core.write_facts(slot, list(facts), self._harness.now, self._harness.wall, disks=disks)
         self.flush()
         return self._loop.create_task(self._wait_until_settled(write_id))
 
     async def _wait_until_settled(self, write_id: int) -> int:
-        while write_id not in self._desk.levels:
+        while write_id not in self._harness.levels:
             await asyncio.sleep(0)
             self._wait()
-        return self._desk.levels[write_id]
+        return self._harness.levels[write_id]
 
 
 class FakeMembership:
@@ -100,7 +100,7 @@ def archive_batch(compactor: Compactor, slot: int, batch: str) -> None:
 
 @asynccontextmanager
 async def open_host(
-    desk: CoreHarness,
+    harness: CoreHarness,
     folder: Path,
     wire: FakeRpcNetwork | None = None,
     *,
@@ -110,9 +110,9 @@ async def open_host(
     """`folder`: the root of its tasks. `wait`: see `HarnessDriver`; by default time passes. `retire_member`: called for
     each node that membership is to retire; membership itself needs sockets, so the host has none.
     """
-    config = load_config(None, {}, {"node.data_dir": str(folder / f".{desk.name}")}, cwd=folder)
+    config = load_config(None, {}, {"node.data_dir": str(folder / f".{harness.name}")}, cwd=folder)
     with closing(DataDirectory(config.node.data_dir)) as data:
-        driver = HarnessDriver(desk, data.path, wire or FakeRpcNetwork(), wait or desk.advance)
+        driver = HarnessDriver(harness, data.path, wire or FakeRpcNetwork(), wait or harness.advance)
         plugins, roots, roster = registry(), FolderRoots({"default": folder}), Roster()
         secrets = Secrets(data.path / "secrets")
         health = NodeHealth(
@@ -122,19 +122,19 @@ async def open_host(
         try:
             yield ServiceHost(
                 config=config,
-                settings=MeshSettings(desk.name, Revisions(), cast(Membership, FakeMembership())),
+                settings=MeshSettings(harness.name, Revisions(), cast(Membership, FakeMembership())),
                 version="1.2.3",
                 mesh_id="mesh",
                 data=data.path,
-                core=desk.core,
+                core=harness.core,
                 driver=driver,
-                counts=TaskCounts(desk.core, driver.storage.batches.archive.counts),
+                counts=TaskCounts(harness.core, driver.storage.batches.archive.counts),
                 membership=cast(Membership, FakeMembership(retire)),
                 roster=roster,
                 ring=KeyRing(generate_cluster_key()),
                 health=health,
                 events=EventStream(),
-                locks=Locks(desk.core, driver),
+                locks=Locks(harness.core, driver),
                 registry=plugins,
                 roots=roots,
                 secrets=secrets,
@@ -143,7 +143,7 @@ async def open_host(
                 rules=NetworkRules(),
                 count_refused=lambda: 0,
                 notices=tuple,
-                run_in_worker=cast(Any, None),  # a desk runs no plugins
+                run_in_worker=cast(Any, None),  # a harness runs no plugins
                 plugin_counts=dict,
                 measure_cpu_seconds=float,
                 memory=MemoryLimits(),

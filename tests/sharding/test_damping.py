@@ -56,27 +56,27 @@ def test_deaths_are_counted_from_state_changes(states: list[Member], deaths: int
 
 
 class FlappingMesh:
-    """Three desks, one of which is cut off and back, `off` and `on` seconds long, dead to the others after one."""
+    """Three harnesses, one of which is cut off and back, `off` and `on` seconds long, dead to the others after one."""
 
     def __init__(self, config: OwnershipConfig, *, on: float, off: float) -> None:
-        self.desks = [CoreHarness(name, ownership=config) for name in "abc"]
+        self.harnesses = [CoreHarness(name, ownership=config) for name in "abc"]
         self.on, self.off = on, off
         self.since = dict.fromkeys("abc", 0.0)
         self.dead: set[str] = set()
         self._update_members()
-        deliver_messages(*self.desks)
-        ids = [self.desks[n % 3].submit(make_spec("many"))[0] for n in range(40)]
+        deliver_messages(*self.harnesses)
+        ids = [self.harnesses[n % 3].submit(make_spec("many"))[0] for n in range(40)]
         self.slots = {at.slot for task in ids if (at := parse_task_id(task)) is not None}
-        deliver_messages(*self.desks)
+        deliver_messages(*self.harnesses)
         self.run(12.0, cut=False)
         self.seen = [self.get_stewards()]
         self.moves: list[tuple[float, int]] = []
 
     def _update_members(self) -> None:
         """Each side sees the other as dead."""
-        for desk in self.desks:
-            other = {n for n in "abc" if n != desk.name} if desk.name in self.dead else self.dead
-            desk.set_members(
+        for harness in self.harnesses:
+            other = {n for n in "abc" if n != harness.name} if harness.name in self.dead else self.dead
+            harness.set_members(
                 *(
                     make_member(n, state=MemberState.DEAD if n in other else MemberState.ALIVE, since=self.since[n])
                     for n in "abc"
@@ -85,35 +85,35 @@ class FlappingMesh:
 
     def get_stewards(self) -> dict[int, str]:
         """As the two that stay see it; a slot between two stewards is left out."""
-        by_slot = {slot: self.desks[0].core.find_steward(slot) for slot in self.slots}
+        by_slot = {slot: self.harnesses[0].core.find_steward(slot) for slot in self.slots}
         return {slot: node for slot, node in by_slot.items() if node is not None}
 
     def set_dead(self, dead: set[str]) -> None:
         self.dead = dead
-        self.since["c"] = self.desks[0].now
+        self.since["c"] = self.harnesses[0].now
         self._update_members()
 
     def run(self, seconds: float, *, cut: bool) -> None:
         for _ in range(round(seconds / 0.5)):
-            for desk in self.desks:
-                desk.advance(0.5, pace=0.5)
+            for harness in self.harnesses:
+                harness.advance(0.5, pace=0.5)
             if cut:
-                deliver_messages(*self.desks[:2])
-                deliver_messages(self.desks[2])
+                deliver_messages(*self.harnesses[:2])
+                deliver_messages(self.harnesses[2])
             else:
-                deliver_messages(*self.desks)
+                deliver_messages(*self.harnesses)
             if self.slots and hasattr(self, "moves"):
                 self._record_moves()
 
     def _record_moves(self) -> None:
         now, before = self.get_stewards(), self.seen[-1]
-        self.moves += [(self.desks[0].now, slot) for slot in now if now[slot] != before.get(slot, now[slot])]
+        self.moves += [(self.harnesses[0].now, slot) for slot in now if now[slot] != before.get(slot, now[slot])]
         self.seen.append({**before, **now})
 
     def flap_for(self, seconds: float) -> int:
         """The most moves of one slot within five minutes."""
-        end = self.desks[0].now + seconds
-        while self.desks[0].now < end:
+        end = self.harnesses[0].now + seconds
+        while self.harnesses[0].now < end:
             self.run(1.0, cut=True)
             self.set_dead({"c"})
             self.run(self.off - 1.0, cut=True)
@@ -142,7 +142,7 @@ def test_a_slower_flap_is_damped_after_a_few_deaths(on: float) -> None:
     """Whatever the period: after the third death within the window nothing moves until it is stable."""
     world = FlappingMesh(OwnershipConfig(), on=on, off=5.0)
     world.flap_for(1200)
-    last = world.desks[0].now - 300
+    last = world.harnesses[0].now - 300
     most = max(sum(moved == slot for _, moved in world.moves) for slot in world.slots)
     print(f"on {on:g} s: at most {most} moves of one slot in 1200 s")
     assert most <= 5

@@ -43,17 +43,17 @@ class RefusingService(Service):
 class HttpNode:
     """A node that is reached by HTTP alone."""
 
-    def __init__(self, desk: CoreHarness, host: ServiceHost, server: HttpServer) -> None:
-        self.desk, self.host, self.stop, self.url = desk, host, server.stop, get_server_url(server)
+    def __init__(self, harness: CoreHarness, host: ServiceHost, server: HttpServer) -> None:
+        self.harness, self.host, self.stop, self.url = harness, host, server.stop, get_server_url(server)
         (self.intake,) = (service for service in host.services if isinstance(service, RefusingService))
 
 
 @asynccontextmanager
 async def run_node(folder: Path, name: str) -> AsyncIterator[HttpNode]:
-    desk = CoreHarness(name)
-    desk.set_members()
-    async with open_host(desk, folder) as host, serve_services(host, (*SERVICES, RefusingService)) as server:
-        yield HttpNode(desk, host, server)
+    harness = CoreHarness(name)
+    harness.set_members()
+    async with open_host(harness, folder) as host, serve_services(host, (*SERVICES, RefusingService)) as server:
+        yield HttpNode(harness, host, server)
 
 
 Nodes = tuple[HttpNode, HttpNode]
@@ -137,7 +137,7 @@ def make_member_at(name: str, http: str) -> Member:
 async def test_the_client_continues_with_a_node_that_it_learned_of(nodes: Nodes) -> None:
     first, second = nodes
     same = second.url.removeprefix("http://")
-    first.desk.set_members(
+    first.harness.set_members(
         make_member("a"), make_member_at("b", second.url), make_member_at("c", same), make_member_at("d", "0.0.0.0:1")
     )
     async with AsyncClient([first.url]) as client:
@@ -153,7 +153,7 @@ async def test_only_a_temporary_refusal_is_retried_on_another_node(nodes: Nodes)
     async with AsyncClient([first.url, second.url]) as client:
         task = parse_task_id((await client.submit_task(VALID_TASK)).id)
         assert task is not None
-        assert task.batch in second.desk.core.replicator.ensure_ledger(task.slot).batches
+        assert task.batch in second.harness.core.replicator.ensure_ledger(task.slot).batches
     second.intake.refusal = build_refusal(422, "invalid", "no")
     async with AsyncClient([second.url, first.url]) as client:
         with pytest.raises(ProblemError, match="no"):

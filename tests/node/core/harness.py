@@ -1,7 +1,6 @@
 """Drives the production core of one node by hand: the test moves the clock and decides how and when jobs end.
 
-Tests call a `CoreHarness` a desk. Several desks make a mesh; `deliver_messages` delivers their messages at once and in
-order.
+`deliver_messages` joins several `CoreHarness` objects to a mesh: it delivers their messages at once and in order.
 """
 
 import itertools
@@ -241,29 +240,33 @@ class CoreHarness:
         return fact.state if fact is not None else ""
 
 
-def deliver_messages(*desks: CoreHarness, lose: type[messages.ReplicaMessage] | None = None) -> None:
-    """Deliver the messages between the desks until there are none. `lose`: the kind of message that is lost."""
-    by_name = {desk.name: desk for desk in desks}
+def deliver_messages(*harnesses: CoreHarness, lose: type[messages.ReplicaMessage] | None = None) -> None:
+    """Deliver the messages between the harnesses until there are none. `lose`: the kind of message that is lost."""
+    by_name = {harness.name: harness for harness in harnesses}
     for _ in range(200):
-        sent = [(desk.name, *item) for desk in desks for item in desk.outbox]
-        for desk in desks:
-            desk.outbox = []
+        sent = [(harness.name, *item) for harness in harnesses for item in harness.outbox]
+        for harness in harnesses:
+            harness.outbox = []
         if not sent:
             return
         for sender, to, message in sent:
             if to in by_name and not (lose is not None and isinstance(message, lose)):
-                desk = by_name[to]
-                desk.core.handle_message(
-                    sender, messages.decode_message(messages.encode_message(message)), desk.now, desk.wall
+                harness = by_name[to]
+                harness.core.handle_message(
+                    sender, messages.decode_message(messages.encode_message(message)), harness.now, harness.wall
                 )
-                desk.flush()
-    raise AssertionError("the desks do not come to rest")
+                harness.flush()
+    raise AssertionError("the harnesses do not come to rest")
 
 
 def advance_all(
-    desks: list[CoreHarness], seconds: float, *, pace: float = 0.1, lose: type[messages.ReplicaMessage] | None = None
+    harnesses: list[CoreHarness],
+    seconds: float,
+    *,
+    pace: float = 0.1,
+    lose: type[messages.ReplicaMessage] | None = None,
 ) -> None:
     for _ in range(round(seconds / pace)):
-        for desk in desks:
-            desk.advance(pace, pace=pace)
-        deliver_messages(*desks, lose=lose)
+        for harness in harnesses:
+            harness.advance(pace, pace=pace)
+        deliver_messages(*harnesses, lose=lose)

@@ -114,25 +114,25 @@ def test_a_peer_gets_only_messages_that_it_speaks(message: ReplicaMessage, reach
     later = PROTOCOL + 1
     speaks = {"a": later, "old": PROTOCOL, "new": later}
     known = [make_member(name) for name in speaks]
-    desk = CoreHarness("a", protocol=later)
-    desk.set_members(
+    harness = CoreHarness("a", protocol=later)
+    harness.set_members(
         *(
             msgspec.structs.replace(peer, meta=msgspec.structs.replace(peer.meta, protocol=speaks[peer.id]))
             for peer in known
         )
     )
-    desk.core.flush()
-    desk.core.replicator._effects += [Send(NodeId(to), message) for to in ("old", "new", "unknown")]
-    sent = [effect.to for effect in desk.core.flush() if isinstance(effect, Send) and effect.message == message]
+    harness.core.flush()
+    harness.core.replicator._effects += [Send(NodeId(to), message) for to in ("old", "new", "unknown")]
+    sent = [effect.to for effect in harness.core.flush() if isinstance(effect, Send) and effect.message == message]
     assert sent == reached
-    assert desk.core.protocol == PROTOCOL
+    assert harness.core.protocol == PROTOCOL
 
 
 def test_a_mesh_of_the_next_version_speaks_the_next_protocol() -> None:
     later = PROTOCOL + 1
-    desk = CoreHarness("a", protocol=later)
+    harness = CoreHarness("a", protocol=later)
     everyone = [make_member("a"), make_member("b")]
-    desk.set_members(
+    harness.set_members(
         *(msgspec.structs.replace(m, meta=msgspec.structs.replace(m.meta, protocol=later)) for m in everyone)
     )
-    assert desk.core.protocol == later
+    assert harness.core.protocol == later

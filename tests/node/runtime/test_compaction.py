@@ -49,17 +49,17 @@ async def test_compaction_goes_on_when_the_log_folder_cannot_be_read(
 
 async def test_the_slot_of_a_frequent_task_does_not_grow_with_its_runs(node: LoneNode) -> None:
     """It is never quiet, so it kept every pruned run until all slots together had grown by 64 MB."""
-    desk = CoreHarness()
-    desk.set_members()
-    desk.core.scheduler.keep_runs = 8
+    harness = CoreHarness()
+    harness.set_members()
+    harness.core.scheduler.keep_runs = 8
     policy = CompactionPolicy(quiet=120.0, slot_growth=8 << 10)
-    compactor = Compactor(desk.core, node.storage, policy, flush_soon=desk.flush, clock=lambda: desk.now)
+    compactor = Compactor(harness.core, node.storage, policy, flush_soon=harness.flush, clock=lambda: harness.now)
     compactor.start()
-    desk.submit(make_spec("many", schedule="every 1m"), name="frequent")
-    (ledger,) = [ledger for ledger in desk.core.replicator.ledgers.values() if ledger.batches]
+    harness.submit(make_spec("many", schedule="every 1m"), name="frequent")
+    (ledger,) = [ledger for ledger in harness.core.replicator.ledgers.values() if ledger.batches]
     stored_facts = []
     for number in range(150):
-        desk.complete_next_run(number, notes={})
+        harness.complete_next_run(number, notes={})
         list(compactor.run_round())
         stored_facts.append(len(list(ledger._iter_stored_facts())))
     assert max(stored_facts[100:]) <= 1.2 * max(stored_facts[:50])

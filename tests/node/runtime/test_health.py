@@ -134,9 +134,9 @@ def test_the_worst_lateness_is_kept_for_a_while() -> None:
 
 @pytest.fixture
 async def host(tmp_path: Path) -> AsyncIterator[ServiceHost]:
-    desk = CoreHarness()
-    desk.set_members()
-    async with open_host(desk, tmp_path) as new_host:
+    harness = CoreHarness()
+    harness.set_members()
+    async with open_host(harness, tmp_path) as new_host:
         yield new_host
 
 
@@ -223,27 +223,27 @@ def check_upgrade(host: ServiceHost) -> tuple[list[str], bool]:
 
 @pytest.mark.parametrize("state", MemberState)
 async def test_an_older_node_is_kept_out_only_when_none_may_return(tmp_path: Path, state: MemberState) -> None:
-    desk = CoreHarness()
+    harness = CoreHarness()
     older = FORMAT_PROTOCOL - 1
     now = read_boottime()
-    desk.set_members(make_member("a"), make_member("b", protocol=older, state=state, since=now))
-    async with open_host(desk, tmp_path) as host:
+    harness.set_members(make_member("a"), make_member("b", protocol=older, state=state, since=now))
+    async with open_host(harness, tmp_path) as host:
         assert check_upgrade(host) == (["b"], False)
-        desk.set_members(make_member("a"), make_member("b", protocol=older, state=MemberState.LEFT, since=now - 601))
+        harness.set_members(make_member("a"), make_member("b", protocol=older, state=MemberState.LEFT, since=now - 601))
         assert check_upgrade(host) == ([], True)
-        desk.set_members(make_member("a"), make_member("late", protocol=older, ready=False))
+        harness.set_members(make_member("a"), make_member("late", protocol=older, ready=False))
         assert check_upgrade(host) == ([], True)
 
 
 async def test_a_restarted_node_waits_for_the_versions_of_absent_members(tmp_path: Path) -> None:
     (tmp_path / ".a").mkdir()
     (tmp_path / ".a/format").write_text(f"format = {OLDEST_FORMAT}\nversion = 3.0.0\n")
-    desk = CoreHarness()
-    desk.set_members()
+    harness = CoreHarness()
+    harness.set_members()
     absent = RosterEntry(public_key=b"0" * 40, name="b")
-    async with open_host(desk, tmp_path) as host:
+    async with open_host(harness, tmp_path) as host:
         assert check_upgrade(host) == ([], False), "an unused node can still join an older mesh"
-        desk.submit(make_spec())
+        harness.submit(make_spec())
         host.roster.merge_entries([absent])
         assert check_upgrade(host) == (["b"], False)
         host.roster.merge_entries([absent.with_verdicts(1)])

@@ -64,10 +64,10 @@ def test_no_decoder_runs_its_input(target: str, tmp_path: Path) -> None:
 async def test_no_request_runs_its_body(tmp_path: Path) -> None:
     kinds = ("application/json", "application/x-ndjson", "application/octet-stream", "application/x-yaml")
     paths = ("/v1/tasks", "/v1/tasks/batch", "/v1/tasks/x/pause", "/v1/join-tokens")
-    desk = CoreHarness()
-    desk.set_members()
+    harness = CoreHarness()
+    harness.set_members()
     async with (
-        open_host(desk, tmp_path) as host,
+        open_host(harness, tmp_path) as host,
         serve_services(host) as server,
         ClientSession(get_server_url(server)) as http,
     ):

@@ -30,24 +30,24 @@ def edit(*, generation: int = 0, **changes: Any) -> Command:
 
 def merge_replicas(first: Command, second: Command) -> tuple[CoreHarness, str]:
     """Let two replicas take one command each, the second a moment later. Returns the first, once both have both."""
-    desks = [CoreHarness("a"), CoreHarness("b", now=101.0)]
-    desks[0].set_members()
-    (task,) = desks[0].submit(json.dumps(SPEC).encode(), name="orders")
-    for envelope in desks[0].log.values():
-        desks[1].core.load_envelope(envelope)
-    desks[1].set_members()
-    for desk, (kind, arguments) in zip(desks, (first, second), strict=True):
-        desk.send_command(task, kind, **arguments)
-    for desk, other in (desks, desks[::-1]):
+    harnesses = [CoreHarness("a"), CoreHarness("b", now=101.0)]
+    harnesses[0].set_members()
+    (task,) = harnesses[0].submit(json.dumps(SPEC).encode(), name="orders")
+    for envelope in harnesses[0].log.values():
+        harnesses[1].core.load_envelope(envelope)
+    harnesses[1].set_members()
+    for harness, (kind, arguments) in zip(harnesses, (first, second), strict=True):
+        harness.send_command(task, kind, **arguments)
+    for harness, other in (harnesses, harnesses[::-1]):
         for envelope in other.log.values():
-            desk.core.load_envelope(envelope)
-    assert desks[0].get_reader(task).effective == desks[1].get_reader(task).effective
-    return desks[0], task
+            harness.core.load_envelope(envelope)
+    assert harnesses[0].get_reader(task).effective == harnesses[1].get_reader(task).effective
+    return harnesses[0], task
 
 
 def show_merged_task(first: Command, second: Command) -> Task:
-    desk, task = merge_replicas(first, second)
-    return desk.get_reader(task).describe_task()
+    harness, task = merge_replicas(first, second)
+    return harness.get_reader(task).describe_task()
 
 
 def list_lost(task: Task) -> dict[str, Any]:
@@ -71,13 +71,13 @@ def test_a_patch_survives_a_concurrent_replacement(order: int) -> None:
 
 
 def test_the_lost_edit_is_shown_until_the_next_edit() -> None:
-    desk, task = merge_replicas(edit(schedule="0 4 * * *"), edit(schedule="0 5 * * *"))
-    shown = desk.get_reader(task).describe_task()
+    harness, task = merge_replicas(edit(schedule="0 4 * * *"), edit(schedule="0 5 * * *"))
+    shown = harness.get_reader(task).describe_task()
     assert shown.spec["schedule"] == "0 5 * * *"
     assert list_lost(shown) == {"schedule": "0 4 * * *"}
     assert 'set schedule = "0 4 * * *" lost' in shown.warnings[0]
-    desk.send_command(task, "replace", spec=msgspec.json.encode(shown.spec), edited=True)
-    assert desk.get_reader(task).describe_task().warnings == []
+    harness.send_command(task, "replace", spec=msgspec.json.encode(shown.spec), edited=True)
+    assert harness.get_reader(task).describe_task().warnings == []
 
 
 def test_concurrent_patches_of_one_key_show_the_lost_one() -> None:

@@ -255,8 +255,8 @@ async def test_a_missing_target_whose_slot_cannot_be_checked_raises_an_alert(sho
     await shops.plan()
     shops.write_list(**tenants.list_entries("a"))
     slots = await handle_slots(JobPlugins(TargetSlotsJob(1, drops=False).to_job(await shops.plan()), shops.host))
-    desk = CoreHarness()
-    desk.set_members()
-    (task,) = desk.submit(make_spec(), name="orders")
-    (symptom,) = _find_target_lag(desk.get_reader(task).live_task, slots, now_ms=desk.wall, limit=60)
+    harness = CoreHarness()
+    harness.set_members()
+    (task,) = harness.submit(make_spec(), name="orders")
+    (symptom,) = _find_target_lag(harness.get_reader(task).live_task, slots, now_ms=harness.wall, limit=60)
     assert "the target down may still have a replication slot" in symptom.example.text

@@ -69,48 +69,48 @@ def test_a_node_with_a_slow_loop_does_not_wait_forever() -> None:
 
 def test_a_frozen_steward_starts_no_run_before_it_has_caught_up() -> None:
     """Other nodes may have collected records meanwhile. A run from the old cursor would collect them again."""
-    desks = make_mesh("a", "b", "c")
-    (task,) = desks[0].submit(make_spec("many", mode="incremental", incremental={"field": "id", "start": 0}))
-    advance_all(desks, 1.0)
-    owner = find_steward(desks, task)
+    harnesses = make_mesh("a", "b", "c")
+    (task,) = harnesses[0].submit(make_spec("many", mode="incremental", incremental={"field": "id", "start": 0}))
+    advance_all(harnesses, 1.0)
+    owner = find_steward(harnesses, task)
     owner.end_job(owner.only_job("plan", task), "failed", error="x", code="x", retryable=False)
-    advance_all(desks, 1.0)
-    for desk in desks:
-        desk.now += 2 * STALL_THRESHOLD
+    advance_all(harnesses, 1.0)
+    for harness in harnesses:
+        harness.now += 2 * STALL_THRESHOLD
     owner.send_command(task, "run", run="second")
     owner.advance(0.2)
     assert owner.get_run_fact(task, "second") is None
-    advance_all(desks, 3.0)
-    assert [desk.run_state(task, "second") for desk in desks] == ["running"] * 3
+    advance_all(harnesses, 3.0)
+    assert [harness.run_state(task, "second") for harness in harnesses] == ["running"] * 3
 
 
 def test_the_replication_lag_counts_envelopes_that_this_node_lacks() -> None:
-    desks = [CoreHarness(name) for name in "ab"]
-    for desk in desks:
-        desk.set_members(make_member("a"), make_member("b"))
-    deliver_messages(*desks)
-    a, b = desks
+    harnesses = [CoreHarness(name) for name in "ab"]
+    for harness in harnesses:
+        harness.set_members(make_member("a"), make_member("b"))
+    deliver_messages(*harnesses)
+    a, b = harnesses
     for n in range(30):
         a.submit(make_spec("many"), key=f"k{n}")
     deliver_messages(a, b, lose=messages.Envelopes)
-    advance_all(desks, 0.6, lose=messages.Envelopes)
+    advance_all(harnesses, 0.6, lose=messages.Envelopes)
     lacking = sum(sum(ledger.heads.values()) for ledger in a.core.replicator.ledgers.values())
     lacking -= sum(sum(ledger.heads.values()) for ledger in b.core.replicator.ledgers.values())
     assert lacking >= 30
     assert b.core.replication_lag.count_missing_envelopes(b.now) == lacking
     assert a.core.replication_lag.count_missing_envelopes(a.now) == 0
-    advance_all(desks, REPORT_TTL + 1.0)
+    advance_all(harnesses, REPORT_TTL + 1.0)
     assert b.core.replication_lag.count_missing_envelopes(b.now) == 0
     b.core.replication_lag.record_heads(NodeId("a"), {999: {"x.1": 7}, -1: {"x.1": 7}}, b.now)
     assert b.core.replication_lag.count_missing_envelopes(b.now) == 0
 
 
 def test_staleness_covers_every_write_that_this_node_may_lack() -> None:
-    a, b = desks = [CoreHarness(name) for name in "ab"]
+    a, b = harnesses = [CoreHarness(name) for name in "ab"]
     a.set_members(make_member("a"))
     assert a.core.measure_staleness(a.now) == 0
-    for desk in desks:
-        desk.set_members(make_member("a"), make_member("b"))
+    for harness in harnesses:
+        harness.set_members(make_member("a"), make_member("b"))
     assert b.core.measure_staleness(b.now) is None
 
     def measure_staleness() -> float:
@@ -118,13 +118,13 @@ def test_staleness_covers_every_write_that_this_node_may_lack() -> None:
         assert staleness is not None
         return staleness
 
-    advance_all(desks, 3.0)
+    advance_all(harnesses, 3.0)
     assert measure_staleness() < 1.5
     a.submit(make_spec("many"))
     deliver_messages(a, b, lose=messages.Envelopes)
-    advance_all(desks, 5.0, lose=messages.Envelopes)
+    advance_all(harnesses, 5.0, lose=messages.Envelopes)
     assert measure_staleness() >= 5.0, "digests arrive, but the write does not"
-    advance_all(desks, REPORT_TTL + 2.0)
+    advance_all(harnesses, REPORT_TTL + 2.0)
     assert measure_staleness() < 1.5
     b.set_members(make_member("a", state=MemberState.DEAD), make_member("b"))
     b.advance(20.0)

@@ -24,47 +24,47 @@ from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, 
 
 
 def make_mesh(*names: str) -> list[CoreHarness]:
-    desks = [CoreHarness(name) for name in names]
-    for desk in desks:
-        desk.set_members(*(make_member(name) for name in names))
-    deliver_messages(*desks)
-    for desk in desks:
-        desk.levels.clear()
-    return desks
+    harnesses = [CoreHarness(name) for name in names]
+    for harness in harnesses:
+        harness.set_members(*(make_member(name) for name in names))
+    deliver_messages(*harnesses)
+    for harness in harnesses:
+        harness.levels.clear()
+    return harnesses
 
 
-def write_task(desk: CoreHarness, key: str = "k") -> int:
+def write_task(harness: CoreHarness, key: str = "k") -> int:
     """Submit one task; the id of the write."""
-    before = desk.core.replicator._last_write_id
-    desk.submit(make_spec(), key=key)
+    before = harness.core.replicator._last_write_id
+    harness.submit(make_spec(), key=key)
     return before + 1
 
 
-def are_equal(*desks: CoreHarness) -> bool:
+def are_equal(*harnesses: CoreHarness) -> bool:
     hashes = [
-        {s: ledger.hash_content() for s, ledger in d.core.replicator.ledgers.items() if ledger.heads} for d in desks
+        {s: ledger.hash_content() for s, ledger in d.core.replicator.ledgers.items() if ledger.heads} for d in harnesses
     ]
-    return all(desk_hashes == hashes[0] for desk_hashes in hashes)
+    return all(harness_hashes == hashes[0] for harness_hashes in hashes)
 
 
-def list_sent(desk: CoreHarness, kind: type[messages.ReplicaMessage]) -> list[messages.ReplicaMessage]:
-    return [message for _, message in desk.outbox if isinstance(message, kind)]
+def list_sent(harness: CoreHarness, kind: type[messages.ReplicaMessage]) -> list[messages.ReplicaMessage]:
+    return [message for _, message in harness.outbox if isinstance(message, kind)]
 
 
 def test_the_write_of_a_lone_node_settles_with_its_own_disk() -> None:
-    (desk,) = make_mesh("a")
-    assert desk.levels == {}
-    assert desk.levels.get(write_task(desk)) == 1
+    (harness,) = make_mesh("a")
+    assert harness.levels == {}
+    assert harness.levels.get(write_task(harness)) == 1
 
 
 def test_no_write_settles_before_it_is_on_the_disk_of_its_node() -> None:
-    (desk,) = make_mesh("a")
-    desk.durable = False
-    write_id = write_task(desk)
-    assert write_id not in desk.levels
-    desk.sync_disk()
-    desk.flush()
-    assert desk.levels[write_id] == 1
+    (harness,) = make_mesh("a")
+    harness.durable = False
+    write_id = write_task(harness)
+    assert write_id not in harness.levels
+    harness.sync_disk()
+    harness.flush()
+    assert harness.levels[write_id] == 1
 
 
 def test_with_a_peer_it_takes_two_disks() -> None:
@@ -141,14 +141,14 @@ def test_a_write_does_not_wait_for_a_peer_that_dies() -> None:
     "lost", [messages.Envelopes, messages.StoredAck, messages.Digest, messages.Heads, messages.SlotDigests]
 )
 def test_replicas_become_equal_after_messages_were_lost(lost: type[messages.ReplicaMessage]) -> None:
-    desks = make_mesh("a", "b", "c")
+    harnesses = make_mesh("a", "b", "c")
     for n in range(6):
-        for desk in desks:
-            write_task(desk, f"{desk.name}{n}")
-        advance_all(desks, 0.2, lose=lost)
-    advance_all(desks, 2.5)
-    assert are_equal(*desks)
-    assert all(len(ledger.heads) for ledger in desks[0].core.replicator.ledgers.values())
+        for harness in harnesses:
+            write_task(harness, f"{harness.name}{n}")
+        advance_all(harnesses, 0.2, lose=lost)
+    advance_all(harnesses, 2.5)
+    assert are_equal(*harnesses)
+    assert all(len(ledger.heads) for ledger in harnesses[0].core.replicator.ledgers.values())
 
 
 def test_heads_that_waited_for_the_end_of_a_cut_are_asked_about_once() -> None:
@@ -217,8 +217,8 @@ def test_a_restarted_replica_reads_its_log_and_fetches_the_rest() -> None:
     for n in range(4, 8):
         write_task(a, f"k{n}")
     deliver_messages(a)
-    for desk in (a, again):
-        desk.set_members(make_member("a"), make_member("b", boot=2))
+    for harness in (a, again):
+        harness.set_members(make_member("a"), make_member("b", boot=2))
     advance_all([a, again], 3.0)
     assert are_equal(a, again)
     assert not again.core.replicator.boot_reused
@@ -230,8 +230,8 @@ def test_a_reused_boot_is_noticed() -> None:
     write_task(b, "k")
     deliver_messages(a, b)
     again = CoreHarness("b", boot=1, now=b.now)
-    for desk in (a, again):
-        desk.set_members(make_member("a"), make_member("b"))
+    for harness in (a, again):
+        harness.set_members(make_member("a"), make_member("b"))
     advance_all([a, again], 3.0)
     assert again.core.replicator.boot_reused
     assert not a.core.replicator.boot_reused
@@ -251,8 +251,8 @@ def test_a_node_restored_from_a_backup_learns_that_its_boot_is_used(lost: int) -
     again = CoreHarness("a", boot=1, now=a.now)
     for data in backup.values():
         again.core.load_envelope(data)
-    for desk in (again, b):
-        desk.set_members(make_member("a"), make_member("b"))
+    for harness in (again, b):
+        harness.set_members(make_member("a"), make_member("b"))
     advance_all([again, b], 1.0)
     assert again.core.replicator.boot_reused
     assert not b.core.replicator.boot_reused
@@ -264,19 +264,19 @@ def test_a_former_replica_sends_on_data_that_only_it_has() -> None:
     ids = alone.submit(*[make_spec()] * 3) + [alone.submit(make_spec())[0] for _ in range(20)]
     names = ["a", "b", "c", "d", "e"]
     others = [CoreHarness(name) for name in names[1:]]
-    desks = [alone, *others]
-    for desk in desks:
-        desk.set_members(*(make_member(name) for name in names))
-    advance_all(desks, 3.0)
+    harnesses = [alone, *others]
+    for harness in harnesses:
+        harness.set_members(*(make_member(name) for name in names))
+    advance_all(harnesses, 3.0)
     stray = 0
     for task in ids:
         at = parse_task_id(task)
         assert at is not None
         owners = alone.core.ownership.placement.get_replicas(at.slot)
         stray += alone.name not in owners
-        for desk in desks:
-            if desk.name in owners:
-                assert at.batch in desk.core.replicator.ledgers[at.slot].batches
+        for harness in harnesses:
+            if harness.name in owners:
+                assert at.batch in harness.core.replicator.ledgers[at.slot].batches
     assert stray > 0
 
 
@@ -301,7 +301,7 @@ def test_slots_out_of_range_are_not_taken_up() -> None:
 def test_an_older_snapshot_does_not_report_changes_that_the_archive_replaced() -> None:
     """The batch is over and archived here; then the base of a replica comes that knows one author's end and not the
     other's."""
-    (desk,) = make_mesh("a")
+    (harness,) = make_mesh("a")
     client, writer, steward = itertools.count(1), Writer("b.1"), Writer("c.1")
     older, newer = (Ledger(0, lambda: next(client)) for _ in range(2))
     part = SubmitPart("t", "key", 1, 0, 1, [make_spec()], "b")
@@ -314,9 +314,9 @@ def test_an_older_snapshot_does_not_report_changes_that_the_archive_replaced() -
     archived = newer.compact(["p"])["p"]
     older.compact()
     reported: list[FactChange] = []
-    desk.core._read_archived = lambda _slot, _batch: archived
-    desk.core.listeners.append(lambda _slot, changes, _author: reported.extend(changes))
-    desk.core.replicator.merge_snapshot(older.build_snapshot(), {})
+    harness.core._read_archived = lambda _slot, _batch: archived
+    harness.core.listeners.append(lambda _slot, changes, _author: reported.extend(changes))
+    harness.core.replicator.merge_snapshot(older.build_snapshot(), {})
     assert [fact.state for at, fact in reported if at == key and isinstance(fact, RunFact)] == ["succeeded"]
 
 

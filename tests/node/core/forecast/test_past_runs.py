@@ -1,4 +1,4 @@
-"""A scheduled task on a desk: what its runs predict, which are unusual, and which goes first."""
+"""A scheduled task on a harness: what its runs predict, which are unusual, and which goes first."""
 
 from typing import Any
 
@@ -16,21 +16,21 @@ class ScheduledTask:
     """Fifteen runs have read 1000 records in 2 seconds each."""
 
     def __init__(self, **fields: Any) -> None:
-        self.desk = CoreHarness()
-        self.desk.set_members()
-        (self.id,) = self.desk.submit(make_spec(schedule="every 30s", **fields), name="feed")
+        self.harness = CoreHarness()
+        self.harness.set_members()
+        (self.id,) = self.harness.submit(make_spec(schedule="every 30s", **fields), name="feed")
         for _ in range(15):
             self.run(JobCounts(1000, 1000), orders=950, refunds=50)
 
     def start_run(self, seconds: float) -> None:
-        while not self.desk.jobs:
-            self.desk.advance(1, pace=1)
-        self.desk.advance(seconds, pace=1)
+        while not self.harness.jobs:
+            self.harness.advance(1, pace=1)
+        self.harness.advance(seconds, pace=1)
 
     def run(self, counts: JobCounts, seconds: float = 2, **streams: int) -> list[str]:
         self.start_run(seconds)
-        (job,) = self.desk.jobs.values()
-        self.desk.end_job(job, counts=counts, streams={name: StreamProfile(n) for name, n in streams.items()})
+        (job,) = self.harness.jobs.values()
+        self.harness.end_job(job, counts=counts, streams={name: StreamProfile(n) for name, n in streams.items()})
         run = self.get_reader().describe_task().run
         assert run is not None
         return [f"{anomaly.cause}: {anomaly.text}" for anomaly in run.anomalies]
@@ -38,7 +38,7 @@ class ScheduledTask:
     def get_reader(self) -> TaskReader:
         task = parse_task_id(self.id)
         assert task is not None
-        return TaskReader(self.desk.core, task, self.desk.wall)
+        return TaskReader(self.harness.core, task, self.harness.wall)
 
 
 @pytest.mark.parametrize(
@@ -59,10 +59,10 @@ def test_runs_like_a_normal_run_are_normal_until_that_is_undone() -> None:
     feed = ScheduledTask()
     assert feed.run(JobCounts(400, 400))
     run = feed.get_reader().list_runs()[-1].id
-    feed.desk.send_command(feed.id, "normal", run=run)
+    feed.harness.send_command(feed.id, "normal", run=run)
     assert feed.get_reader().live_task.past.recent[run].anomalies == []
     assert [bool(feed.run(JobCounts(n, n))) for n in (420, 1000, 100)] == [False, False, True]
-    feed.desk.send_command(feed.id, "unusual", run=run)
+    feed.harness.send_command(feed.id, "unusual", run=run)
     assert feed.run(JobCounts(420, 420))
 
 
@@ -89,19 +89,19 @@ def test_a_run_has_a_predicted_end_and_then_is_late() -> None:
         ForecastRange(1, 1, 1),
     )
     assert (task.run and task.run.eta_s, task.lag_s, task.late_s) == (1, 31, None)
-    feed.desk.advance(100, pace=1)
+    feed.harness.advance(100, pace=1)
     assert feed.get_reader().describe_task().late_s
 
 
 def test_the_task_that_must_start_first_goes_first() -> None:
     """The feed has the later deadline, but is known to take 2 seconds."""
     feed = ScheduledTask(expect={"deadline": 21})
-    desk = feed.desk
-    desk.core.executor.set_paused(paused=True)
-    (relaxed,) = desk.submit(make_spec(expect={"records": 0}))
-    (urgent,) = desk.submit(make_spec(schedule="every 30s", expect={"deadline": 20}))
-    desk.advance(35, pace=1)
-    desk.started.clear()
-    desk.core.executor.set_paused(paused=False)
-    desk.advance(3)
-    assert [job.key.task for job in desk.started] == [feed.id, urgent, relaxed]
+    harness = feed.harness
+    harness.core.executor.set_paused(paused=True)
+    (relaxed,) = harness.submit(make_spec(expect={"records": 0}))
+    (urgent,) = harness.submit(make_spec(schedule="every 30s", expect={"deadline": 20}))
+    harness.advance(35, pace=1)
+    harness.started.clear()
+    harness.core.executor.set_paused(paused=False)
+    harness.advance(3)
+    assert [job.key.task for job in harness.started] == [feed.id, urgent, relaxed]

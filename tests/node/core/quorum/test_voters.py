@@ -5,16 +5,16 @@ from tests.node.core.harness import CoreHarness, make_member
 
 
 def test_a_new_member_counts_as_a_voter_before_it_is_in_an_electorate() -> None:
-    desk = CoreHarness("a")
-    assert desk.core.count_voters("local") == 0
-    desk.set_members(make_member("a"), make_member("b"), make_member("c"))
-    assert not desk.core.leases.electorates.active, "else the next line shows nothing"
-    assert desk.core.count_voters("local") == 3
+    harness = CoreHarness("a")
+    assert harness.core.count_voters("local") == 0
+    harness.set_members(make_member("a"), make_member("b"), make_member("c"))
+    assert not harness.core.leases.electorates.active, "else the next line shows nothing"
+    assert harness.core.count_voters("local") == 3
 
 
 def test_a_dead_member_still_counts_as_a_voter_within_the_number_of_replicas() -> None:
-    desk = CoreHarness("a")
-    desk.set_members(make_member("a"), make_member("b", state=MemberState.DEAD), make_member("c"))
-    assert desk.core.count_voters("local") == 3
-    desk.set_members(make_member("a"), make_member("b"), make_member("c"), make_member("d"))
-    assert desk.core.count_voters("local") == 3
+    harness = CoreHarness("a")
+    harness.set_members(make_member("a"), make_member("b", state=MemberState.DEAD), make_member("c"))
+    assert harness.core.count_voters("local") == 3
+    harness.set_members(make_member("a"), make_member("b"), make_member("c"), make_member("d"))
+    assert harness.core.count_voters("local") == 3

@@ -12,132 +12,132 @@ from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, 
 
 
 @pytest.fixture
-def desk() -> CoreHarness:
-    desk = CoreHarness()
-    desk.set_members()
-    return desk
+def harness() -> CoreHarness:
+    harness = CoreHarness()
+    harness.set_members()
+    return harness
 
 
-def submit_bundle(desk: CoreHarness, count: int = 5) -> tuple[JobBundle, list[JobKey]]:
-    desk.submit(*[make_spec()] * count)
-    (bundle,) = desk.bundles
+def submit_bundle(harness: CoreHarness, count: int = 5) -> tuple[JobBundle, list[JobKey]]:
+    harness.submit(*[make_spec()] * count)
+    (bundle,) = harness.bundles
     return bundle, list(bundle.specs)
 
 
-def report_success(desk: CoreHarness, bundle: JobBundle, keys: list[JobKey], seconds: float = 0.0) -> None:
-    desk.core.handle_runner_reports(
-        [BundleReport(bundle, [(JobCounts(2, 2), keys)], seconds, True)], desk.now, desk.wall
+def report_success(harness: CoreHarness, bundle: JobBundle, keys: list[JobKey], seconds: float = 0.0) -> None:
+    harness.core.handle_runner_reports(
+        [BundleReport(bundle, [(JobCounts(2, 2), keys)], seconds, True)], harness.now, harness.wall
     )
-    desk.flush()
+    harness.flush()
 
 
-def test_one_report_ends_all_members_and_frees_their_credit(desk: CoreHarness) -> None:
-    bundle, keys = submit_bundle(desk)
-    assert (desk.core.executor.running_count, desk.core.executor.compute_credit()) == (5, (59, 8))
-    report_success(desk, bundle, keys, seconds=10.0)
-    assert {desk.run_state(key.task) for key in keys} == {"succeeded"}
-    assert desk.core.steward.results.counters.records["written"]["t"] == 10
-    assert (desk.core.executor.active_count, desk.core.executor.compute_credit()) == (0, (8, 8))
+def test_one_report_ends_all_members_and_frees_their_credit(harness: CoreHarness) -> None:
+    bundle, keys = submit_bundle(harness)
+    assert (harness.core.executor.running_count, harness.core.executor.compute_credit()) == (5, (59, 8))
+    report_success(harness, bundle, keys, seconds=10.0)
+    assert {harness.run_state(key.task) for key in keys} == {"succeeded"}
+    assert harness.core.steward.results.counters.records["written"]["t"] == 10
+    assert (harness.core.executor.active_count, harness.core.executor.compute_credit()) == (0, (8, 8))
 
 
 @pytest.mark.parametrize(("wish", "state"), [("cancel", "cancelled"), ("pause", "running")])
-def test_a_command_stops_one_member(desk: CoreHarness, wish: str, state: str) -> None:
-    bundle, (first, *others) = submit_bundle(desk)
-    desk.send_command(first.task, wish)
-    assert desk.stops == [(first, wish == "pause")]
-    desk.end_job(bundle.build_job(first), "stopped")
-    report_success(desk, bundle, others)
-    desk.advance()
-    assert [desk.run_state(key.task) for key in (first, *others)] == [state] + ["succeeded"] * 4
-    assert (len(desk.started), desk.core.executor.active_count) == (5, 0)
+def test_a_command_stops_one_member(harness: CoreHarness, wish: str, state: str) -> None:
+    bundle, (first, *others) = submit_bundle(harness)
+    harness.send_command(first.task, wish)
+    assert harness.stops == [(first, wish == "pause")]
+    harness.end_job(bundle.build_job(first), "stopped")
+    report_success(harness, bundle, others)
+    harness.advance()
+    assert [harness.run_state(key.task) for key in (first, *others)] == [state] + ["succeeded"] * 4
+    assert (len(harness.started), harness.core.executor.active_count) == (5, 0)
 
 
 @pytest.mark.parametrize("wish", ["priority", "pause"])
-def test_a_member_may_succeed_in_its_bundle_after_a_command(desk: CoreHarness, wish: str) -> None:
-    bundle, keys = submit_bundle(desk)
-    desk.send_command(keys[2].task, wish, priority=9)
-    report_success(desk, bundle, keys)
-    assert {desk.run_state(key.task) for key in keys} == {"succeeded"}
-    assert (len(desk.started), desk.core.executor.active_count) == (5, 0)
+def test_a_member_may_succeed_in_its_bundle_after_a_command(harness: CoreHarness, wish: str) -> None:
+    bundle, keys = submit_bundle(harness)
+    harness.send_command(keys[2].task, wish, priority=9)
+    report_success(harness, bundle, keys)
+    assert {harness.run_state(key.task) for key in keys} == {"succeeded"}
+    assert (len(harness.started), harness.core.executor.active_count) == (5, 0)
 
 
 @pytest.mark.parametrize("wish", ["priority", "cancel"])
-def test_a_command_right_after_the_success_of_a_member_changes_nothing(desk: CoreHarness, wish: str) -> None:
-    bundle, keys = submit_bundle(desk)
-    report_success(desk, bundle, keys[:1])
-    desk.send_command(keys[0].task, wish, priority=9)
-    assert (len(desk.started), desk.run_state(keys[0].task)) == (5, "succeeded")
+def test_a_command_right_after_the_success_of_a_member_changes_nothing(harness: CoreHarness, wish: str) -> None:
+    bundle, keys = submit_bundle(harness)
+    report_success(harness, bundle, keys[:1])
+    harness.send_command(keys[0].task, wish, priority=9)
+    assert (len(harness.started), harness.run_state(keys[0].task)) == (5, "succeeded")
 
 
-def test_a_slow_bundle_is_not_taken_for_lost(desk: CoreHarness) -> None:
-    bundle, keys = submit_bundle(desk)
-    desk.advance(20.0, pace=1.0)
-    report_success(desk, bundle, keys)
-    assert {desk.run_state(key.task) for key in keys} == {"succeeded"}
-    assert len(desk.started) == 5
+def test_a_slow_bundle_is_not_taken_for_lost(harness: CoreHarness) -> None:
+    bundle, keys = submit_bundle(harness)
+    harness.advance(20.0, pace=1.0)
+    report_success(harness, bundle, keys)
+    assert {harness.run_state(key.task) for key in keys} == {"succeeded"}
+    assert len(harness.started) == 5
 
 
-def test_a_bundle_that_is_leased_again_runs_once(desk: CoreHarness) -> None:
-    bundle, _ = submit_bundle(desk)
-    desk.core.executor.accept_jobs(desk.name, JobBundle(bundle.first, bundle.specs), desk.now)
-    desk.flush()
-    assert (len(desk.started), desk.core.executor.running_count) == (5, 5)
+def test_a_bundle_that_is_leased_again_runs_once(harness: CoreHarness) -> None:
+    bundle, _ = submit_bundle(harness)
+    harness.core.executor.accept_jobs(harness.name, JobBundle(bundle.first, bundle.specs), harness.now)
+    harness.flush()
+    assert (len(harness.started), harness.core.executor.running_count) == (5, 5)
 
 
-def test_little_free_credit_starts_no_small_bundle(desk: CoreHarness) -> None:
-    report_success(desk, *submit_bundle(desk))
-    desk.bundles.clear()
-    desk.core.executor._mean_seconds = 0.0
-    desk.submit(*[make_spec()] * 3000)
-    desk.advance(0.5)
-    keys = list(desk.bundles[0].specs)
+def test_little_free_credit_starts_no_small_bundle(harness: CoreHarness) -> None:
+    report_success(harness, *submit_bundle(harness))
+    harness.bundles.clear()
+    harness.core.executor._mean_seconds = 0.0
+    harness.submit(*[make_spec()] * 3000)
+    harness.advance(0.5)
+    keys = list(harness.bundles[0].specs)
     for finished, bundles in ((keys[:100], 4), (keys[100:], 5)):
-        desk.core.handle_runner_reports(
-            [BundleReport(desk.bundles[0], [(JobCounts(), finished)], 0.0, False)], desk.now, desk.wall
+        harness.core.handle_runner_reports(
+            [BundleReport(harness.bundles[0], [(JobCounts(), finished)], 0.0, False)], harness.now, harness.wall
         )
-        desk.flush()
-        assert [len(bundle.specs) for bundle in desk.bundles] == [500] * bundles
+        harness.flush()
+        assert [len(bundle.specs) for bundle in harness.bundles] == [500] * bundles
 
 
-def test_a_drain_stops_all_members(desk: CoreHarness) -> None:
-    _, keys = submit_bundle(desk)
-    desk.core.executor.drain_jobs()
-    desk.flush()
-    assert desk.stops == [(key, True) for key in keys]
+def test_a_drain_stops_all_members(harness: CoreHarness) -> None:
+    _, keys = submit_bundle(harness)
+    harness.core.executor.drain_jobs()
+    harness.flush()
+    assert harness.stops == [(key, True) for key in keys]
 
 
-def test_tasks_with_limits_are_not_bundled(desk: CoreHarness) -> None:
-    desk.submit(*[make_spec(limits={"rate": 3.0})] * 5)
-    assert (desk.bundles, [job.rate for job in desk.started]) == ([], [3.0] * 5)
+def test_tasks_with_limits_are_not_bundled(harness: CoreHarness) -> None:
+    harness.submit(*[make_spec(limits={"rate": 3.0})] * 5)
+    assert (harness.bundles, [job.rate for job in harness.started]) == ([], [3.0] * 5)
 
 
 @pytest.mark.parametrize("dissolved", [True, False])
 def test_other_nodes_help_only_when_bundles_turn_out_slow(dissolved: bool) -> None:
-    desks = [CoreHarness(name, concurrency=4) for name in "ab"]
-    for desk in desks:
-        desk.set_members(make_member("a"), make_member("b"))
-    advance_all(desks, 3.0)
-    desks[0].submit(*[make_spec()] * 300)
-    deliver_messages(*desks)
-    other, steward = sorted(desks, key=lambda desk: len(desk.core.scheduler.bulk))
+    harnesses = [CoreHarness(name, concurrency=4) for name in "ab"]
+    for harness in harnesses:
+        harness.set_members(make_member("a"), make_member("b"))
+    advance_all(harnesses, 3.0)
+    harnesses[0].submit(*[make_spec()] * 300)
+    deliver_messages(*harnesses)
+    other, steward = sorted(harnesses, key=lambda harness: len(harness.core.scheduler.bulk))
     report_success(steward, steward.bundles[0], list(steward.bundles[0].specs))
     for job in other.find_jobs("solo"):
         other.end_job(job)
-    deliver_messages(*desks)
+    deliver_messages(*harnesses)
     assert not other.jobs
     if dissolved:
         report_success(steward, steward.bundles[1], [])
-    advance_all(desks, 0.1 if dissolved else 1.1)
+    advance_all(harnesses, 0.1 if dissolved else 1.1)
     assert other.jobs
 
 
 def make_remote_bundle(count: int = 4, **facts: Any) -> tuple[CoreHarness, CoreHarness, list[str]]:
     """Return a steward that cannot run its tasks, the node to which it has leased them, and the tasks."""
-    desks = steward, other = CoreHarness("a"), CoreHarness("b")
+    harnesses = steward, other = CoreHarness("a"), CoreHarness("b")
     members = make_member("a"), make_member("b")
-    for desk in desks:
-        desk.set_members(*members)
-    advance_all([*desks], 3.0)
+    for harness in harnesses:
+        harness.set_members(*members)
+    advance_all([*harnesses], 3.0)
     steward.core.steward.accept_handover(range(8))
     steward.core.steward.leasing.node_facts[steward.name] = replace(
         make_node_facts(steward.name), **facts or {"collects": False}

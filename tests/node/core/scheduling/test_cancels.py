@@ -14,99 +14,99 @@ INCREMENTAL = {"mode": "incremental", "incremental": {"field": "id", "start": 0}
 
 
 @pytest.fixture
-def desk() -> CoreHarness:
-    desk = CoreHarness()
-    desk.set_members()
-    return desk
+def harness() -> CoreHarness:
+    harness = CoreHarness()
+    harness.set_members()
+    return harness
 
 
-def run_until_publish(desk: CoreHarness, **fields: object) -> str:
+def run_until_publish(harness: CoreHarness, **fields: object) -> str:
     """A task whose only shard is done. It only has to be published."""
-    (task,) = desk.submit(make_spec("many", **fields))
-    desk.end_plan(desk.only_job("plan"), "x")
-    desk.advance()
-    desk.end_job(desk.only_job("shard"), max_cursor=50, written=1)
+    (task,) = harness.submit(make_spec("many", **fields))
+    harness.end_plan(harness.only_job("plan"), "x")
+    harness.advance()
+    harness.end_job(harness.only_job("shard"), max_cursor=50, written=1)
     return task
 
 
 def lease_to_remote_executor(plugin: str) -> tuple[CoreHarness, CoreHarness, str]:
     """A steward that has no plugin, an executor, and an incremental task whose first job has been leased."""
     bare = structs.replace(make_node_facts("a"), plugins={})
-    desks = [steward, executor] = [CoreHarness("a"), CoreHarness("b")]
-    for desk in desks:
-        desk.set_members(make_member("a"), make_member("b"))
-        desk.core.handle_message(NodeId("a"), bare, desk.now, desk.wall)
-        desk.flush()
-    deliver_messages(*desks)
-    advance_all(desks, 3.0)
+    harnesses = [steward, executor] = [CoreHarness("a"), CoreHarness("b")]
+    for harness in harnesses:
+        harness.set_members(make_member("a"), make_member("b"))
+        harness.core.handle_message(NodeId("a"), bare, harness.now, harness.wall)
+        harness.flush()
+    deliver_messages(*harnesses)
+    advance_all(harnesses, 3.0)
     for number in range(20):
         (task,) = steward.submit(make_spec(plugin, **INCREMENTAL), key=f"k{number}")
-        advance_all(desks, 1.0)
+        advance_all(harnesses, 1.0)
         if executor.jobs and steward.core.scheduler.tasks:
             return steward, executor, task
         executor.jobs.clear()
     raise AssertionError("no task of twenty has its steward there")
 
 
-def test_a_run_that_is_being_published_is_not_cancelled(desk: CoreHarness) -> None:
+def test_a_run_that_is_being_published_is_not_cancelled(harness: CoreHarness) -> None:
     """Its rows may be there already: the next run would collect them again."""
-    task = run_until_publish(desk, **INCREMENTAL)
-    desk.advance()
-    job = desk.only_job("publish")
-    desk.send_command(task, "cancel")
-    desk.advance()
-    assert (desk.run_state(task), desk.stops) == ("running", [])
-    desk.end_job(job)
-    desk.advance()
-    assert desk.run_state(task) == "succeeded"
+    task = run_until_publish(harness, **INCREMENTAL)
+    harness.advance()
+    job = harness.only_job("publish")
+    harness.send_command(task, "cancel")
+    harness.advance()
+    assert (harness.run_state(task), harness.stops) == ("running", [])
+    harness.end_job(job)
+    harness.advance()
+    assert harness.run_state(task) == "succeeded"
 
 
-def test_a_publish_that_failed_can_be_cancelled(desk: CoreHarness) -> None:
-    task = run_until_publish(desk, retry={"attempts": 9, "delay": 60})
-    desk.advance()
-    desk.end_job(desk.only_job("publish"), "failed", code="disk-full", error="full")
-    desk.send_command(task, "cancel")
-    desk.advance()
-    assert desk.run_state(task) == "cancelled"
+def test_a_publish_that_failed_can_be_cancelled(harness: CoreHarness) -> None:
+    task = run_until_publish(harness, retry={"attempts": 9, "delay": 60})
+    harness.advance()
+    harness.end_job(harness.only_job("publish"), "failed", code="disk-full", error="full")
+    harness.send_command(task, "cancel")
+    harness.advance()
+    assert harness.run_state(task) == "cancelled"
 
 
 @pytest.mark.parametrize(("message", "state"), [("done", "succeeded"), ("stopped", "cancelled")])
 def test_a_job_that_publishes_by_itself_reports_whether_it_was_cancelled(
-    desk: CoreHarness, message: str, state: str
+    harness: CoreHarness, message: str, state: str
 ) -> None:
-    (task,) = desk.submit(make_spec("solo", **INCREMENTAL))
-    job = desk.only_job("solo")
-    desk.send_command(task, "cancel")
-    desk.advance()
-    assert desk.stops == [(job.key, False)]
-    assert desk.run_state(task) != "cancelled"
-    desk.end_job(job, message, max_cursor=50, written=1)
-    desk.advance()
-    assert desk.run_state(task) == state
+    (task,) = harness.submit(make_spec("solo", **INCREMENTAL))
+    job = harness.only_job("solo")
+    harness.send_command(task, "cancel")
+    harness.advance()
+    assert harness.stops == [(job.key, False)]
+    assert harness.run_state(task) != "cancelled"
+    harness.end_job(job, message, max_cursor=50, written=1)
+    harness.advance()
+    assert harness.run_state(task) == state
 
 
-def test_a_publish_that_has_not_begun_is_cancelled_at_once(desk: CoreHarness) -> None:
-    (task,) = desk.submit(make_spec("many"))
-    desk.end_plan(desk.only_job("plan"), "x")
-    desk.advance()
-    desk.send_command(task, "pause")
-    desk.end_job(desk.only_job("shard"), written=1)
-    desk.advance()
-    desk.send_command(task, "cancel")
-    desk.advance()
-    assert (desk.run_state(task), desk.find_jobs("publish")) == ("cancelled", [])
+def test_a_publish_that_has_not_begun_is_cancelled_at_once(harness: CoreHarness) -> None:
+    (task,) = harness.submit(make_spec("many"))
+    harness.end_plan(harness.only_job("plan"), "x")
+    harness.advance()
+    harness.send_command(task, "pause")
+    harness.end_job(harness.only_job("shard"), written=1)
+    harness.advance()
+    harness.send_command(task, "cancel")
+    harness.advance()
+    assert (harness.run_state(task), harness.find_jobs("publish")) == ("cancelled", [])
 
 
-def test_a_publish_that_was_stopped_is_cancelled_although_the_task_is_paused(desk: CoreHarness) -> None:
-    task = run_until_publish(desk)
-    desk.advance()
-    job = desk.only_job("publish")
-    desk.send_command(task, "pause")
-    desk.advance()
-    desk.end_job(job, "stopped")
-    desk.send_command(task, "cancel")
-    desk.advance()
-    assert desk.run_state(task) == "cancelled"
+def test_a_publish_that_was_stopped_is_cancelled_although_the_task_is_paused(harness: CoreHarness) -> None:
+    task = run_until_publish(harness)
+    harness.advance()
+    job = harness.only_job("publish")
+    harness.send_command(task, "pause")
+    harness.advance()
+    harness.end_job(job, "stopped")
+    harness.send_command(task, "cancel")
+    harness.advance()
+    assert harness.run_state(task) == "cancelled"
 
 
 def test_a_cancel_times_out_waiting_for_a_publish_that_may_have_begun() -> None:
@@ -177,15 +177,15 @@ def test_a_cancelled_job_is_not_leased_again_when_its_executor_dies() -> None:
     assert (steward.run_state(task), again.find_jobs("solo")) == ("cancelled", [])
 
 
-def test_a_paused_task_is_cancelled_after_its_steward_was_restarted(desk: CoreHarness) -> None:
-    (task,) = desk.submit(make_spec("many"))
-    desk.end_plan(desk.only_job("plan"), "x")
-    desk.advance(1.5)
-    desk.send_command(task, "pause")
-    desk.end_job(desk.only_job("shard"), "stopped")
-    desk.advance(1.5)
-    again = CoreHarness(boot=2, now=desk.now)
-    for data in desk.log.values():
+def test_a_paused_task_is_cancelled_after_its_steward_was_restarted(harness: CoreHarness) -> None:
+    (task,) = harness.submit(make_spec("many"))
+    harness.end_plan(harness.only_job("plan"), "x")
+    harness.advance(1.5)
+    harness.send_command(task, "pause")
+    harness.end_job(harness.only_job("shard"), "stopped")
+    harness.advance(1.5)
+    again = CoreHarness(boot=2, now=harness.now)
+    for data in harness.log.values():
         again.core.load_envelope(data)
     again.set_members()
     again.advance()

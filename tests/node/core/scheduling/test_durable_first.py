@@ -7,56 +7,56 @@ from tests.node.core.harness import CoreHarness, deliver_messages, make_member, 
 
 @pytest.mark.parametrize("plugin", ["solo", "many"])
 def test_a_task_starts_when_it_is_durable(plugin: str) -> None:
-    desk = CoreHarness()
-    desk.set_members()
-    desk.durable = False
-    desk.submit(make_spec(plugin))
-    desk.advance(0.2)
-    assert desk.started == []
-    desk.sync_disk()
-    desk.flush()
-    assert len(desk.started) == 1
+    harness = CoreHarness()
+    harness.set_members()
+    harness.durable = False
+    harness.submit(make_spec(plugin))
+    harness.advance(0.2)
+    assert harness.started == []
+    harness.sync_disk()
+    harness.flush()
+    assert len(harness.started) == 1
 
 
 def test_a_later_run_starts_when_its_request_is_durable() -> None:
-    desk = CoreHarness()
-    desk.set_members()
-    (task,) = desk.submit(make_spec(), name="again")
-    desk.end_job(desk.only_job("solo"))
-    desk.durable = False
-    desk.send_command(task, "run", run="20260101T000000Z-000001-submit-x")
-    desk.advance(0.2)
-    assert desk.jobs == {}
-    desk.sync_disk()
-    desk.flush()
-    assert desk.only_job("solo").key.run == "20260101T000000Z-000001-submit-x"
+    harness = CoreHarness()
+    harness.set_members()
+    (task,) = harness.submit(make_spec(), name="again")
+    harness.end_job(harness.only_job("solo"))
+    harness.durable = False
+    harness.send_command(task, "run", run="20260101T000000Z-000001-submit-x")
+    harness.advance(0.2)
+    assert harness.jobs == {}
+    harness.sync_disk()
+    harness.flush()
+    assert harness.only_job("solo").key.run == "20260101T000000Z-000001-submit-x"
 
 
 def test_a_full_disk_does_not_delay_durable_tasks() -> None:
-    desk = CoreHarness()
-    desk.set_members()
-    (first,) = desk.submit(make_spec())
-    desk.durable = False
-    desk.submit(make_spec())
-    desk.end_job(desk.only_job("solo", first))
-    assert desk.jobs == {}
+    harness = CoreHarness()
+    harness.set_members()
+    (first,) = harness.submit(make_spec())
+    harness.durable = False
+    harness.submit(make_spec())
+    harness.end_job(harness.only_job("solo", first))
+    assert harness.jobs == {}
 
 
 def test_a_task_that_another_node_accepted_waits_for_the_disk_of_the_steward() -> None:
-    desks = [CoreHarness("a"), CoreHarness("b")]
-    for desk in desks:
-        desk.set_members(make_member("a"), make_member("b"))
-    deliver_messages(*desks)
-    for desk in desks:
-        desk.durable = False
+    harnesses = [CoreHarness("a"), CoreHarness("b")]
+    for harness in harnesses:
+        harness.set_members(make_member("a"), make_member("b"))
+    deliver_messages(*harnesses)
+    for harness in harnesses:
+        harness.durable = False
     for number in range(8):
-        desks[0].submit(make_spec(), key=f"k{number}")
-    deliver_messages(*desks)
-    assert not desks[0].started
-    assert not desks[1].started
-    for desk in desks:
-        desk.durable = True
-        desk.sync_disk()
-        desk.flush()
-    deliver_messages(*desks)
-    assert len(desks[0].started) + len(desks[1].started) >= 8
+        harnesses[0].submit(make_spec(), key=f"k{number}")
+    deliver_messages(*harnesses)
+    assert not harnesses[0].started
+    assert not harnesses[1].started
+    for harness in harnesses:
+        harness.durable = True
+        harness.sync_disk()
+        harness.flush()
+    deliver_messages(*harnesses)
+    assert len(harnesses[0].started) + len(harnesses[1].started) >= 8

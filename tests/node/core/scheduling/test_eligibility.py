@@ -19,9 +19,9 @@ B = NodeId("b")
     ],
 )
 def test_a_drained_node_has_another_reason_than_a_paused_node(weight: float, paused: bool, expected: list[str]) -> None:
-    desk = CoreHarness("a")
+    harness = CoreHarness("a")
     seen = make_member("b")
     seen = msgspec.structs.replace(seen, meta=msgspec.structs.replace(seen.meta, weight=weight))
-    desk.set_members(make_member("a"), seen)
-    desk.core.handle_message(B, make_node_facts("b", paused=paused), desk.now, desk.wall)
-    assert desk.core.steward.leasing.explain_node_eligibility(TaskRequirements())[B] == expected
+    harness.set_members(make_member("a"), seen)
+    harness.core.handle_message(B, make_node_facts("b", paused=paused), harness.now, harness.wall)
+    assert harness.core.steward.leasing.explain_node_eligibility(TaskRequirements())[B] == expected

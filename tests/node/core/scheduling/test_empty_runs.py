@@ -12,26 +12,26 @@ OUTSIDE_RANGE_DROPS: Drops = {"outside of the range": (3, "", True)}
 
 
 def start_single_node() -> CoreHarness:
-    desk = CoreHarness()
-    desk.set_members()
-    return desk
+    harness = CoreHarness()
+    harness.set_members()
+    return harness
 
 
-def request_second_run(desk: CoreHarness, task: str) -> None:
-    desk.send_command(task, "run", run=SECOND_RUN)
+def request_second_run(harness: CoreHarness, task: str) -> None:
+    harness.send_command(task, "run", run=SECOND_RUN)
 
 
 @pytest.mark.parametrize(("drops", "state"), [(UNUSABLE_DATE_DROPS, "failed"), (OUTSIDE_RANGE_DROPS, "succeeded")])
 def test_a_run_whose_records_were_all_unusable_fails(drops: Drops, state: str) -> None:
-    desk = start_single_node()
-    (task,) = desk.submit(make_spec("many"))
-    desk.end_plan(desk.only_job("plan"), "x", "y")
-    for job in desk.find_jobs("shard"):
-        desk.end_job(job, counts=JobCounts(drops=drops))
-    desk.advance()
+    harness = start_single_node()
+    (task,) = harness.submit(make_spec("many"))
+    harness.end_plan(harness.only_job("plan"), "x", "y")
+    for job in harness.find_jobs("shard"):
+        harness.end_job(job, counts=JobCounts(drops=drops))
+    harness.advance()
     if state == "succeeded":
-        desk.end_job(desk.only_job("publish"))
-    fact = desk.get_run_fact(task)
+        harness.end_job(harness.only_job("publish"))
+    fact = harness.get_run_fact(task)
     assert fact is not None
     assert fact.state == state
     if state == "failed":
@@ -40,55 +40,55 @@ def test_a_run_whose_records_were_all_unusable_fails(drops: Drops, state: str) -
 
 
 def test_the_job_that_publishes_learns_what_an_empty_run_would_replace() -> None:
-    desk = start_single_node()
-    (task,) = desk.submit(make_spec("many"))
-    desk.end_plan(desk.only_job("plan"), "x")
-    desk.end_job(desk.only_job("shard"), written=5)
-    desk.advance()
-    desk.end_job(desk.only_job("publish"))
-    request_second_run(desk, task)
-    desk.end_plan(desk.only_job("plan"), "x")
-    desk.end_job(desk.only_job("shard"), counts=JobCounts(read=5, skipped=2, dead=3))
-    desk.advance()
-    job = desk.only_job("publish")
+    harness = start_single_node()
+    (task,) = harness.submit(make_spec("many"))
+    harness.end_plan(harness.only_job("plan"), "x")
+    harness.end_job(harness.only_job("shard"), written=5)
+    harness.advance()
+    harness.end_job(harness.only_job("publish"))
+    request_second_run(harness, task)
+    harness.end_plan(harness.only_job("plan"), "x")
+    harness.end_job(harness.only_job("shard"), counts=JobCounts(read=5, skipped=2, dead=3))
+    harness.advance()
+    job = harness.only_job("publish")
     assert (job.records, job.skipped, job.dead, job.had_records) == (0, 2, 3, True)
 
 
 def test_an_empty_full_run_is_published_if_zero_records_are_expected() -> None:
-    desk = start_single_node()
-    (task,) = desk.submit(make_spec("many", expect={"records": 0}))
+    harness = start_single_node()
+    (task,) = harness.submit(make_spec("many", expect={"records": 0}))
     for written in (5, 0):
-        desk.end_plan(desk.only_job("plan"), "x")
-        desk.end_job(desk.only_job("shard"), written=written)
-        desk.advance()
-        desk.end_job(desk.only_job("publish"))
+        harness.end_plan(harness.only_job("plan"), "x")
+        harness.end_job(harness.only_job("shard"), written=written)
+        harness.advance()
+        harness.end_job(harness.only_job("publish"))
         if written:
-            request_second_run(desk, task)
-    fact = desk.get_run_fact(task, SECOND_RUN)
+            request_second_run(harness, task)
+    fact = harness.get_run_fact(task, SECOND_RUN)
     assert fact is not None
     assert fact.state == "succeeded"
 
 
 def test_a_solo_job_learns_whether_records_were_published() -> None:
-    desk = start_single_node()
-    (task,) = desk.submit(make_spec())
-    assert not desk.only_job("solo").had_records
-    desk.end_job(desk.only_job("solo"), written=5)
-    request_second_run(desk, task)
-    assert desk.only_job("solo").had_records
+    harness = start_single_node()
+    (task,) = harness.submit(make_spec())
+    assert not harness.only_job("solo").had_records
+    harness.end_job(harness.only_job("solo"), written=5)
+    request_second_run(harness, task)
+    assert harness.only_job("solo").had_records
 
 
 def test_a_small_first_run_gets_the_expected_records_as_its_minimum() -> None:
-    desk = start_single_node()
-    desk.submit(make_spec(expect={"records": 1000}))
-    assert desk.only_job("solo").min_records == 1000
+    harness = start_single_node()
+    harness.submit(make_spec(expect={"records": 1000}))
+    assert harness.only_job("solo").min_records == 1000
 
 
 def test_a_small_run_reports_the_records_that_its_source_dropped() -> None:
-    desk = start_single_node()
-    (task,) = desk.submit(make_spec())
-    desk.end_job(desk.only_job("solo"), counts=JobCounts(5, 5, drops=OUTSIDE_RANGE_DROPS))
-    desk.advance()
-    fact = desk.get_run_fact(task)
+    harness = start_single_node()
+    (task,) = harness.submit(make_spec())
+    harness.end_job(harness.only_job("solo"), counts=JobCounts(5, 5, drops=OUTSIDE_RANGE_DROPS))
+    harness.advance()
+    fact = harness.get_run_fact(task)
     assert fact is not None
     assert (fact.state, fact.totals.drops) == ("succeeded", OUTSIDE_RANGE_DROPS)

@@ -14,9 +14,9 @@ from tests.node.core.harness import CoreHarness, make_member, make_node_facts, m
 
 def count_lines_per_shard(count: int) -> float:
     """Lines of code that one shard of a run with `count` shards takes, rounds of loops included."""
-    desk = CoreHarness()
-    desk.set_members()
-    task = desk.submit(make_spec("many"))[0]
+    harness = CoreHarness()
+    harness.set_members()
+    task = harness.submit(make_spec("many"))[0]
     lines = 0
 
     def count_line(_: FrameType, event: str, __: Any) -> Any:
@@ -27,16 +27,16 @@ def count_lines_per_shard(count: int) -> float:
     before = sys.gettrace()
     sys.settrace(count_line)
     try:
-        desk.end_plan(desk.only_job("plan", task), *(f"{number:06}" for number in range(count)))
+        harness.end_plan(harness.only_job("plan", task), *(f"{number:06}" for number in range(count)))
         for number in range(count):
-            desk.end_job(next(iter(desk.jobs.values())), written=1)
+            harness.end_job(next(iter(harness.jobs.values())), written=1)
             if number % 10 == 0:
-                desk.advance()
-                desk.get_reader(task).describe_task()
+                harness.advance()
+                harness.get_reader(task).describe_task()
     finally:
         sys.settrace(before)
-    desk.advance()
-    assert desk.only_job("publish", task).shards == tuple(f"{number:06}" for number in range(count))
+    harness.advance()
+    assert harness.only_job("publish", task).shards == tuple(f"{number:06}" for number in range(count))
     return lines / count
 
 
@@ -47,20 +47,20 @@ def test_the_cost_per_shard_does_not_grow_with_the_shard_count() -> None:
 
 def test_a_restarted_node_takes_up_its_tasks_in_portions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(steward, "MAX_ADOPTED_PER_TICK", 1)
-    before, desk = CoreHarness(), CoreHarness(boot=2, concurrency=64)
+    before, harness = CoreHarness(), CoreHarness(boot=2, concurrency=64)
     before.set_members()
     tasks = {task for _ in range(12) for task in before.submit(make_spec(), make_spec(), make_spec("many"))}
     for data in before.log.values():
-        desk.core.load_envelope(data)
-    desk.set_members(make_member("a", boot=2))
-    assert len(desk.started) == 3
-    cancelled = min(tasks - {job.key.task for job in desk.started})
-    desk.send_command(cancelled, "cancel")
+        harness.core.load_envelope(data)
+    harness.set_members(make_member("a", boot=2))
+    assert len(harness.started) == 3
+    cancelled = min(tasks - {job.key.task for job in harness.started})
+    harness.send_command(cancelled, "cancel")
     for _ in range(12):
-        for job in desk.find_jobs("plan"):
-            desk.end_job(job, "failed", retryable=False)
-        desk.advance()
-    assert sorted(job.key.task for job in desk.started) == sorted(tasks - {cancelled})
+        for job in harness.find_jobs("plan"):
+            harness.end_job(job, "failed", retryable=False)
+        harness.advance()
+    assert sorted(job.key.task for job in harness.started) == sorted(tasks - {cancelled})
 
 
 SHARD_KEYS = [hashlib.sha256(b"%d" % number).hexdigest() for number in range(14_000)]
@@ -68,11 +68,11 @@ SHARD_KEYS = [hashlib.sha256(b"%d" % number).hexdigest() for number in range(14_
 
 
 def restart_node(*before: CoreHarness) -> CoreHarness:
-    desk = CoreHarness(boot=len(before) + 1)
+    harness = CoreHarness(boot=len(before) + 1)
     for life in before:
-        assert all(map(desk.core.load_envelope, life.log.values()))
-    desk.set_members(make_member("a", boot=len(before) + 1))
-    return desk
+        assert all(map(harness.core.load_envelope, life.log.values()))
+    harness.set_members(make_member("a", boot=len(before) + 1))
+    return harness
 
 
 def test_a_large_run_is_cancelled_retried_and_taken_over() -> None:
@@ -82,9 +82,9 @@ def test_a_large_run_is_cancelled_retried_and_taken_over() -> None:
     first.end_job(first.find_jobs("shard")[0], written=7)
     first.send_command(task, "cancel")
     first.send_command(task, "retry", run="1-retry", origin="0-submit")
-    desk = restart_node(first)
-    assert [job.key.shard for job in desk.started] == SHARD_KEYS[1:9]
-    reader = desk.get_reader(task)
+    harness = restart_node(first)
+    assert [job.key.shard for job in harness.started] == SHARD_KEYS[1:9]
+    reader = harness.get_reader(task)
     assert [(run.shards, run.records.written) for run in reader.list_runs()] == [
         ({"succeeded": 1, "cancelled": 13_999}, 7),
         ({"succeeded": 1, "leased": 8, "pending": 13_991}, 7),
@@ -97,13 +97,15 @@ def test_a_large_run_is_cancelled_retried_and_taken_over() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("tenant", ["t", "other"])
 def test_thousands_of_tasks_that_no_node_can_run_hold_up_no_others(tenant: str) -> None:
-    desk = CoreHarness()
-    desk.set_members()
-    stuck = desk.submit(*[make_spec("many", priority=9, placement={"labels": {"disk": "ssd"}})] * 4000)
-    desk.advance(1)
-    small, large = desk.submit(make_spec(), make_spec("many"), tenant=tenant)
-    desk.advance(3)
-    assert {job.key.task for job in desk.started} == {small, large}
-    desk.core.handle_message(desk.name, replace(make_node_facts("a"), labels={"disk": "ssd"}), desk.now, desk.wall)
-    desk.advance(1)
-    assert desk.started[-1].key.task in stuck
+    harness = CoreHarness()
+    harness.set_members()
+    stuck = harness.submit(*[make_spec("many", priority=9, placement={"labels": {"disk": "ssd"}})] * 4000)
+    harness.advance(1)
+    small, large = harness.submit(make_spec(), make_spec("many"), tenant=tenant)
+    harness.advance(3)
+    assert {job.key.task for job in harness.started} == {small, large}
+    harness.core.handle_message(
+        harness.name, replace(make_node_facts("a"), labels={"disk": "ssd"}), harness.now, harness.wall
+    )
+    harness.advance(1)
+    assert harness.started[-1].key.task in stuck

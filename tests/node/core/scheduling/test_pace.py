@@ -9,56 +9,56 @@ from sharding.ids import parse_task_id
 from tests.node.core.harness import CoreHarness, make_spec
 
 
-def get_current_run(desk: CoreHarness, task: str) -> Run:
+def get_current_run(harness: CoreHarness, task: str) -> Run:
     at = parse_task_id(task)
     assert at is not None
-    run = TaskReader(desk.core, at, desk.wall).describe_current_run()
+    run = TaskReader(harness.core, at, harness.wall).describe_current_run()
     assert run is not None
     return run
 
 
-def report_progress(desk: CoreHarness, job: Job, seconds: int, *, before: int = 0) -> None:
+def report_progress(harness: CoreHarness, job: Job, seconds: int, *, before: int = 0) -> None:
     """Report 100 more records each second. The shard has 10,000."""
     for second in range(seconds + 1):
         records = before + 100 * second
-        desk.end_job(job, "progress", counts=JobCounts(read=records, bytes=records * 50), reached=records / 1000)
-        desk.advance(1.0)
+        harness.end_job(job, "progress", counts=JobCounts(read=records, bytes=records * 50), reached=records / 1000)
+        harness.advance(1.0)
 
 
 def start_shard() -> tuple[CoreHarness, str, Job]:
-    desk = CoreHarness()
-    desk.set_members()
-    (task,) = desk.submit(make_spec("many"))
-    desk.end_plan(desk.only_job("plan"), "x")
-    desk.advance()
-    return desk, task, desk.only_job("shard")
+    harness = CoreHarness()
+    harness.set_members()
+    (task,) = harness.submit(make_spec("many"))
+    harness.end_plan(harness.only_job("plan"), "x")
+    harness.advance()
+    return harness, task, harness.only_job("shard")
 
 
 def test_progress_is_how_far_the_source_was_read_whatever_its_positions_count() -> None:
-    desk, task, job = start_shard()
-    report_progress(desk, job, 40)
-    assert get_current_run(desk, task).progress == 0.4
+    harness, task, job = start_shard()
+    report_progress(harness, job, 40)
+    assert get_current_run(harness, task).progress == 0.4
 
 
 def test_idle_time_does_not_count_in_rate_and_eta() -> None:
-    desk, task, job = start_shard()
-    report_progress(desk, job, 10)
-    assert get_current_run(desk, task).rate == pytest.approx(100, rel=0.02)
-    assert get_current_run(desk, task).eta_s == pytest.approx(90, rel=0.02)
-    desk.advance(60.0)
-    assert get_current_run(desk, task).rate is get_current_run(desk, task).eta_s is None, "nothing runs"
-    report_progress(desk, job, 10, before=1000)
-    assert get_current_run(desk, task).rate == 100
-    assert get_current_run(desk, task).eta_s == 80
+    harness, task, job = start_shard()
+    report_progress(harness, job, 10)
+    assert get_current_run(harness, task).rate == pytest.approx(100, rel=0.02)
+    assert get_current_run(harness, task).eta_s == pytest.approx(90, rel=0.02)
+    harness.advance(60.0)
+    assert get_current_run(harness, task).rate is get_current_run(harness, task).eta_s is None, "nothing runs"
+    report_progress(harness, job, 10, before=1000)
+    assert get_current_run(harness, task).rate == 100
+    assert get_current_run(harness, task).eta_s == 80
 
 
 def test_records_read_under_an_earlier_steward_do_not_count_in_the_rate() -> None:
-    desk, task, job = start_shard()
-    report_progress(desk, job, 0)
-    desk.end_job(job, "stopped", position=5, counts=JobCounts(read=100, written=100))
-    desk.advance()
+    harness, task, job = start_shard()
+    report_progress(harness, job, 0)
+    harness.end_job(job, "stopped", position=5, counts=JobCounts(read=100, written=100))
+    harness.advance()
     for second in range(1, 11):
-        again = desk.only_job("shard")
-        desk.end_job(again, "progress", initial_records=5000, counts=JobCounts(read=10 * second), reached=5)
-        desk.advance(1.0)
-    assert get_current_run(desk, task).rate == pytest.approx(10, rel=0.2)
+        again = harness.only_job("shard")
+        harness.end_job(again, "progress", initial_records=5000, counts=JobCounts(read=10 * second), reached=5)
+        harness.advance(1.0)
+    assert get_current_run(harness, task).rate == pytest.approx(10, rel=0.2)

@@ -21,51 +21,51 @@ NAMES = ("a", "b", "c")
 
 
 class PartitionedMesh:
-    """Three desks; their runners obey every stop at once. `cut`: the desk that gets no messages."""
+    """Three harnesses; their runners obey every stop at once. `cut`: the harness that gets no messages."""
 
     def __init__(self) -> None:
         ownership = OwnershipConfig(takeover_delay=0.5, stable_after=2.0)
-        self.desks = [CoreHarness(name, leases=LEASES, ownership=ownership) for name in NAMES]
-        self.desks[0].core.leases.founded = True
+        self.harnesses = [CoreHarness(name, leases=LEASES, ownership=ownership) for name in NAMES]
+        self.harnesses[0].core.leases.founded = True
         self.cut: str | None = None
         self.set_dead_pairs(frozenset())
         self.run(5.0)
 
     def set_dead_pairs(self, dead: frozenset[frozenset[str]]) -> None:
         """Update the members on all nodes. `dead`: pairs of nodes that consider each other dead."""
-        for desk in self.desks:
-            desk.set_members(
-                *(self.make_member_view(desk, name, frozenset({desk.name, name}) in dead) for name in NAMES)
+        for harness in self.harnesses:
+            harness.set_members(
+                *(self.make_member_view(harness, name, frozenset({harness.name, name}) in dead) for name in NAMES)
             )
 
     @staticmethod
-    def make_member_view(desk: CoreHarness, name: str, dead: bool) -> Member:
-        return make_member(name, state=MemberState.DEAD if dead else MemberState.ALIVE, since=desk.now)
+    def make_member_view(harness: CoreHarness, name: str, dead: bool) -> Member:
+        return make_member(name, state=MemberState.DEAD if dead else MemberState.ALIVE, since=harness.now)
 
     def run(self, seconds: float) -> None:
         for _ in range(round(seconds / TICK_SECONDS)):
-            for desk in self.desks:
-                desk.advance(TICK_SECONDS, pace=TICK_SECONDS)
-                self.obey_stops(desk)
-            deliver_messages(*(desk for desk in self.desks if desk.name != self.cut))
-            for desk in self.desks:
-                if desk.name == self.cut:
-                    desk.outbox = []
-                self.obey_stops(desk)
+            for harness in self.harnesses:
+                harness.advance(TICK_SECONDS, pace=TICK_SECONDS)
+                self.obey_stops(harness)
+            deliver_messages(*(harness for harness in self.harnesses if harness.name != self.cut))
+            for harness in self.harnesses:
+                if harness.name == self.cut:
+                    harness.outbox = []
+                self.obey_stops(harness)
             self.assert_no_job_runs_twice()
 
     @staticmethod
-    def obey_stops(desk: CoreHarness) -> None:
-        stops, desk.stops = desk.stops, []
+    def obey_stops(harness: CoreHarness) -> None:
+        stops, harness.stops = harness.stops, []
         for key, _ in stops:
-            if key in desk.jobs:
-                desk.end_job(desk.jobs[key], "stopped", position=0)
+            if key in harness.jobs:
+                harness.end_job(harness.jobs[key], "stopped", position=0)
 
     def find_running_jobs(self) -> dict[JobKey, list[str]]:
         nodes_by_job: dict[JobKey, list[str]] = {}
-        for desk in self.desks:
-            for key in desk.jobs:
-                nodes_by_job.setdefault(key, []).append(desk.name)
+        for harness in self.harnesses:
+            for key in harness.jobs:
+                nodes_by_job.setdefault(key, []).append(harness.name)
         return nodes_by_job
 
     def assert_no_job_runs_twice(self) -> None:
@@ -73,26 +73,26 @@ class PartitionedMesh:
         assert not twice, f"two nodes run one job: {twice}"
 
     def end_plans(self, *shards: str) -> None:
-        for desk in self.desks:
-            for job in desk.find_jobs("plan"):
-                desk.end_plan(job, *shards)
+        for harness in self.harnesses:
+            for job in harness.find_jobs("plan"):
+                harness.end_plan(job, *shards)
 
-    def get_reason(self, desk: CoreHarness, task: str) -> str:
+    def get_reason(self, harness: CoreHarness, task: str) -> str:
         at = parse_task_id(task)
         assert at is not None
-        return TaskReader(desk.core, at, WALL_START_MS).get_state()[1] or ""
+        return TaskReader(harness.core, at, WALL_START_MS).get_state()[1] or ""
 
 
 @pytest.mark.parametrize("victim", NAMES)
 def test_the_minority_stops_within_the_ttl_and_the_majority_continues(victim: str) -> None:
     mesh = PartitionedMesh()
-    (task,) = mesh.desks[0].submit(make_spec("many", on_partition="pause"))
+    (task,) = mesh.harnesses[0].submit(make_spec("many", on_partition="pause"))
     mesh.run(2.0)
     mesh.end_plans("p", "q", "r", "s")
     mesh.run(3.0)
     assert len(mesh.find_running_jobs()) == 4
     executors = {name for names in mesh.find_running_jobs().values() for name in names}
-    lone = next(desk for desk in mesh.desks if desk.name == victim)
+    lone = next(harness for harness in mesh.harnesses if harness.name == victim)
     mesh.cut = victim
     mesh.run(1.0)
     mesh.set_dead_pairs(frozenset(frozenset({victim, name}) for name in NAMES if name != victim))
@@ -106,15 +106,15 @@ def test_the_minority_stops_within_the_ttl_and_the_majority_continues(victim: st
     mesh.set_dead_pairs(frozenset())
     mesh.run(2 * TTL)
     assert len(mesh.find_running_jobs()) == 4
-    for desk in mesh.desks:
-        assert "paused" not in mesh.get_reason(desk, task)
+    for harness in mesh.harnesses:
+        assert "paused" not in mesh.get_reason(harness, task)
 
 
 @pytest.mark.parametrize("victim", NAMES)
 def test_jobs_of_a_node_that_was_away_for_a_moment_are_leased_again(victim: str) -> None:
     """The node is back before its granted time ends, and stops by itself only then."""
     mesh = PartitionedMesh()
-    mesh.desks[0].submit(make_spec("many", on_partition="pause"))
+    mesh.harnesses[0].submit(make_spec("many", on_partition="pause"))
     mesh.run(2.0)
     mesh.end_plans("p", "q", "r", "s")
     mesh.run(3.0)
@@ -130,15 +130,15 @@ def test_jobs_of_a_node_that_was_away_for_a_moment_are_leased_again(victim: str)
 
 def test_no_node_runs_a_job_while_all_are_cut_off() -> None:
     mesh = PartitionedMesh()
-    (task,) = mesh.desks[0].submit(make_spec("many", on_partition="pause"))
+    (task,) = mesh.harnesses[0].submit(make_spec("many", on_partition="pause"))
     mesh.run(2.0)
     mesh.end_plans("p", "q")
     mesh.run(2.0)
-    for desk in mesh.desks:
+    for harness in mesh.harnesses:
         for _ in range(100):
-            desk.advance(TICK_SECONDS, pace=TICK_SECONDS)
-            mesh.obey_stops(desk)
-            desk.outbox = []
+            harness.advance(TICK_SECONDS, pace=TICK_SECONDS)
+            mesh.obey_stops(harness)
+            harness.outbox = []
     assert not mesh.find_running_jobs()
     mesh.run(TTL + 2.0)
     assert len(mesh.find_running_jobs()) == 2
@@ -148,7 +148,7 @@ def test_no_node_runs_a_job_while_all_are_cut_off() -> None:
 def test_no_job_runs_twice_under_random_partitions() -> None:
     rng = random.Random(7)
     mesh = PartitionedMesh()
-    mesh.desks[0].submit(*(make_spec("many", on_partition="pause") for _ in range(4)))
+    mesh.harnesses[0].submit(*(make_spec("many", on_partition="pause") for _ in range(4)))
     mesh.run(1.0)
     for _ in range(12):
         mesh.end_plans("p", "q")

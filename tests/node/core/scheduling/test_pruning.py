@@ -23,25 +23,25 @@ INCREMENTAL = {"mode": "incremental", "incremental": {"field": "n"}}
 
 
 def submit_scheduled(keep: int = 4, /, **fields: Any) -> tuple[CoreHarness, str]:
-    desk = CoreHarness()
-    desk.set_members()
-    desk.core.scheduler.keep_runs = keep
-    return desk, desk.submit(make_spec("many", schedule="* * * * *", **fields))[0]
+    harness = CoreHarness()
+    harness.set_members()
+    harness.core.scheduler.keep_runs = keep
+    return harness, harness.submit(make_spec("many", schedule="* * * * *", **fields))[0]
 
 
-def complete_run(desk: CoreHarness, number: int, *, dead: bool = False, **fields: Any) -> None:
+def complete_run(harness: CoreHarness, number: int, *, dead: bool = False, **fields: Any) -> None:
     letter = DeadLetter(shard="0", stream="", position=1, step="", code="", reason="", record=f"record {number}.")
-    desk.complete_next_run(number, notes={f"file {number}": number}, letters=(letter,) * dead, **fields)
+    harness.complete_next_run(number, notes={f"file {number}": number}, letters=(letter,) * dead, **fields)
 
 
-def get_stored_facts(desk: CoreHarness, task: str) -> list[StoredFact]:
-    ledger = desk.core.replicator.ensure_ledger(desk.get_reader(task).id.slot)
+def get_stored_facts(harness: CoreHarness, task: str) -> list[StoredFact]:
+    ledger = harness.core.replicator.ensure_ledger(harness.get_reader(task).id.slot)
     ledger.compact()
     return ledger.build_snapshot().facts
 
 
-def get_visible_state(desk: CoreHarness, task: str) -> tuple[object, ...]:
-    reader = desk.get_reader(task)
+def get_visible_state(harness: CoreHarness, task: str) -> tuple[object, ...]:
+    reader = harness.get_reader(task)
     return (
         reader.compute_coverage(),
         reader.list_dead_letters(),
@@ -53,11 +53,11 @@ def get_visible_state(desk: CoreHarness, task: str) -> tuple[object, ...]:
 def test_pruning_keeps_coverage_dead_letters_and_source_state(mode: dict[str, Any]) -> None:
     (pruned, task), (whole, _) = submit_scheduled(**mode), submit_scheduled(1000, **mode)
     for number in range(40):
-        for desk in (pruned, whole):
-            complete_run(desk, number, dead=number % 3 == 0, fails=number % 7 == 5 or number > 30)
+        for harness in (pruned, whole):
+            complete_run(harness, number, dead=number % 3 == 0, fails=number % 7 == 5 or number > 30)
             if number in (10, 20):
                 change: dict[str, Any] = {"generation": 1} if number == 10 else {"cursor": 2}
-                desk.send_command(task, "replace", spec=desk.get_reader(task).raw_spec, **change)
+                harness.send_command(task, "replace", spec=harness.get_reader(task).raw_spec, **change)
         assert get_visible_state(pruned, task) == get_visible_state(whole, task)
     assert pruned.started == whole.started
     kept, runs, pruned_summary = (
@@ -74,29 +74,34 @@ def test_pruning_keeps_coverage_dead_letters_and_source_state(mode: dict[str, An
 
 
 def test_verify_checks_a_folder_that_only_pruned_runs_have_filled() -> None:
-    desk, task = submit_scheduled(**RANGE)
+    harness, task = submit_scheduled(**RANGE)
     for number in range(10):
-        complete_run(desk, number, written=int(number == 0))
-    task_info: Any = {"id": task, "mode": "range", "gaps": [], "written": _count_written_records(desk.get_reader(task))}
+        complete_run(harness, number, written=int(number == 0))
+    task_info: Any = {
+        "id": task,
+        "mode": "range",
+        "gaps": [],
+        "written": _count_written_records(harness.get_reader(task)),
+    }
     report: Any = {"folder": "out", "runs": {}, "problems": [("part", "", "is missing")]}
     assert report_folder_problems(task_info, "a", report)
 
 
 def test_restoring_facts_of_pruned_runs_reports_no_change() -> None:
     """The archive of a replica that was cut off may still have them."""
-    desk, task = submit_scheduled()
-    complete_run(desk, 0)
-    old_facts = [fact for fact in get_stored_facts(desk, task) if fact.key[0] == "r"]
+    harness, task = submit_scheduled()
+    complete_run(harness, 0)
+    old_facts = [fact for fact in get_stored_facts(harness, task) if fact.key[0] == "r"]
     assert old_facts
     for number in range(1, 10):
-        complete_run(desk, number)
-    stored, runs = get_stored_facts(desk, task), desk.get_reader(task).list_runs()
+        complete_run(harness, number)
+    stored, runs = get_stored_facts(harness, task), harness.get_reader(task).list_runs()
     reported: list[object] = []
-    desk.core.listeners.append(lambda _slot, changes, _author: reported.extend(changes))
-    assert desk.core.replicator.restore_batch(desk.get_reader(task).id.slot, old_facts)
+    harness.core.listeners.append(lambda _slot, changes, _author: reported.extend(changes))
+    assert harness.core.replicator.restore_batch(harness.get_reader(task).id.slot, old_facts)
     assert reported == []
-    assert desk.get_reader(task).list_runs() == runs
-    assert get_stored_facts(desk, task) == stored
+    assert harness.get_reader(task).list_runs() == runs
+    assert get_stored_facts(harness, task) == stored
 
 
 def test_size_and_calls_stay_flat() -> None:
@@ -106,14 +111,14 @@ def test_size_and_calls_stay_flat() -> None:
 
 
 def test_a_new_steward_knows_the_hours_of_pruned_runs() -> None:
-    desk, task = submit_scheduled()
+    harness, task = submit_scheduled()
     for number in range(30):
         if number == 10:
-            morning, desk.clock_offset = desk.wall, 7200
-        complete_run(desk, number, written=1000 if number < 10 else 10)
-    at = desk.get_reader(task).id
+            morning, harness.clock_offset = harness.wall, 7200
+        complete_run(harness, number, written=1000 if number < 10 else 10)
+    at = harness.get_reader(task).id
     band = (
-        TaskGroupHistory(at.slot, at.batch, get_stored_facts(desk, task))
+        TaskGroupHistory(at.slot, at.batch, get_stored_facts(harness, task))
         .build_task()
         .past.predict_records(morning + 7 * 86_400_000)
     )
@@ -122,20 +127,20 @@ def test_a_new_steward_knows_the_hours_of_pruned_runs() -> None:
 
 
 def test_a_letter_outlives_its_run_until_it_is_replayed() -> None:
-    desk, task = submit_scheduled(**INCREMENTAL)
+    harness, task = submit_scheduled(**INCREMENTAL)
     for number in range(10):
-        complete_run(desk, number, dead=number < 2)
-    first, second = desk.get_reader(task).list_dead_letters()
-    name = f"{desk.get_reader(task).list_runs()[-1].id}-1-letters-a"
-    desk.send_command(task, "letters", run=name, letters=[{"id": first.id, "record": first.record}])
-    desk.end_job(desk.only_job("shard"), written=1)
-    desk.advance()
-    desk.end_job(desk.only_job("publish"))
+        complete_run(harness, number, dead=number < 2)
+    first, second = harness.get_reader(task).list_dead_letters()
+    name = f"{harness.get_reader(task).list_runs()[-1].id}-1-letters-a"
+    harness.send_command(task, "letters", run=name, letters=[{"id": first.id, "record": first.record}])
+    harness.end_job(harness.only_job("shard"), written=1)
+    harness.advance()
+    harness.end_job(harness.only_job("publish"))
     for number in range(10, 25):
-        complete_run(desk, number)
-    assert desk.get_reader(task).list_dead_letters() == [second]
-    assert not any(b"record 0." in fact.value for fact in get_stored_facts(desk, task))
-    assert sum(job.key.run == name for job in desk.started) == 2
+        complete_run(harness, number)
+    assert harness.get_reader(task).list_dead_letters() == [second]
+    assert not any(b"record 0." in fact.value for fact in get_stored_facts(harness, task))
+    assert sum(job.key.run == name for job in harness.started) == 2
 
 
 @pytest.mark.parametrize("apart", [2, 12])
@@ -148,9 +153,9 @@ def test_both_sides_of_a_partition_keep_what_the_other_has_collected(apart: int)
     b.now, b.log, b.core.scheduler.keep_runs = a.now, dict(a.log), 4
     b.set_members(make_member("a", state=MemberState.DEAD), make_member("b"))
     a.clock_offset = 60 * apart  # a run of the same instant would have the same plan on both sides
-    for desk, numbers in ((a, range(3, 20)), (b, range(100, 100 + apart))):
+    for harness, numbers in ((a, range(3, 20)), (b, range(100, 100 + apart))):
         for number in numbers:
-            complete_run(desk, number, dead=number in (3, 100))
+            complete_run(harness, number, dead=number in (3, 100))
     old = get_stored_facts(b, task)
     a.core.replicator.merge_snapshot(b.core.replicator.ensure_ledger(a.get_reader(task).id.slot).build_snapshot(), {})
     for number in range(20, 30):
@@ -172,10 +177,10 @@ def test_both_sides_of_a_partition_keep_what_the_other_has_collected(apart: int)
 
 def test_fewer_runs_are_kept_if_they_have_many_shards(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pruning, "MAX_KEPT_SHARDS", 2)
-    desk, task = submit_scheduled(1000)
+    harness, task = submit_scheduled(1000)
     for number in range(6):
-        complete_run(desk, number)
-    assert len(desk.get_reader(task).list_runs()) == 2
+        complete_run(harness, number)
+    assert len(harness.get_reader(task).list_runs()) == 2
 
 
 @pytest.mark.parametrize(("plugin", "warnings"), [("redis-list", 1), ("redis-stream", 0)])

@@ -9,82 +9,82 @@ from tests.node.core.scheduling.test_run_takeover import fail_over
 from tests.node.core.scheduling.test_takeover import find_steward, make_mesh
 
 
-def crash_next_job(desks: list[CoreHarness], task: str, state: str = "failed", **fields: Any) -> None:
+def crash_next_job(harnesses: list[CoreHarness], task: str, state: str = "failed", **fields: Any) -> None:
     """Wait for the task's next job, and end it as its executor does when the worker has died."""
     for _ in range(200):
-        advance_all(desks, 0.5, pace=0.5)
-        for desk in desks:
-            for job in desk.find_jobs("solo", task):
-                desk.end_job(job, state, code=WORKER_DIED, error="SIGSEGV", blamed=state == "failed", **fields)
-                advance_all(desks, 0.5)
+        advance_all(harnesses, 0.5, pace=0.5)
+        for harness in harnesses:
+            for job in harness.find_jobs("solo", task):
+                harness.end_job(job, state, code=WORKER_DIED, error="SIGSEGV", blamed=state == "failed", **fields)
+                advance_all(harnesses, 0.5)
                 return
     raise AssertionError("the task does not run")
 
 
-def is_quarantined(desk: CoreHarness, task: str) -> bool:
-    state, reason, code = desk.get_reader(task).get_state()
+def is_quarantined(harness: CoreHarness, task: str) -> bool:
+    state, reason, code = harness.get_reader(task).get_state()
     assert code == convert_old_reason(reason or "")
     return state == "paused" and (reason or "").startswith("quarantined: ") and "SIGSEGV" in (reason or "")
 
 
 def submit_on_single_node(**fields: Any) -> tuple[CoreHarness, str]:
-    desk = CoreHarness()
-    desk.set_members()
-    return desk, desk.submit(make_spec(**fields))[0]
+    harness = CoreHarness()
+    harness.set_members()
+    return harness, harness.submit(make_spec(**fields))[0]
 
 
 def test_three_crashes_quarantine_a_task_until_it_is_resumed() -> None:
-    desk, task = submit_on_single_node(retry={"attempts": 3})
+    harness, task = submit_on_single_node(retry={"attempts": 3})
     for _ in range(2):
         for _ in range(3):
-            assert not is_quarantined(desk, task)
-            crash_next_job([desk], task)
-        desk.advance(600, pace=10)
-        assert is_quarantined(desk, task)
-        assert not desk.jobs
-        desk.send_command(task, "resume")
-    desk.advance(5)
-    desk.end_job(desk.only_job("solo"))
-    assert desk.run_state(task) == "succeeded"
+            assert not is_quarantined(harness, task)
+            crash_next_job([harness], task)
+        harness.advance(600, pace=10)
+        assert is_quarantined(harness, task)
+        assert not harness.jobs
+        harness.send_command(task, "resume")
+    harness.advance(5)
+    harness.end_job(harness.only_job("solo"))
+    assert harness.run_state(task) == "succeeded"
 
 
 def test_progress_resets_the_count() -> None:
-    desk, task = submit_on_single_node()
+    harness, task = submit_on_single_node()
     for position in (None, None, 1, 1, 2, 2):
-        crash_next_job([desk], task, position=position)
-        assert not is_quarantined(desk, task)
-    crash_next_job([desk], task, position=2)
-    assert is_quarantined(desk, task)
+        crash_next_job([harness], task, position=position)
+        assert not is_quarantined(harness, task)
+    crash_next_job([harness], task, position=2)
+    assert is_quarantined(harness, task)
 
 
 def test_a_shared_worker_costs_no_attempt() -> None:
-    desk, task = submit_on_single_node(retry={"attempts": 1})
+    harness, task = submit_on_single_node(retry={"attempts": 1})
     for _ in range(5):
-        crash_next_job([desk], task, "stopped")
-    assert desk.only_job("solo").attempt == 1
+        crash_next_job([harness], task, "stopped")
+    assert harness.only_job("solo").attempt == 1
 
 
 def test_the_runs_of_a_schedule_count_together_until_one_succeeds() -> None:
-    desk, task = submit_on_single_node(schedule="every 1m", retry={"attempts": 1})
-    crash_next_job([desk], task)
-    crash_next_job([desk], task)
-    desk.advance(60, pace=1)
-    desk.end_job(desk.only_job("solo"))
+    harness, task = submit_on_single_node(schedule="every 1m", retry={"attempts": 1})
+    crash_next_job([harness], task)
+    crash_next_job([harness], task)
+    harness.advance(60, pace=1)
+    harness.end_job(harness.only_job("solo"))
     for _ in range(3):
-        assert not is_quarantined(desk, task)
-        crash_next_job([desk], task)
-    desk.advance(600, pace=10)
-    assert is_quarantined(desk, task)
-    assert not desk.jobs
+        assert not is_quarantined(harness, task)
+        crash_next_job([harness], task)
+    harness.advance(600, pace=10)
+    assert is_quarantined(harness, task)
+    assert not harness.jobs
 
 
 def test_the_count_survives_the_steward_and_a_dead_node_does_not_count() -> None:
-    desks = make_mesh("a", "b", "c")
-    (task,) = desks[0].submit(make_spec())
-    crash_next_job(desks, task)
-    crash_next_job(desks, task)
-    advance_all(desks, 5)
-    rest = fail_over(desks, find_steward(desks, task))
-    assert not any(is_quarantined(desk, task) for desk in rest)
+    harnesses = make_mesh("a", "b", "c")
+    (task,) = harnesses[0].submit(make_spec())
+    crash_next_job(harnesses, task)
+    crash_next_job(harnesses, task)
+    advance_all(harnesses, 5)
+    rest = fail_over(harnesses, find_steward(harnesses, task))
+    assert not any(is_quarantined(harness, task) for harness in rest)
     crash_next_job(rest, task)
-    assert all(is_quarantined(desk, task) for desk in rest)
+    assert all(is_quarantined(harness, task) for harness in rest)

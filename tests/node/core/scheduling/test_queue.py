@@ -245,11 +245,11 @@ def test_a_publish_goes_before_many_small_tasks() -> None:
 
 @pytest.mark.parametrize("plugin", ["solo", "many"])
 def test_a_tenant_whose_jobs_never_end_does_not_keep_others_out(plugin: str) -> None:
-    desk = CoreHarness(concurrency=2)
-    desk.set_members()
-    desk.submit(*[make_spec(plugin)] * 5, tenant="greedy")
-    full = len(desk.jobs)
+    harness = CoreHarness(concurrency=2)
+    harness.set_members()
+    harness.submit(*[make_spec(plugin)] * 5, tenant="greedy")
+    full = len(harness.jobs)
     assert full < 5
-    desk.submit(*[make_spec(plugin)] * 5, tenant="late")
-    desk.advance(120, pace=1)
-    assert Counter(job.tenant for job in desk.jobs.values()) == {"greedy": full, "late": 1}
+    harness.submit(*[make_spec(plugin)] * 5, tenant="late")
+    harness.advance(120, pace=1)
+    assert Counter(job.tenant for job in harness.jobs.values()) == {"greedy": full, "late": 1}

@@ -13,18 +13,18 @@ ENDLESS = 20
 
 
 @pytest.fixture
-def desk() -> CoreHarness:
-    desk = CoreHarness()
-    desk.set_members()
-    return desk
+def harness() -> CoreHarness:
+    harness = CoreHarness()
+    harness.set_members()
+    return harness
 
 
-def count_attempts(desk: CoreHarness, failure: dict[str, Any], *, seconds: float = 301) -> int:
+def count_attempts(harness: CoreHarness, failure: dict[str, Any], *, seconds: float = 301) -> int:
     """Fail each attempt, until none follows within the time."""
     for attempt in range(1, ENDLESS + 1):
-        desk.end_job(desk.only_job("solo"), "failed", **failure)
-        desk.advance(seconds, pace=seconds)
-        if not desk.jobs:
+        harness.end_job(harness.only_job("solo"), "failed", **failure)
+        harness.advance(seconds, pace=seconds)
+        if not harness.jobs:
             return attempt
     return ENDLESS
 
@@ -43,28 +43,28 @@ def count_attempts(desk: CoreHarness, failure: dict[str, Any], *, seconds: float
     ],
 )
 def test_only_a_continuous_task_that_has_worked_outlasts_an_outage(
-    desk: CoreHarness, spec: dict[str, Any], failure: dict[str, Any], attempts: int
+    harness: CoreHarness, spec: dict[str, Any], failure: dict[str, Any], attempts: int
 ) -> None:
-    desk.submit(make_spec(**CONTINUOUS | spec))
-    assert count_attempts(desk, OUTAGE | failure) == attempts
+    harness.submit(make_spec(**CONTINUOUS | spec))
+    assert count_attempts(harness, OUTAGE | failure) == attempts
 
 
-def test_the_limit_of_the_mesh_applies(desk: CoreHarness) -> None:
-    desk.core.scheduler.default_retry = Retry(attempts=3)
-    desk.submit(make_spec(**CONTINUOUS))
-    assert count_attempts(desk, OUTAGE) == 3
+def test_the_limit_of_the_mesh_applies(harness: CoreHarness) -> None:
+    harness.core.scheduler.default_retry = Retry(attempts=3)
+    harness.submit(make_spec(**CONTINUOUS))
+    assert count_attempts(harness, OUTAGE) == 3
 
 
-def test_an_outage_keeps_the_delay_short_and_uses_up_no_attempts(desk: CoreHarness) -> None:
-    desk.submit(make_spec(**CONTINUOUS))
-    assert count_attempts(desk, OUTAGE, seconds=33) == ENDLESS
-    assert count_attempts(desk, OUTAGE | {"code": "error"}) == 9
+def test_an_outage_keeps_the_delay_short_and_uses_up_no_attempts(harness: CoreHarness) -> None:
+    harness.submit(make_spec(**CONTINUOUS))
+    assert count_attempts(harness, OUTAGE, seconds=33) == ENDLESS
+    assert count_attempts(harness, OUTAGE | {"code": "error"}) == 9
 
 
 @pytest.mark.parametrize(("steps", "is_retried"), [((5, 6, 7), False), ((5, 1, 1), False), ((5, 6, 8), True)])
-def test_opening_a_log_is_no_progress(desk: CoreHarness, steps: tuple[int, ...], *, is_retried: bool) -> None:
-    desk.submit(make_spec(**CONTINUOUS, retry={"attempts": 3}))
+def test_opening_a_log_is_no_progress(harness: CoreHarness, steps: tuple[int, ...], *, is_retried: bool) -> None:
+    harness.submit(make_spec(**CONTINUOUS, retry={"attempts": 3}))
     for at, step in enumerate(steps):
-        desk.end_job(desk.only_job("solo"), "failed", **OUTAGE | {"position": {"log": 1, "step": step, "at": at}})
-        desk.advance(10, pace=10)
-    assert bool(desk.jobs) == is_retried
+        harness.end_job(harness.only_job("solo"), "failed", **OUTAGE | {"position": {"log": 1, "step": step, "at": at}})
+        harness.advance(10, pace=10)
+    assert bool(harness.jobs) == is_retried

@@ -34,17 +34,17 @@ def test_quick_shards_stay_where_they_are() -> None:
 
 @pytest.mark.parametrize("plugin", ["solo", "many"])
 def test_a_task_leaves_the_node_where_it_began_if_that_is_slow(plugin: str) -> None:
-    desks, places = [CoreHarness("a"), CoreHarness("b")], []
-    for desk in desks:
-        desk.set_members(make_member("a"), make_member("b"))
-    advance_all(desks, 5, pace=1)
-    desks[0].submit(make_spec(plugin, name="n", schedule="every 5s"), name="n")
+    harnesses, places = [CoreHarness("a"), CoreHarness("b")], []
+    for harness in harnesses:
+        harness.set_members(make_member("a"), make_member("b"))
+    advance_all(harnesses, 5, pace=1)
+    harnesses[0].submit(make_spec(plugin, name="n", schedule="every 5s"), name="n")
     for _ in range(60):
-        advance_all(desks, 1, pace=1)
-        for desk in desks:
-            for job in desk.find_jobs("plan"):
-                desk.end_job(job, "planned", plans=(ShardPlan(key="0", affinity="host"),))
-            for job in list(desk.jobs.values()):
-                places += [desk.name] * (job.key.kind != "publish")
-                desk.end_job(job, written=1, seconds=9 if desk.name == places[0] else 2)
+        advance_all(harnesses, 1, pace=1)
+        for harness in harnesses:
+            for job in harness.find_jobs("plan"):
+                harness.end_job(job, "planned", plans=(ShardPlan(key="0", affinity="host"),))
+            for job in list(harness.jobs.values()):
+                places += [harness.name] * (job.key.kind != "publish")
+                harness.end_job(job, written=1, seconds=9 if harness.name == places[0] else 2)
     assert places[0] not in places[-5:]

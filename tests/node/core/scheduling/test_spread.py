@@ -7,52 +7,54 @@ from tests.node.core.harness import CoreHarness, advance_all, make_member, make_
 from tests.node.core.scheduling.test_bundles import report_success
 
 
-def add_nodes(desks: list[CoreHarness], names: str) -> list[CoreHarness]:
-    desks = desks + [CoreHarness(name, concurrency=64, now=desks[0].now if desks else 100.0) for name in names]
-    for desk in desks:
-        desk.set_members(*(make_member(other.name) for other in desks))
-    advance_all(desks, 3.0)
-    return desks
+def add_nodes(harnesses: list[CoreHarness], names: str) -> list[CoreHarness]:
+    harnesses = harnesses + [
+        CoreHarness(name, concurrency=64, now=harnesses[0].now if harnesses else 100.0) for name in names
+    ]
+    for harness in harnesses:
+        harness.set_members(*(make_member(other.name) for other in harnesses))
+    advance_all(harnesses, 3.0)
+    return harnesses
 
 
-def end_all_jobs(desks: list[CoreHarness], seconds: float) -> None:
-    while any(desk.jobs for desk in desks):
-        for desk in desks:
-            for job in list(desk.jobs.values()):
-                desk.end_job(job, seconds=seconds)
-        advance_all(desks, 1.0)
+def end_all_jobs(harnesses: list[CoreHarness], seconds: float) -> None:
+    while any(harness.jobs for harness in harnesses):
+        for harness in harnesses:
+            for job in list(harness.jobs.values()):
+                harness.end_job(job, seconds=seconds)
+        advance_all(harnesses, 1.0)
 
 
 @pytest.mark.parametrize("earlier_seconds", [None, 0.0, 10.0])
 @pytest.mark.parametrize("singly", [False, True])
 def test_slow_jobs_are_spread_whatever_ran_before(earlier_seconds: float | None, singly: bool) -> None:
-    desks = add_nodes([], "abc")
+    harnesses = add_nodes([], "abc")
     if earlier_seconds is not None:
-        desks[0].submit(*[make_spec()] * 150)
-        advance_all(desks, 1.0)
-        end_all_jobs(desks, earlier_seconds)
+        harnesses[0].submit(*[make_spec()] * 150)
+        advance_all(harnesses, 1.0)
+        end_all_jobs(harnesses, earlier_seconds)
     for count in [1] * 90 if singly else [90]:
-        desks[0].submit(*[make_spec()] * count)
-        advance_all(desks, 0.01, pace=0.01)
-    advance_all(desks, 1.0)
-    counts = [len(desk.jobs) for desk in desks]
+        harnesses[0].submit(*[make_spec()] * count)
+        advance_all(harnesses, 0.01, pace=0.01)
+    advance_all(harnesses, 1.0)
+    counts = [len(harness.jobs) for harness in harnesses]
     assert sum(counts) == 90
     assert max(counts) <= 40
 
 
 def test_plans_are_spread() -> None:
-    desks = add_nodes([], "abc")
-    desks[0].submit(*[make_spec("many")] * 48)
-    advance_all(desks, 1.0)
-    assert [len(desk.jobs) for desk in desks] == [16] * 3
+    harnesses = add_nodes([], "abc")
+    harnesses[0].submit(*[make_spec("many")] * 48)
+    advance_all(harnesses, 1.0)
+    assert [len(harness.jobs) for harness in harnesses] == [16] * 3
 
 
 def test_quick_bundles_prove_nothing_about_other_plugins() -> None:
-    (desk,) = add_nodes([], "a")
-    desk.submit(*[make_spec()] * 16)
-    report_success(desk, desk.bundles[0], list(desk.jobs))
-    desk.submit(*[make_spec(transform=[{"plugin": "t"}])] * 200)
-    assert desk.core.executor.running_count == 64
+    (harness,) = add_nodes([], "a")
+    harness.submit(*[make_spec()] * 16)
+    report_success(harness, harness.bundles[0], list(harness.jobs))
+    harness.submit(*[make_spec(transform=[{"plugin": "t"}])] * 200)
+    assert harness.core.executor.running_count == 64
 
 
 @pytest.mark.parametrize("reports_progress", [False, True])
@@ -62,12 +64,12 @@ def test_new_nodes_take_queued_jobs_and_interrupt_none(reports_progress: bool) -
     if reports_progress:
         for job in first.find_jobs("solo"):
             first.end_job(job, "progress")
-    desks = add_nodes([first], "bc")
-    advance_all(desks, 15.0, pace=0.5)
-    assert all(64 <= len(desk.jobs) <= 80 and not desk.stops for desk in desks)
-    end_all_jobs(desks, 18.0)
-    assert sorted(job.key.task for desk in desks for job in desk.started) == sorted(tasks)
-    advance_all(desks, 5.0, pace=0.5)
+    harnesses = add_nodes([first], "bc")
+    advance_all(harnesses, 15.0, pace=0.5)
+    assert all(64 <= len(harness.jobs) <= 80 and not harness.stops for harness in harnesses)
+    end_all_jobs(harnesses, 18.0)
+    assert sorted(job.key.task for harness in harnesses for job in harness.started) == sorted(tasks)
+    advance_all(harnesses, 5.0, pace=0.5)
     for slot in first.core.replicator.ledgers:
         assert first.core.find_steward(slot) == first.core.ownership.placement.get_replicas(slot)[0]
 
@@ -81,12 +83,12 @@ def test_silent_nodes_do_not_hold_up_the_queue() -> None:
 
 
 def test_no_job_queues_behind_continuous_tasks() -> None:
-    (desk,) = add_nodes([], "a")
+    (harness,) = add_nodes([], "a")
     spec = msgspec.json.format(make_spec(source={"plugin": "solo", "idle_timeout": "never"}), indent=-1)
     for _ in range(70):
-        desk.submit(spec)
-    desk.submit(*[make_spec()] * 70)
-    assert len(desk.jobs) == 70 + 64
+        harness.submit(spec)
+    harness.submit(*[make_spec()] * 70)
+    assert len(harness.jobs) == 70 + 64
 
 
 def make_url_spec(host: str, page: int = 0, **fields: object) -> bytes:
@@ -95,57 +97,57 @@ def make_url_spec(host: str, page: int = 0, **fields: object) -> bytes:
 
 def fill_nodes(names: str, *, singly: bool = False) -> list[CoreHarness]:
     """Return nodes that are full of URLs of one slow server. Some have ended, and more are queued."""
-    desks = add_nodes([], names)
+    harnesses = add_nodes([], names)
     specs = [make_url_spec("slow", page) for page in range(100 * len(names))]
     for batch in [[spec] for spec in specs] if singly else [specs]:
-        desks[0].submit(*batch)
-    advance_all(desks, 2.0)
-    for desk in desks:
-        first, *others = desk.find_jobs("solo")
-        desk.end_job(first, seconds=30.0)
+        harnesses[0].submit(*batch)
+    advance_all(harnesses, 2.0)
+    for harness in harnesses:
+        first, *others = harness.find_jobs("solo")
+        harness.end_job(first, seconds=30.0)
         for job in others:
-            desk.end_job(job, "progress")
-    advance_all(desks, 1.0)
-    return desks
+            harness.end_job(job, "progress")
+    advance_all(harnesses, 1.0)
+    return harnesses
 
 
 @pytest.mark.parametrize("names", ["a", "abc"])
 @pytest.mark.parametrize("singly", [False, True])
 def test_slow_jobs_hold_up_no_unrelated_work(names: str, singly: bool) -> None:
-    desks = fill_nodes(names, singly=singly)
-    slow_jobs = [set(desk.jobs) for desk in desks]
-    submit = desks[0].submit
+    harnesses = fill_nodes(names, singly=singly)
+    slow_jobs = [set(harness.jobs) for harness in harnesses]
+    submit = harnesses[0].submit
     tasks = submit(make_url_spec("single")) + submit(*[make_url_spec("batch", page) for page in range(30)])
     tasks += submit(make_spec(transform=[{"plugin": "t"}])) + submit(make_spec("many"))
     for name in names:
         tasks += submit(make_url_spec("placed", placement={"nodes": [name]}))
     (schedule,) = submit(make_url_spec("slow", schedule="every 2s"))
     for _ in range(12):
-        advance_all(desks, 0.5)
-        for desk in desks:
-            for job in [job for job in desk.jobs.values() if job.key.task in (*tasks, schedule)]:
+        advance_all(harnesses, 0.5)
+        for harness in harnesses:
+            for job in [job for job in harness.jobs.values() if job.key.task in (*tasks, schedule)]:
                 if job.key.kind == "plan":
-                    desk.end_plan(job, "0")
+                    harness.end_plan(job, "0")
                 else:
-                    desk.end_job(job)
-    assert {desks[0].run_state(task) for task in tasks} == {"succeeded"}
-    assert sum(job.key.task == schedule for desk in desks for job in desk.started) >= 2
-    assert [set(desk.jobs) for desk in desks] == slow_jobs
+                    harness.end_job(job)
+    assert {harnesses[0].run_state(task) for task in tasks} == {"succeeded"}
+    assert sum(job.key.task == schedule for harness in harnesses for job in harness.started) >= 2
+    assert [set(harness.jobs) for harness in harnesses] == slow_jobs
 
 
 def test_a_second_slow_server_gets_a_share_that_is_refilled_at_once() -> None:
-    (desk,) = fill_nodes("a")
-    tasks = desk.submit(*[make_url_spec("second", page) for page in range(100)])
-    desk.advance(2.0)
-    assert len(desk.jobs) == 64 + 16
-    desk.end_job(desk.only_job("solo", tasks[0]))
-    desk.end_job(desk.only_job("solo", tasks[1]), "progress")
-    assert len(desk.jobs) == 64 + 16
+    (harness,) = fill_nodes("a")
+    tasks = harness.submit(*[make_url_spec("second", page) for page in range(100)])
+    harness.advance(2.0)
+    assert len(harness.jobs) == 64 + 16
+    harness.end_job(harness.only_job("solo", tasks[0]))
+    harness.end_job(harness.only_job("solo", tasks[1]), "progress")
+    assert len(harness.jobs) == 64 + 16
 
 
 def test_many_slow_servers_do_not_overload_a_node() -> None:
-    (desk,) = fill_nodes("a")
+    (harness,) = fill_nodes("a")
     for number in range(300):
-        desk.submit(make_url_spec(f"host{number}"))
-    desk.advance(2.0)
-    assert len(desk.jobs) == 64 + 255
+        harness.submit(make_url_spec(f"host{number}"))
+    harness.advance(2.0)
+    assert len(harness.jobs) == 64 + 255

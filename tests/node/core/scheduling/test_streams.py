@@ -18,9 +18,9 @@ from tests.node.core.scheduling.test_run_takeover import fail_over
 from tests.node.core.scheduling.test_takeover import find_steward, make_mesh
 
 
-def plan_streams(desk: CoreHarness, names: str, **source_state: Any) -> None:
+def plan_streams(harness: CoreHarness, names: str, **source_state: Any) -> None:
     """End the plan job as an executor would: each stream has one shard, and continues from its cursor."""
-    job, streams = desk.only_job("plan"), []
+    job, streams = harness.only_job("plan"), []
     for name in names:
         cursor = job.stream_states[name].cursor if name in job.stream_states else None
         streams.append(
@@ -30,43 +30,43 @@ def plan_streams(desk: CoreHarness, names: str, **source_state: Any) -> None:
             )
         )  # fmt: skip
     keys = [*(make_shard_key(name, "0") for name in names), *map(make_publish_key, names)]
-    desk.end_job(job, "planned", plans=tuple(ShardPlan(key=key) for key in keys), stream_plans=tuple(streams))
+    harness.end_job(job, "planned", plans=tuple(ShardPlan(key=key) for key in keys), stream_plans=tuple(streams))
 
 
-def find_job(desks: list[CoreHarness], key: str) -> tuple[CoreHarness, Job]:
-    (match,) = ((desk, job) for desk in desks for job in desk.jobs.values() if job.key.shard == key)
+def find_job(harnesses: list[CoreHarness], key: str) -> tuple[CoreHarness, Job]:
+    (match,) = ((harness, job) for harness in harnesses for job in harness.jobs.values() if job.key.shard == key)
     return match
 
 
-def end_job(desks: list[CoreHarness], key: str, state: str = "done", **fields: Any) -> Job:
-    desk, job = find_job(desks, key)
-    desk.end_job(job, state, **fields)
-    advance_all(desks, 0.5)
+def end_job(harnesses: list[CoreHarness], key: str, state: str = "done", **fields: Any) -> Job:
+    harness, job = find_job(harnesses, key)
+    harness.end_job(job, state, **fields)
+    advance_all(harnesses, 0.5)
     return job
 
 
 def start_run(names: str) -> tuple[CoreHarness, str]:
-    desk = CoreHarness()
-    desk.set_members()
-    (task,) = desk.submit(make_spec("many", **INCREMENTAL))
-    plan_streams(desk, names)
-    return desk, task
+    harness = CoreHarness()
+    harness.set_members()
+    (task,) = harness.submit(make_spec("many", **INCREMENTAL))
+    plan_streams(harness, names)
+    return harness, task
 
 
-def read_cursors(desk: CoreHarness, task: str) -> dict[str, Any]:
-    return {name: state.cursor for name, state in collect_stream_states(desk.get_reader(task).facts).items()}
+def read_cursors(harness: CoreHarness, task: str) -> dict[str, Any]:
+    return {name: state.cursor for name, state in collect_stream_states(harness.get_reader(task).facts).items()}
 
 
 def test_pruning_keeps_the_state_of_each_stream() -> None:
     (pruned, task), (whole, _) = submit_scheduled(**INCREMENTAL), submit_scheduled(1000, **INCREMENTAL)
     for number in range(1, 20):
-        for desk in (pruned, whole):
-            desk.advance(60 - desk.wall / 1000 % 60 + 1, pace=61)
-            plan_streams(desk, "ab", **{f"part {number}": number})
-            end_job([desk], "a/0", written=1, max_cursor=number)
-            end_job([desk], "a/(publish)")
-            end_job([desk], "b/0", written=1, max_cursor=number)
-            end_job([desk], "b/(publish)", "failed" if number > 3 else "done", retryable=False, error="no room")
+        for harness in (pruned, whole):
+            harness.advance(60 - harness.wall / 1000 % 60 + 1, pace=61)
+            plan_streams(harness, "ab", **{f"part {number}": number})
+            end_job([harness], "a/0", written=1, max_cursor=number)
+            end_job([harness], "a/(publish)")
+            end_job([harness], "b/0", written=1, max_cursor=number)
+            end_job([harness], "b/(publish)", "failed" if number > 3 else "done", retryable=False, error="no room")
     assert pruned.started == whole.started
     assert pruned.get_reader(task).facts.summaries
     assert read_cursors(pruned, task) == {"a": 19, "b": 3}
@@ -83,52 +83,52 @@ def test_pruning_keeps_the_state_of_each_stream() -> None:
 
 
 def test_the_status_of_a_task_and_of_its_streams_follows_its_runs() -> None:
-    desk, task = submit_scheduled(**INCREMENTAL)
+    harness, task = submit_scheduled(**INCREMENTAL)
 
     def read_statuses() -> list[str]:
-        reader = desk.get_reader(task)
+        reader = harness.get_reader(task)
         return [reader.describe_task().status, *(stream.status for stream in describe_streams(reader, Registry()))]
 
     def read_times() -> list[str | None]:
-        reader = desk.get_reader(task)
+        reader = harness.get_reader(task)
         return [reader.describe_task().copied_at, *(each.copied_at for each in describe_streams(reader, Registry()))]
 
     def run_streams(end_of_b: str) -> None:
-        desk.advance(60 - desk.wall / 1000 % 60 + 1, pace=61)
-        plan_streams(desk, "ab")
+        harness.advance(60 - harness.wall / 1000 % 60 + 1, pace=61)
+        plan_streams(harness, "ab")
         for key in ("a/0", "a/(publish)", "b/0"):
-            end_job([desk], key, max_cursor=1)
-        end_job([desk], "b/(publish)", end_of_b, retryable=False, error="no room" * (end_of_b == "failed"))
+            end_job([harness], key, max_cursor=1)
+        end_job([harness], "b/(publish)", end_of_b, retryable=False, error="no room" * (end_of_b == "failed"))
 
     assert (read_statuses(), read_times()) == (["scheduled"], [None])
     run_streams("done")
     assert read_statuses() == ["healthy", "succeeded", "succeeded"]
-    first = desk.get_reader(task).list_runs()[0].started_at
-    desk.advance(60 - desk.wall / 1000 % 60 + 1, pace=61)
-    desk.end_job(desk.only_job("plan"), "failed", retryable=True, error="the source is down")
+    first = harness.get_reader(task).list_runs()[0].started_at
+    harness.advance(60 - harness.wall / 1000 % 60 + 1, pace=61)
+    harness.end_job(harness.only_job("plan"), "failed", retryable=True, error="the source is down")
     assert read_statuses() == ["retrying"] * 3
-    desk.advance(10)
-    desk.end_job(desk.only_job("plan"), "failed", retryable=False, error="the source is down")
-    desk.advance(1)
+    harness.advance(10)
+    harness.end_job(harness.only_job("plan"), "failed", retryable=False, error="the source is down")
+    harness.advance(1)
     assert (read_statuses(), read_times()) == (["failing", "failed", "failed"], [first] * 3)
-    assert [row.error for row in describe_with_streams(desk.get_reader(task)).streams] == ["the source is down"] * 2
+    assert [row.error for row in describe_with_streams(harness.get_reader(task)).streams] == ["the source is down"] * 2
     run_streams("failed")
-    last = desk.get_reader(task).list_runs()[-1].started_at
+    last = harness.get_reader(task).list_runs()[-1].started_at
     assert (read_statuses(), read_times()) == (["partial", "succeeded", "failed"], [first, last, first])
-    desk.send_command(task, "pause")
+    harness.send_command(task, "pause")
     assert read_statuses() == ["paused", "paused", "failed"]
 
 
 def test_a_new_steward_publishes_only_the_remaining_streams() -> None:
-    desks = make_mesh("a", "b", "c")
-    (task,) = desks[0].submit(make_spec("many", **INCREMENTAL))
-    advance_all(desks, 1)
-    plan_streams(next(desk for desk in desks if desk.find_jobs("plan")), "abc")
-    advance_all(desks, 0.5)
-    end_job(desks, "a/0", written=1, max_cursor=1)
-    end_job(desks, "a/(publish)")
-    end_job(desks, "b/0", written=2, max_cursor=2)
-    rest = fail_over(desks, find_steward(desks, task))
+    harnesses = make_mesh("a", "b", "c")
+    (task,) = harnesses[0].submit(make_spec("many", **INCREMENTAL))
+    advance_all(harnesses, 1)
+    plan_streams(next(harness for harness in harnesses if harness.find_jobs("plan")), "abc")
+    advance_all(harnesses, 0.5)
+    end_job(harnesses, "a/0", written=1, max_cursor=1)
+    end_job(harnesses, "a/(publish)")
+    end_job(harnesses, "b/0", written=2, max_cursor=2)
+    rest = fail_over(harnesses, find_steward(harnesses, task))
     advance_all(rest, 10)
     assert end_job(rest, "b/(publish)").records == 2
     end_job(rest, "c/0", written=3, max_cursor=3)
@@ -138,51 +138,51 @@ def test_a_new_steward_publishes_only_the_remaining_streams() -> None:
 
 
 def test_a_cancelled_run_keeps_the_cursors_of_the_streams_that_it_has_published() -> None:
-    desk, task = start_run("ab")
-    end_job([desk], "a/0", written=1, max_cursor=1)
-    desk.send_command(task, "cancel")
-    desk.advance(2)
-    assert desk.run_state(task) == "running"
-    end_job([desk], "a/(publish)")
-    desk.advance(2)
-    assert desk.run_state(task) == "cancelled"
-    assert read_cursors(desk, task) == {"a": 1, "b": None}
+    harness, task = start_run("ab")
+    end_job([harness], "a/0", written=1, max_cursor=1)
+    harness.send_command(task, "cancel")
+    harness.advance(2)
+    assert harness.run_state(task) == "running"
+    end_job([harness], "a/(publish)")
+    harness.advance(2)
+    assert harness.run_state(task) == "cancelled"
+    assert read_cursors(harness, task) == {"a": 1, "b": None}
 
 
 def test_shards_that_a_sink_has_lost_run_again() -> None:
-    desk, task = start_run("ab")
-    end_job([desk], "a/0", written=5, max_cursor=5, position=5)
-    end_job([desk], "a/(publish)", "failed", lost_shards=("0",))
-    assert end_job([desk], "a/0", written=4, max_cursor=4, position=4).resume is None
-    assert end_job([desk], "a/(publish)").records == 4
-    end_job([desk], "b/0", "failed", retryable=False)
-    assert (desk.run_state(task), read_cursors(desk, task)) == ("partial", {"a": 4, "b": None})
+    harness, task = start_run("ab")
+    end_job([harness], "a/0", written=5, max_cursor=5, position=5)
+    end_job([harness], "a/(publish)", "failed", lost_shards=("0",))
+    assert end_job([harness], "a/0", written=4, max_cursor=4, position=4).resume is None
+    assert end_job([harness], "a/(publish)").records == 4
+    end_job([harness], "b/0", "failed", retryable=False)
+    assert (harness.run_state(task), read_cursors(harness, task)) == ("partial", {"a": 4, "b": None})
 
 
-def plan_related_streams(desks: list[CoreHarness], *streams: StreamPlan) -> str:
-    (task,) = desks[0].submit(make_spec("many", **INCREMENTAL))
-    advance_all(desks, 1)
-    desk = next(desk for desk in desks if desk.find_jobs("plan"))
+def plan_related_streams(harnesses: list[CoreHarness], *streams: StreamPlan) -> str:
+    (task,) = harnesses[0].submit(make_spec("many", **INCREMENTAL))
+    advance_all(harnesses, 1)
+    harness = next(harness for harness in harnesses if harness.find_jobs("plan"))
     keys = [key for stream in streams for key in (make_shard_key(stream.name, "0"), make_publish_key(stream.name))]
-    desk.end_job(
-        desk.only_job("plan"), "planned", plans=tuple(ShardPlan(key=key) for key in keys), stream_plans=streams
+    harness.end_job(
+        harness.only_job("plan"), "planned", plans=tuple(ShardPlan(key=key) for key in keys), stream_plans=streams
     )
-    advance_all(desks, 0.5)
+    advance_all(harnesses, 0.5)
     return task
 
 
-def list_running_shards(desks: list[CoreHarness]) -> list[str]:
-    return sorted(job.key.shard for desk in desks for job in desk.jobs.values())
+def list_running_shards(harnesses: list[CoreHarness]) -> list[str]:
+    return sorted(job.key.shard for harness in harnesses for job in harness.jobs.values())
 
 
 def test_a_cycle_is_published_by_one_job_also_under_a_new_steward() -> None:
-    desks = make_mesh("a", "b", "c")
+    harnesses = make_mesh("a", "b", "c")
     cycle = [StreamPlan("a", together=True), StreamPlan("b", after=["a"], together=True)]
-    task = plan_related_streams(desks, *cycle, StreamPlan("c", after=["b"]))
-    end_job(desks, "a/0", written=1)
-    end_job(desks, "b/0", written=2)
-    assert list_running_shards(desks) == ["c/0"]
-    rest = fail_over(desks, find_steward(desks, task))
+    task = plan_related_streams(harnesses, *cycle, StreamPlan("c", after=["b"]))
+    end_job(harnesses, "a/0", written=1)
+    end_job(harnesses, "b/0", written=2)
+    assert list_running_shards(harnesses) == ["c/0"]
+    rest = fail_over(harnesses, find_steward(harnesses, task))
     advance_all(rest, 10)
     end_job(rest, "c/0", written=3)
     assert list_running_shards(rest) == ["a/(publish)"]
@@ -192,13 +192,13 @@ def test_a_cycle_is_published_by_one_job_also_under_a_new_steward() -> None:
 
 
 def test_a_refused_parent_is_published_with_the_children_that_were_read() -> None:
-    desks = make_mesh("a")
-    task = plan_related_streams(desks, StreamPlan("a"), StreamPlan("b", after=["a"]), StreamPlan("c", after=["a"]))
-    end_job(desks, "a/0", written=1)
-    end_job(desks, "a/(publish)", "failed", error="refused", retryable=False)
-    end_job(desks, "b/0", written=2)
-    end_job(desks, "c/0", "failed", error="unreadable", retryable=False)
-    leader = end_job(desks, "a/(publish)", "failed", error="refused", retryable=False)
+    harnesses = make_mesh("a")
+    task = plan_related_streams(harnesses, StreamPlan("a"), StreamPlan("b", after=["a"]), StreamPlan("c", after=["a"]))
+    end_job(harnesses, "a/0", written=1)
+    end_job(harnesses, "a/(publish)", "failed", error="refused", retryable=False)
+    end_job(harnesses, "b/0", written=2)
+    end_job(harnesses, "c/0", "failed", error="unreadable", retryable=False)
+    leader = end_job(harnesses, "a/(publish)", "failed", error="refused", retryable=False)
     assert [job.key.shard for job in leader.related] == ["b/(publish)"]
-    end_job(desks, "b/(publish)")
-    assert desks[0].run_state(task) == "partial"
+    end_job(harnesses, "b/(publish)")
+    assert harnesses[0].run_state(task) == "partial"

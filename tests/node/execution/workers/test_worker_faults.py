@@ -16,7 +16,7 @@ from node.core.protocol.jobs import BundleReport, Job, JobKey, JobReport
 from node.execution.workers import watchdog, worker_pool
 from node.execution.workers.watchdog import MemoryScope, Watchdog
 from tests.node.execution.conftest import job
-from tests.node.execution.workers.test_runner import Desk, rename_job
+from tests.node.execution.workers.test_runner import RunnerHarness, rename_job
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.core, pytest.mark.processes]
@@ -25,7 +25,7 @@ ENDLESS: dict[str, Any] = {"total": 10**9, "size": 1, "pause": 0.02}
 MEDIUM: dict[str, Any] = {"total": 60, "size": 1, "pause": 0.02}
 
 
-class OneWorkerHarness(Desk):
+class OneWorkerHarness(RunnerHarness):
     """A runner with one worker. Like a steward, it submits a job again if it was stopped without being asked to."""
 
     def __init__(self, folder: Path) -> None:

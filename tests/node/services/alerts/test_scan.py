@@ -98,8 +98,8 @@ async def test_a_slow_run_just_after_a_restart_raises_no_alert(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, calm_runs: int, *, alerts: bool
 ) -> None:
     feed = ScheduledTask()
-    monkeypatch.setattr("node.services.alerts.scan.read_wall_ms", lambda: feed.desk.wall)
-    async with open_host(feed.desk, tmp_path) as host:
+    monkeypatch.setattr("node.services.alerts.scan.read_wall_ms", lambda: feed.harness.wall)
+    async with open_host(feed.harness, tmp_path) as host:
         host.settings.declare_settings(SETTINGS)
         scan = SymptomScanner(host)
         host.rpc.register_operations(find_handlers(scan.stalls))

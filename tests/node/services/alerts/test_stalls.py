@@ -22,105 +22,109 @@ MINUTES = range(1, 9)
 class StallScanner:
     """One node with a single place for jobs."""
 
-    def __init__(self, desk: CoreHarness, scan: SymptomScanner) -> None:
-        self.desk, self._scan = desk, scan
+    def __init__(self, harness: CoreHarness, scan: SymptomScanner) -> None:
+        self.harness, self._scan = harness, scan
 
     async def scan_after_a_minute(self, rule: str = "stalled") -> dict[str | None, str]:
         """Return task -> text for the tasks with this symptom. Call it right after the jobs have reported."""
         await self._scan.scan_symptoms(())
-        self.desk.advance(60, pace=60)
+        self.harness.advance(60, pace=60)
         groups = [group for group in self._scan.groups or () if group.rule == rule]
         return {example.task: example.text for group in groups for example in group.examples}
 
 
 @pytest.fixture
 async def watch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StallScanner]:
-    desk = CoreHarness(concurrency=1)
-    desk.set_members()
-    monkeypatch.setattr(stalls, "read_boottime", lambda: desk.now)
-    monkeypatch.setattr(stalls, "read_wall_ms", lambda: desk.wall)
-    async with open_host(desk, tmp_path) as host:
+    harness = CoreHarness(concurrency=1)
+    harness.set_members()
+    monkeypatch.setattr(stalls, "read_boottime", lambda: harness.now)
+    monkeypatch.setattr(stalls, "read_wall_ms", lambda: harness.wall)
+    async with open_host(harness, tmp_path) as host:
         host.settings.declare_settings(SETTINGS)
         scan = SymptomScanner(host)
         host.rpc.register_operations(find_handlers(scan.stalls))
-        yield StallScanner(desk, scan)
+        yield StallScanner(harness, scan)
 
 
 @pytest.mark.parametrize("source", ["solo", "many"])
 async def test_a_job_that_never_reports_is_stalled_until_it_is_paused(watch: StallScanner, source: str) -> None:
-    (task,) = watch.desk.submit(make_spec(source))
+    (task,) = watch.harness.submit(make_spec(source))
     scans = [await watch.scan_after_a_minute() for _ in MINUTES]
     assert (scans[2], list(scans[-1])) == ({}, [task])
-    watch.desk.send_command(task, "pause")
+    watch.harness.send_command(task, "pause")
     assert await watch.scan_after_a_minute() == {}
 
 
 async def test_reports_without_new_records_are_no_progress(watch: StallScanner) -> None:
-    (task,) = watch.desk.submit(make_spec())
+    (task,) = watch.harness.submit(make_spec())
     for _ in MINUTES:
-        watch.desk.end_job(watch.desk.only_job("solo"), "progress", written=5, position=5)
+        watch.harness.end_job(watch.harness.only_job("solo"), "progress", written=5, position=5)
         stalled = await watch.scan_after_a_minute()
     assert stalled == {task: "no progress for more than 3 min: the source or a sink does not answer"}
-    watch.desk.end_job(watch.desk.only_job("solo"), "progress", written=6, position=6)
+    watch.harness.end_job(watch.harness.only_job("solo"), "progress", written=6, position=6)
     assert await watch.scan_after_a_minute() == {}
 
 
 async def test_attempts_that_read_the_same_records_again_are_no_progress(watch: StallScanner) -> None:
-    (task,) = watch.desk.submit(make_spec(retry={"attempts": 100, "strategy": "fixed"}))
+    (task,) = watch.harness.submit(make_spec(retry={"attempts": 100, "strategy": "fixed"}))
     for attempt in MINUTES:
-        job = watch.desk.only_job("solo")
-        watch.desk.end_job(job, "progress", counts=JobCounts(read=9 - attempt % 2), attempt=attempt)
+        job = watch.harness.only_job("solo")
+        watch.harness.end_job(job, "progress", counts=JobCounts(read=9 - attempt % 2), attempt=attempt)
         await watch.scan_after_a_minute()
-        watch.desk.end_job(job, "failed", error="the sink is full", attempt=attempt)
+        watch.harness.end_job(job, "failed", error="the sink is full", attempt=attempt)
         stalled = await watch.scan_after_a_minute()
     assert stalled == {task: "no progress for more than 3 min: the sink is full"}
 
 
 async def test_a_task_may_wait_behind_a_run_that_progresses(watch: StallScanner) -> None:
-    watch.desk.submit(make_spec())
-    watch.desk.submit(make_spec(), make_spec(mode="incremental"))
+    watch.harness.submit(make_spec())
+    watch.harness.submit(make_spec(), make_spec(mode="incremental"))
     for minute in MINUTES:
-        watch.desk.end_job(watch.desk.only_job("solo"), "progress", written=minute, position=minute)
+        watch.harness.end_job(watch.harness.only_job("solo"), "progress", written=minute, position=minute)
         assert await watch.scan_after_a_minute() == {}
 
 
 async def test_an_idle_stream_is_not_stalled_but_the_tasks_behind_it_are(watch: StallScanner) -> None:
-    watch.desk.submit(make_spec(**STREAM))
-    waiting = watch.desk.submit(make_spec(), make_spec(mode="incremental"))
+    watch.harness.submit(make_spec(**STREAM))
+    waiting = watch.harness.submit(make_spec(), make_spec(mode="incremental"))
     for _ in MINUTES:
-        watch.desk.end_job(watch.desk.only_job("solo"), "progress", written=5, position=5, reached=5)
+        watch.harness.end_job(watch.harness.only_job("solo"), "progress", written=5, position=5, reached=5)
         stalled = await watch.scan_after_a_minute()
     assert stalled == dict.fromkeys(waiting, f"no progress for more than 3 min: {stalls.QUEUE_STUCK}")
 
 
 @pytest.mark.parametrize("reports", [True, False])
 async def test_a_stream_that_cannot_commit_or_falls_silent_is_stalled(watch: StallScanner, *, reports: bool) -> None:
-    (task,) = watch.desk.submit(make_spec(**STREAM))
-    watch.desk.end_job(watch.desk.only_job("solo"), "progress", written=5, position=5, reached=5)
+    (task,) = watch.harness.submit(make_spec(**STREAM))
+    watch.harness.end_job(watch.harness.only_job("solo"), "progress", written=5, position=5, reached=5)
     for _ in MINUTES:
         if reports:
-            watch.desk.end_job(watch.desk.only_job("solo"), "progress", counts=JobCounts(7, 5), position=5, reached=7)
+            watch.harness.end_job(
+                watch.harness.only_job("solo"), "progress", counts=JobCounts(7, 5), position=5, reached=7
+            )
         stalled = await watch.scan_after_a_minute()
     assert list(stalled) == [task]
 
 
 async def test_the_failure_of_a_stream_ends_when_it_reads_again(watch: StallScanner) -> None:
-    (task,) = watch.desk.submit(make_spec(**STREAM, name="feed"))
-    watch.desk.end_job(watch.desk.only_job("solo"), "failed", error="the sink is full", retryable=False)
-    watch.desk.send_command(task, "retry", run="1-retry", origin="0-submit")
+    (task,) = watch.harness.submit(make_spec(**STREAM, name="feed"))
+    watch.harness.end_job(watch.harness.only_job("solo"), "failed", error="the sink is full", retryable=False)
+    watch.harness.send_command(task, "retry", run="1-retry", origin="0-submit")
     assert list(await watch.scan_after_a_minute("failed")) == [task]
-    watch.desk.end_job(watch.desk.only_job("solo"), "progress", written=5, position=5, reached=5)
+    watch.harness.end_job(watch.harness.only_job("solo"), "progress", written=5, position=5, reached=5)
     assert await watch.scan_after_a_minute("failed") == {}
 
 
 async def test_a_very_low_rate_limit_is_no_stall(watch: StallScanner) -> None:
-    watch.desk.submit(make_spec(mode="incremental", limits={"rate": 1 / 3600}))
+    watch.harness.submit(make_spec(mode="incremental", limits={"rate": 1 / 3600}))
     assert [await watch.scan_after_a_minute() for _ in MINUTES][-1] == {}
 
 
 async def test_the_outage_of_a_stream_is_reported_until_an_attempt_lasts(watch: StallScanner) -> None:
-    (task,) = watch.desk.submit(make_spec(**STREAM))
-    watch.desk.end_job(watch.desk.only_job("solo"), "failed", error="sink sql: down", code="unreachable", position=5)
+    (task,) = watch.harness.submit(make_spec(**STREAM))
+    watch.harness.end_job(
+        watch.harness.only_job("solo"), "failed", error="sink sql: down", code="unreachable", position=5
+    )
     assert await watch.scan_after_a_minute() == {task: "sink sql: down"}
-    watch.desk.end_job(watch.desk.only_job("solo"), "progress", position=5)
+    watch.harness.end_job(watch.harness.only_job("solo"), "progress", position=5)
     assert await watch.scan_after_a_minute() == {}

@@ -29,16 +29,16 @@ def make_left_member(name: str, called: str = "", *, weight: float = 1.0) -> Mem
 
 
 @pytest.fixture
-def desk() -> CoreHarness:
+def harness() -> CoreHarness:
     """One of two nodes that have agreed on the voters."""
-    desks = [CoreHarness("a"), CoreHarness("b")]
-    desks[0].core.leases.founded = True
-    for peer in desks:
+    harnesses = [CoreHarness("a"), CoreHarness("b")]
+    harnesses[0].core.leases.founded = True
+    for peer in harnesses:
         peer.set_members(make_member("a"), make_member("b"))
-    deliver_messages(*desks)
-    advance_all(desks, 60.0, pace=0.5)
-    assert desks[0].core.leases.electorates.members == {"a", "b"}
-    return desks[0]
+    deliver_messages(*harnesses)
+    advance_all(harnesses, 60.0, pace=0.5)
+    assert harnesses[0].core.leases.electorates.members == {"a", "b"}
+    return harnesses[0]
 
 
 @pytest.fixture
@@ -48,39 +48,39 @@ def retired() -> list[NodeId]:
 
 
 @pytest.fixture
-async def nodes(desk: CoreHarness, retired: list[NodeId], tmp_path: Path) -> AsyncIterator[NodeControl]:
-    async with open_host(desk, tmp_path, retire=retired.append) as host:
+async def nodes(harness: CoreHarness, retired: list[NodeId], tmp_path: Path) -> AsyncIterator[NodeControl]:
+    async with open_host(harness, tmp_path, retire=retired.append) as host:
         service = NodeControl(host)
         host.rpc.register_operations(find_handlers(service, service.overview))
         yield service
 
 
-def test_a_member_that_has_left_is_a_warning_until_it_is_forgotten(desk: CoreHarness, nodes: NodeControl) -> None:
-    assert list_absence_concerns(desk.core) == []
-    desk.set_members(make_member("a"), make_left_member("b"))
-    (warning,) = list_absence_concerns(desk.core)
+def test_a_member_that_has_left_is_a_warning_until_it_is_forgotten(harness: CoreHarness, nodes: NodeControl) -> None:
+    assert list_absence_concerns(harness.core) == []
+    harness.set_members(make_member("a"), make_left_member("b"))
+    (warning,) = list_absence_concerns(harness.core)
     assert warning.what == "node b (b) has left"
     assert warning.remedy.endswith("`collect cluster drain b --forget`")
     assert warning.id in {concern.id for concern in nodes.overview.report.assess_health({}).concerns}
-    desk.core.leases.forget_nodes(frozenset([B]))
-    assert list_absence_concerns(desk.core) == []
+    harness.core.leases.forget_nodes(frozenset([B]))
+    assert list_absence_concerns(harness.core) == []
 
 
-def test_the_remedy_for_lost_copies_tells_namesakes_apart(desk: CoreHarness) -> None:
-    desk.set_members(make_member("a"), make_left_member("b", "a"))
-    (warning,) = list_shortage_concerns(desk.core, [MissingCopies(1, {B: 1}, {})])
+def test_the_remedy_for_lost_copies_tells_namesakes_apart(harness: CoreHarness) -> None:
+    harness.set_members(make_member("a"), make_left_member("b", "a"))
+    (warning,) = list_shortage_concerns(harness.core, [MissingCopies(1, {B: 1}, {})])
     assert warning.effect.endswith("`collect cluster drain b --forget`")
 
 
-def test_a_node_that_was_drained_before_it_left_is_no_warning(desk: CoreHarness) -> None:
-    desk.set_members(make_member("a"), make_left_member("b", weight=0.0))
-    assert list_absence_concerns(desk.core) == []
+def test_a_node_that_was_drained_before_it_left_is_no_warning(harness: CoreHarness) -> None:
+    harness.set_members(make_member("a"), make_left_member("b", weight=0.0))
+    assert list_absence_concerns(harness.core) == []
 
 
 async def test_a_node_that_has_left_is_forgotten_by_name(
-    desk: CoreHarness, nodes: NodeControl, retired: list[NodeId]
+    harness: CoreHarness, nodes: NodeControl, retired: list[NodeId]
 ) -> None:
-    desk.set_members(make_member("a"), make_left_member("b", "berlin"))
+    harness.set_members(make_member("a"), make_left_member("b", "berlin"))
     assert (await nodes.forget_node("berlin")).id == B
     assert retired == [B]
     with pytest.raises(Refused) as caught:
@@ -89,43 +89,43 @@ async def test_a_node_that_has_left_is_forgotten_by_name(
 
 
 async def test_an_ambiguous_name_is_refused_with_both_ids(
-    desk: CoreHarness, nodes: NodeControl, retired: list[NodeId]
+    harness: CoreHarness, nodes: NodeControl, retired: list[NodeId]
 ) -> None:
-    desk.set_members(
+    harness.set_members(
         make_member("a"), make_left_member("b", "berlin"), make_left_member("c", "berlin"), make_member("berlin")
     )
     with pytest.raises(Refused, match="more than one node is called 'berlin': b, berlin"):
         await nodes.forget_node("berlin")
     assert retired == []
-    (warning,) = list_absence_concerns(desk.core)
+    (warning,) = list_absence_concerns(harness.core)
     assert warning.remedy.endswith("`collect cluster drain b --forget`")
 
 
 async def test_a_node_that_gossip_no_longer_knows_is_forgotten_by_its_id(
-    desk: CoreHarness, nodes: NodeControl, retired: list[NodeId]
+    harness: CoreHarness, nodes: NodeControl, retired: list[NodeId]
 ) -> None:
-    desk.set_members(make_member("a"))
-    (warning,) = list_absence_concerns(desk.core)
+    harness.set_members(make_member("a"))
+    (warning,) = list_absence_concerns(harness.core)
     assert warning.what == "node b has left"
     assert (await nodes.forget_node("b")).id == B
     assert retired == [B]
 
 
 async def test_a_name_wins_over_the_beginning_of_an_id(
-    desk: CoreHarness, nodes: NodeControl, retired: list[NodeId], monkeypatch: pytest.MonkeyPatch
+    harness: CoreHarness, nodes: NodeControl, retired: list[NodeId], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the voters still know the id that begins like the name of a member."""
     named = make_member("c")
     named = msgspec.structs.replace(named, meta=msgspec.structs.replace(named.meta, name="b"))
-    desk.set_members(make_member("a"), msgspec.structs.replace(named, state=MemberState.DEAD))
+    harness.set_members(make_member("a"), msgspec.structs.replace(named, state=MemberState.DEAD))
     monkeypatch.setattr(nodes_module, "FORGET_TIMEOUT", 0.0)
-    assert B in desk.core.leases.electorates.members
+    assert B in harness.core.leases.electorates.members
     await nodes.forget_node("b")
     assert retired == [NodeId("c")]
 
 
 async def test_a_drain_that_the_disk_refuses_changes_nothing(
-    desk: CoreHarness, nodes: NodeControl, monkeypatch: pytest.MonkeyPatch
+    harness: CoreHarness, nodes: NodeControl, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The answer was an internal error."""
 
@@ -136,6 +136,6 @@ async def test_a_drain_that_the_disk_refuses_changes_nothing(
     with pytest.raises(Refused, match=r"No space left on device.*nothing was changed\. Free some") as caught:
         await nodes.drain_node("a", DrainBody())
     assert caught.value.problem.status == 507
-    assert not desk.core.copies.draining
-    assert not desk.core.executor.paused
+    assert not harness.core.copies.draining
+    assert not harness.core.executor.paused
     assert (await nodes.overview.report_status(ReadNodeStatus())).drain is None

@@ -22,10 +22,10 @@ def no_drain() -> None:
 
 async def count_slots(folder: Path, *members: Member) -> dict[str, int]:
     """Node name -> slots, as node a says long after the last change."""
-    desk = CoreHarness("a")
-    desk.set_members(*members)
-    desk.advance(60.0, pace=1.0)
-    async with open_host(desk, folder) as host:
+    harness = CoreHarness("a")
+    harness.set_members(*members)
+    harness.advance(60.0, pace=1.0)
+    async with open_host(harness, folder) as host:
         view = ClusterOverview(host, no_drain)
         nodes = (await view.fetch_cluster()).nodes
         assert [view.describe_node(peer.id, None).slots for peer in members] == [node.slots for node in nodes]
@@ -46,23 +46,23 @@ async def test_a_dead_node_and_a_node_that_is_not_ready_have_no_slots(tmp_path: 
 
 
 async def test_live_nodes_with_one_name_are_a_warning(tmp_path: Path) -> None:
-    desk = CoreHarness("a")
-    desk.set_members(make_member("a"), make_member("b"))
-    async with open_host(desk, tmp_path) as host:
+    harness = CoreHarness("a")
+    harness.set_members(make_member("a"), make_member("b"))
+    async with open_host(harness, tmp_path) as host:
         view = ClusterOverview(host, no_drain)
         assert "names a" not in {concern.id for concern in view.report.assess_health({}).concerns}
         twin = make_member("c")
         twin = msgspec.structs.replace(twin, meta=msgspec.structs.replace(twin.meta, name="a"))
-        desk.set_members(make_member("a"), make_member("b"), twin)
+        harness.set_members(make_member("a"), make_member("b"), twin)
         (concern,) = [each for each in view.report.assess_health({}).concerns if each.id == "names a"]
         assert concern.what == "2 nodes are called a (a, c)"
 
 
 async def test_a_concern_lasts_from_when_it_was_first_seen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    desk, now = CoreHarness("a"), 1_700_000_000_000
+    harness, now = CoreHarness("a"), 1_700_000_000_000
     monkeypatch.setattr(health, "read_wall_ms", lambda: now)
-    desk.set_members(make_member("a"), make_member("b", state=MemberState.DEAD))
-    async with open_host(desk, tmp_path) as host:
+    harness.set_members(make_member("a"), make_member("b", state=MemberState.DEAD))
+    async with open_host(harness, tmp_path) as host:
         view = ClusterOverview(host, no_drain)
 
         def since() -> str | None:
@@ -78,9 +78,9 @@ async def test_a_concern_lasts_from_when_it_was_first_seen(tmp_path: Path, monke
 
 
 async def test_slots_without_a_node_are_a_failure(tmp_path: Path) -> None:
-    desk = CoreHarness("a")
-    desk.set_members(make_member("a", ready=False))
-    async with open_host(desk, tmp_path) as host:
+    harness = CoreHarness("a")
+    harness.set_members(make_member("a", ready=False))
+    async with open_host(harness, tmp_path) as host:
         mesh_health = ClusterOverview(host, no_drain).report.assess_health({})
     assert mesh_health.state == "failing"
     assert [concern.id for concern in mesh_health.concerns] == ["stewards", "unready a"]
@@ -88,11 +88,11 @@ async def test_slots_without_a_node_are_a_failure(tmp_path: Path) -> None:
 
 async def test_a_node_shows_the_rows_that_it_copies_for_another_steward(tmp_path: Path) -> None:
     """They are no part of `records_per_s`, which gives the total of a mesh with a node of version 3.0.0."""
-    desk = CoreHarness("a")
-    desk.set_members(make_member("a"))
+    harness = CoreHarness("a")
+    harness.set_members(make_member("a"))
     job = Job(key=JobKey("t", "run", "shard", "0"), tenant="t", spec=b"{}", token=(1, "b", 1))
     report = JobReport(key=job.key, state="progress", token=job.token, counts=JobCounts(written=9000))
-    async with open_host(desk, tmp_path) as host:
+    async with open_host(harness, tmp_path) as host:
         view = ClusterOverview(host, no_drain)
         view.record_sample()
         host.core.executor.accept_jobs(NodeId("b"), [job], 0.0)
@@ -105,12 +105,12 @@ async def test_a_node_shows_the_rows_that_it_copies_for_another_steward(tmp_path
 
 async def test_the_history_of_all_nodes_is_added_up(tmp_path: Path) -> None:
     """A node that started later has no part in what was before."""
-    desks, wire = [CoreHarness("a"), CoreHarness("b")], FakeRpcNetwork()
-    for desk in desks:
-        desk.set_members(make_member("a"), make_member("b"))
+    harnesses, wire = [CoreHarness("a"), CoreHarness("b")], FakeRpcNetwork()
+    for harness in harnesses:
+        harness.set_members(make_member("a"), make_member("b"))
     async with (
-        open_host(desks[0], tmp_path / "a", wire) as first_node,
-        open_host(desks[1], tmp_path / "b", wire) as two,
+        open_host(harnesses[0], tmp_path / "a", wire) as first_node,
+        open_host(harnesses[1], tmp_path / "b", wire) as two,
     ):
         views = [ClusterOverview(host, no_drain) for host in (first_node, two)]
         for host, view, past in ((first_node, views[0], [1.0, 2.0, 3.0]), (two, views[1], [10.0])):

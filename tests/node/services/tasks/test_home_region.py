@@ -96,17 +96,17 @@ class RegionMesh:
     """Node a of region `local`, and a node in each of two other regions. `seconds`: how far each is from the target."""
 
     def __init__(self, seconds: dict[str, float | None], *, known: str | None = None) -> None:
-        self.desk = CoreHarness("a")
-        self.desk.set_members(make_member("a"), make_regional_member("b", "eu"), make_regional_member("c", "us"))
-        deliver_messages(self.desk)
+        self.harness = CoreHarness("a")
+        self.harness.set_members(make_member("a"), make_regional_member("b", "eu"), make_regional_member("c", "us"))
+        deliver_messages(self.harness)
         self._known, self.seconds = known, seconds
         self.wire = FakeRpcNetwork()
         for name, region in (("b", "eu"), ("c", "us")):
             self.wire.add_node(NodeId(name), {"nearness": self._make_latency_handler(region)})
-        rpc = self.wire.add_node(self.desk.name, {"nearness": self._make_latency_handler("local")})
-        self.nearest = NearestRegions(self.desk.core, rpc)
-        self._replicas = Replicas(self.desk.core, rpc, Mock())
-        self.home_regions = HomeRegions(self.desk.core, self.with_replies(self.ask_replica), self.nearest)
+        rpc = self.wire.add_node(self.harness.name, {"nearness": self._make_latency_handler("local")})
+        self.nearest = NearestRegions(self.harness.core, rpc)
+        self._replicas = Replicas(self.harness.core, rpc, Mock())
+        self.home_regions = HomeRegions(self.harness.core, self.with_replies(self.ask_replica), self.nearest)
 
     def with_replies(self, look: Callable[[int, Any], Any]) -> Replicas:
         """Have `look` answer for the replicas of all slots."""
@@ -147,7 +147,7 @@ async def test_a_target_is_measured_again_after_a_while() -> None:
     mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1})
     await mesh.wait_for_nearest("eu")
     mesh.seconds["eu"] = None
-    mesh.desk.advance(MEASURE_INTERVAL, pace=10.0)
+    mesh.harness.advance(MEASURE_INTERVAL, pace=10.0)
     assert await mesh.choose_home(make_http_spec()) == "eu", "the last answer is good until there is a new one"
     await mesh.wait_for_nearest("us")
 
@@ -254,7 +254,7 @@ async def test_a_name_is_not_free_while_a_region_does_not_answer() -> None:
 async def test_a_task_with_on_partition_pause_needs_a_region_with_enough_voters() -> None:
     mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1})
     await mesh.wait_for_nearest("eu")
-    leases = mesh.desk.core.leases
+    leases = mesh.harness.core.leases
     assert await mesh.choose_home(make_http_spec(on_partition="pause")) == "local"
     leases.electorates.active = [leases.electorates.build_electorate([(f"e{n}", 1.0, "eu/") for n in range(3)])]
     assert await mesh.choose_home(make_http_spec(on_partition="pause")) == "eu"

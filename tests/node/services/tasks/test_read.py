@@ -25,62 +25,62 @@ from tests.node.services.turns import count_loop_turns
 
 
 @pytest.fixture
-def desk() -> CoreHarness:
+def harness() -> CoreHarness:
     """With tasks in many states, in bulk and single."""
-    desk = CoreHarness()
-    desk.set_members()
-    first = desk.submit(*[make_spec("solo")] * 6)
-    jobs = {job.key.task: job for job in desk.find_jobs("solo")}
+    harness = CoreHarness()
+    harness.set_members()
+    first = harness.submit(*[make_spec("solo")] * 6)
+    jobs = {job.key.task: job for job in harness.find_jobs("solo")}
     assert set(first) <= jobs.keys()
-    desk.end_job(jobs[first[0]], written=1)
-    desk.end_job(jobs[first[1]], "failed", error="broken", code="x", retryable=False)
-    desk.end_job(jobs[first[2]], "progress", written=1, position=1)
-    desk.send_command(first[3], "pause")
-    desk.send_command(first[4], "cancel")
-    desk.submit(make_spec("solo", schedule="0 0 1 1 *"), make_spec("count"))
-    (deleted,) = desk.submit(make_spec("solo", schedule="0 0 1 1 *"))
-    desk.send_command(deleted, "delete")
-    desk.core.executor.set_paused(paused=True)
-    desk.advance()
-    desk.submit(*[make_spec("solo")] * 5)
-    desk.advance()
-    return desk
+    harness.end_job(jobs[first[0]], written=1)
+    harness.end_job(jobs[first[1]], "failed", error="broken", code="x", retryable=False)
+    harness.end_job(jobs[first[2]], "progress", written=1, position=1)
+    harness.send_command(first[3], "pause")
+    harness.send_command(first[4], "cancel")
+    harness.submit(make_spec("solo", schedule="0 0 1 1 *"), make_spec("count"))
+    (deleted,) = harness.submit(make_spec("solo", schedule="0 0 1 1 *"))
+    harness.send_command(deleted, "delete")
+    harness.core.executor.set_paused(paused=True)
+    harness.advance()
+    harness.submit(*[make_spec("solo")] * 5)
+    harness.advance()
+    return harness
 
 
 @pytest.fixture
-def compactor(desk: CoreHarness, tmp_path: Path) -> Iterator[Compactor]:
+def compactor(harness: CoreHarness, tmp_path: Path) -> Iterator[Compactor]:
     """With an empty archive."""
     storage = Storage(tmp_path)
     with closing(storage.batches.archive):
-        yield Compactor(desk.core, storage, CompactionPolicy(), flush_soon=desk.flush)
+        yield Compactor(harness.core, storage, CompactionPolicy(), flush_soon=harness.flush)
 
 
-async def list_task_ids(desk: CoreHarness, compactor: Compactor, **arguments: Any) -> list[str]:
+async def list_task_ids(harness: CoreHarness, compactor: Compactor, **arguments: Any) -> list[str]:
     query = {"slots": list(range(8)), "limit": 100, **arguments}
-    return [task.id for task in await SlotSearch(desk.core, compactor).list_by_id(ListTasks(**query))]
+    return [task.id for task in await SlotSearch(harness.core, compactor).list_by_id(ListTasks(**query))]
 
 
-def get_task_state(desk: CoreHarness, task: str) -> str:
+def get_task_state(harness: CoreHarness, task: str) -> str:
     at = parse_task_id(task)
     assert at is not None
-    return TaskReader(desk.core, at, desk.wall).get_state()[0]
+    return TaskReader(harness.core, at, harness.wall).get_state()[0]
 
 
-async def test_a_list_by_state_has_each_task_in_that_state(desk: CoreHarness, compactor: Compactor) -> None:
-    every = await list_task_ids(desk, compactor)
-    states = {task: get_task_state(desk, task) for task in every}
+async def test_a_list_by_state_has_each_task_in_that_state(harness: CoreHarness, compactor: Compactor) -> None:
+    every = await list_task_ids(harness, compactor)
+    states = {task: get_task_state(harness, task) for task in every}
     assert {"succeeded", "failed", "running", "pending", "scheduled", "paused", "cancelled"} <= set(states.values())
     for count in (1, 2):
         for wanted in itertools.combinations(TASK_STATES, count):
-            listed = await list_task_ids(desk, compactor, state=list(wanted))
+            listed = await list_task_ids(harness, compactor, state=list(wanted))
             assert listed == [task for task in every if states[task] in wanted], wanted
 
 
 async def test_a_list_by_state_reads_few_other_tasks(
-    desk: CoreHarness, compactor: Compactor, monkeypatch: pytest.MonkeyPatch
+    harness: CoreHarness, compactor: Compactor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    desk.submit(*[make_spec("solo")] * 50)
-    desk.advance()
+    harness.submit(*[make_spec("solo")] * 50)
+    harness.advance()
     looked = []
     init = TaskReader.__init__
 
@@ -89,35 +89,35 @@ async def test_a_list_by_state_reads_few_other_tasks(
         init(self, core, task, *rest)
 
     monkeypatch.setattr(TaskReader, "__init__", counting)
-    assert len(await list_task_ids(desk, compactor, state=["failed"])) == 1
+    assert len(await list_task_ids(harness, compactor, state=["failed"])) == 1
     assert len(looked) < 15
 
 
 async def test_a_long_scan_without_matches_yields_to_the_event_loop(
-    desk: CoreHarness, compactor: Compactor, monkeypatch: pytest.MonkeyPatch
+    harness: CoreHarness, compactor: Compactor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(listing, "ITEMS_PER_YIELD", 2)
     for _ in range(8):
-        desk.submit(make_spec("solo"))
-    listed, turns = await count_loop_turns(list_task_ids(desk, compactor, tenant="nobody"))
+        harness.submit(make_spec("solo"))
+    listed, turns = await count_loop_turns(list_task_ids(harness, compactor, tenant="nobody"))
     assert listed == []
     assert turns >= 4
 
 
 @pytest.mark.parametrize("turns", [1, 4], ids=["before its turn", "while its tasks are read"])
 async def test_a_batch_that_is_archived_while_the_list_is_made_is_listed(
-    desk: CoreHarness, compactor: Compactor, monkeypatch: pytest.MonkeyPatch, turns: int
+    harness: CoreHarness, compactor: Compactor, monkeypatch: pytest.MonkeyPatch, turns: int
 ) -> None:
     monkeypatch.setattr(listing, "ITEMS_PER_YIELD", 1)
-    replicator = desk.core.replicator
+    replicator = harness.core.replicator
     slot, name = next(
         (slot, name)
         for slot, ledger in replicator.ledgers.items()
         for name, batch in ledger.batches.items()
         if len(batch.present) == 6
     )
-    before = await list_task_ids(desk, compactor, slots=[slot])
-    pending = asyncio.create_task(list_task_ids(desk, compactor, slots=[slot]))
+    before = await list_task_ids(harness, compactor, slots=[slot])
+    pending = asyncio.create_task(list_task_ids(harness, compactor, slots=[slot]))
     for _ in range(turns):
         await asyncio.sleep(0)
     archive_batch(compactor, slot, name)
@@ -126,9 +126,9 @@ async def test_a_batch_that_is_archived_while_the_list_is_made_is_listed(
 
 
 @pytest.mark.parametrize("steward", [None, "a"])
-def test_a_scheduled_task_without_a_steward_says_so_first(desk: CoreHarness, steward: str | None) -> None:
-    (task_id,) = desk.submit(make_spec("solo", schedule="0 0 1 1 *"))
-    task = msgspec.structs.replace(desk.get_reader(task_id).describe_task(), reason=None, steward=steward)
+def test_a_scheduled_task_without_a_steward_says_so_first(harness: CoreHarness, steward: str | None) -> None:
+    (task_id,) = harness.submit(make_spec("solo", schedule="0 0 1 1 *"))
+    task = msgspec.structs.replace(harness.get_reader(task_id).describe_task(), reason=None, steward=steward)
     reasons = explain_task(TaskPlacement(task, [], [], [])).reasons
     assert reasons[0] == (NO_STEWARD if steward is None else f"it runs next at {task.next_run_at}")
     assert reasons[-1] == f"it runs next at {task.next_run_at}"
@@ -136,15 +136,15 @@ def test_a_scheduled_task_without_a_steward_says_so_first(desk: CoreHarness, ste
 
 @pytest.mark.parametrize("limit", ["MIN_CACHED_ROW_BYTES", "MAX_ROW_BYTES"])
 async def test_a_large_batch_is_read_after_a_compaction(
-    desk: CoreHarness, compactor: Compactor, limit: str, monkeypatch: pytest.MonkeyPatch
+    harness: CoreHarness, compactor: Compactor, limit: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From the archive, unless its row would not fit into a message."""
     monkeypatch.setattr(f"node.runtime.compaction.{limit}", 1)
-    (task,) = desk.submit(make_spec("many"))
-    desk.send_command(task, "cancel")
-    desk.advance(20, pace=20)
-    slot, batch, _ = desk.get_reader(task).id
+    (task,) = harness.submit(make_spec("many"))
+    harness.send_command(task, "cancel")
+    harness.advance(20, pace=20)
+    slot, batch, _ = harness.get_reader(task).id
     compactor.compact_slot(slot)
     assert (compactor.find_archived_row(slot, batch) is None) == (limit == "MAX_ROW_BYTES")
     assert compactor.read_archived(slot, batch) is compactor.read_archived(slot, batch)
-    assert task in await list_task_ids(desk, compactor, state=["cancelled"])
+    assert task in await list_task_ids(harness, compactor, state=["cancelled"])

@@ -29,10 +29,10 @@ UNKNOWN_TASK = "local-003-aaaaaaaaaaaaa000"
 
 def make_node_in_mesh(*names: str) -> CoreHarness:
     """Node a in a mesh of these nodes."""
-    desk = CoreHarness("a")
-    desk.set_members(*(make_member(name) for name in names))
-    deliver_messages(desk)
-    return desk
+    harness = CoreHarness("a")
+    harness.set_members(*(make_member(name) for name in names))
+    deliver_messages(harness)
+    return harness
 
 
 def serve_tasks(host: ServiceHost) -> TaskService:
@@ -43,8 +43,10 @@ def serve_tasks(host: ServiceHost) -> TaskService:
 
 
 @asynccontextmanager
-async def service_of(desk: CoreHarness, folder: Path, wire: FakeRpcNetwork | None = None) -> AsyncIterator[TaskService]:
-    async with open_host(desk, folder, wire) as host:
+async def service_of(
+    harness: CoreHarness, folder: Path, wire: FakeRpcNetwork | None = None
+) -> AsyncIterator[TaskService]:
+    async with open_host(harness, folder, wire) as host:
         yield serve_tasks(host)
 
 
@@ -66,17 +68,17 @@ async def test_a_task_of_an_unreachable_region_may_exist(tmp_path: Path, state: 
     """The copy in this region may lack what was accepted in the last seconds."""
     far = make_member("b", state=state)
     far = msgspec.structs.replace(far, meta=msgspec.structs.replace(far.meta, region="eu"))
-    desk = CoreHarness("a")
-    desk.set_members(make_member("a"), far)
-    async with service_of(desk, tmp_path) as service:
+    harness = CoreHarness("a")
+    harness.set_members(make_member("a"), far)
+    async with service_of(harness, tmp_path) as service:
         assert await get_error_status(service, "eu-003-aaaaaaaaaaaaa000") == status
 
 
 async def test_a_node_that_has_just_started_does_not_say_that_a_task_is_absent(tmp_path: Path) -> None:
     """It has met no other node yet. The others may know the task."""
-    desk = make_node_in_mesh("a")
-    (task,) = desk.submit(make_spec())
-    async with open_host(desk, tmp_path) as host:
+    harness = make_node_in_mesh("a")
+    (task,) = harness.submit(make_spec())
+    async with open_host(harness, tmp_path) as host:
         host.roster.merge_entries([RosterEntry(public_key=letter * 40, name="") for letter in (b"A", b"B")])
         service = serve_tasks(host)
         assert await get_error_status(service, UNKNOWN_TASK) == 503
@@ -101,10 +103,10 @@ async def test_all_other_replicas_are_asked_at_once(tmp_path: Path) -> None:
 
     for name in ("b", "c"):
         wire.add_node(NodeId(name), {"runs": answer(name)})
-    desk = make_node_in_mesh("a", "b", "c")
-    slot = next(slot for slot in range(8) if desk.core.find_steward(slot) == desk.core.me)
+    harness = make_node_in_mesh("a", "b", "c")
+    slot = next(slot for slot in range(8) if harness.core.find_steward(slot) == harness.core.me)
     task = str(TaskId(slot, "aaaaaaaaaaaaa", 0))
-    async with service_of(desk, tmp_path, wire) as service:
+    async with service_of(harness, tmp_path, wire) as service:
         assert await get_error_status(service, task) == 404
         knowing.add("c")
         assert await service.reads.read_runs(TaskRef(task)) == []

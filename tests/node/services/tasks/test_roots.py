@@ -26,22 +26,22 @@ def test_an_option_of_a_source_may_have_the_name_of_a_key_of_sinks() -> None:
 async def test_a_submit_warns_of_a_folder_that_another_node_lacks_and_of_plain_credentials(
     tmp_path: Path,
 ) -> None:
-    desk = CoreHarness()
-    desk.set_members()
+    harness = CoreHarness()
+    harness.set_members()
     source = {"plugin": "csv", "path": "https://x.org/?api_key=abc"}
-    (ref,) = desk.submit(make_spec(source=source, sink=[{"plugin": "jsonl", "path": "out"}], schedule="0 0 1 1 *"))
+    (ref,) = harness.submit(make_spec(source=source, sink=[{"plugin": "jsonl", "path": "out"}], schedule="0 0 1 1 *"))
     at = parse_task_id(ref)
     assert at is not None
-    async with open_host(desk, tmp_path) as host:
+    async with open_host(harness, tmp_path) as host:
         roots = TaskRoots(host.core, Registry.from_entry_points(), host.health)
 
         def warnings() -> list[str]:
-            return roots.list_warnings(TaskReader(desk.core, at, desk.wall).effective.spec)
+            return roots.list_warnings(TaskReader(harness.core, at, harness.wall).effective.spec)
 
         here = msgspec.structs.replace(make_node_facts("a"), roots=host.health.roots)
-        desk.core.handle_message(NodeId("a"), here, desk.now, desk.wall)
+        harness.core.handle_message(NodeId("a"), here, harness.now, harness.wall)
         (credential,) = warnings()
         assert "collect secrets set" in credential
-        desk.set_members(make_member("a"), make_member("b"))
-        desk.core.handle_message(NodeId("a"), here, desk.now, desk.wall)
+        harness.set_members(make_member("a"), make_member("b"))
+        harness.core.handle_message(NodeId("a"), here, harness.now, harness.wall)
         assert [warning.startswith("root default is not shared") for warning in warnings()] == [False, True]

@@ -30,12 +30,12 @@ FIRST_SPEC, SECOND_SPEC = make_spec(), make_spec(priority=7)
 class ReplicaPair:
     """`id`: the task that was submitted last."""
 
-    def __init__(self, desks: list[CoreHarness], hosts: list[ServiceHost]) -> None:
-        self.desks, self.replicas = desks, [serve_tasks(host).host.rpc for host in hosts]
+    def __init__(self, harnesses: list[CoreHarness], hosts: list[ServiceHost]) -> None:
+        self.harnesses, self.replicas = harnesses, [serve_tasks(host).host.rpc for host in hosts]
         self.id = ""
 
     def get_commands(self, at: int) -> list[CommandFact]:
-        batch, place = self.desks[at].locate_task(self.id)
+        batch, place = self.harnesses[at].locate_task(self.id)
         return batch.tasks[place].commands
 
     async def submit(self, at: int, raw: bytes, name: str | None, key: str = "k") -> Any:
@@ -60,17 +60,17 @@ async def open_replica_pair(folder: Path, *, connected: bool) -> AsyncIterator[R
     """`connected`: a write reaches the other replica before its client is answered. Otherwise `deliver_messages`
     delivers it.
     """
-    desks = [CoreHarness("a"), CoreHarness("b")]
-    for desk in desks:
-        desk.set_members(make_member("a"), make_member("b"))
-    deliver_messages(*desks)
-    advance_all(desks, 3.0)
+    harnesses = [CoreHarness("a"), CoreHarness("b")]
+    for harness in harnesses:
+        harness.set_members(make_member("a"), make_member("b"))
+    deliver_messages(*harnesses)
+    advance_all(harnesses, 3.0)
     async with AsyncExitStack() as stack:
         hosts, wire = [], FakeRpcNetwork()
-        for desk in desks:
-            wait = (lambda: deliver_messages(*desks)) if connected else desk.advance
-            hosts.append(await stack.enter_async_context(open_host(desk, folder, wire, wait=wait)))
-        yield ReplicaPair(desks, hosts)
+        for harness in harnesses:
+            wait = (lambda: deliver_messages(*harnesses)) if connected else harness.advance
+            hosts.append(await stack.enter_async_context(open_host(harness, folder, wire, wait=wait)))
+        yield ReplicaPair(harnesses, hosts)
 
 
 @pytest.mark.parametrize(("name", "kind"), [(None, "key-reused"), ("weather", "other-spec")])
@@ -91,7 +91,7 @@ async def test_an_accepted_request_that_lost_is_a_warning(tmp_path: Path, name: 
         assert [answer.created for answer in answers] == [True, True]
         assert [answer.tasks[0].priority for answer in answers] == [5, 7]
         assert [task.warnings for task in await both.read_tasks()] == [[], []]
-        deliver_messages(*both.desks)
+        deliver_messages(*both.harnesses)
         tasks = await both.read_tasks()
         assert [task.priority for task in tasks] == [5, 5]
         for task in tasks:
@@ -112,27 +112,27 @@ async def test_the_steward_goes_on_with_the_request_that_won(tmp_path: Path) -> 
     async with open_replica_pair(tmp_path, connected=False) as both:
         for name in "abcdefgh":
             await asyncio.gather(*(both.submit(at, raw, name) for at, raw in enumerate(scheduled)))
-        deliver_messages(*both.desks)
-        live = [task for desk in both.desks for task in desk.core.scheduler.tasks.values()]
+        deliver_messages(*both.harnesses)
+        live = [task for harness in both.harnesses for task in harness.core.scheduler.tasks.values()]
         assert [task.priority for task in live] == [5] * 8
-        assert all(desk.core.scheduler.tasks for desk in both.desks), "both are stewards"
+        assert all(harness.core.scheduler.tasks for harness in both.harnesses), "both are stewards"
 
 
 async def test_one_request_through_two_replicas_is_one_task(tmp_path: Path) -> None:
     async with open_replica_pair(tmp_path, connected=False) as both:
         answers = await asyncio.gather(both.submit(0, FIRST_SPEC, None), both.submit(1, FIRST_SPEC, None))
         assert [answer.created for answer in answers] == [True, True]
-        deliver_messages(*both.desks)
+        deliver_messages(*both.harnesses)
         assert [task.warnings for task in await both.read_tasks()] == [[], []]
 
 
 async def test_a_resume_counts_on_a_replica_that_does_not_know_of_the_pause(tmp_path: Path) -> None:
     async with open_replica_pair(tmp_path, connected=False) as both:
         await both.submit(0, FIRST_SPEC, None)
-        deliver_messages(*both.desks)
+        deliver_messages(*both.harnesses)
         for at, action in ((0, "pause"), (1, "resume")):
             await both.replicas[at].call_local(ControlTask(both.id, action, ControlOptions(), key=action))
-        deliver_messages(*both.desks)
+        deliver_messages(*both.harnesses)
         assert [task.state == "paused" for task in await both.read_tasks()] == [False, False]
 
 
@@ -141,8 +141,8 @@ async def test_a_late_repetition_does_not_bring_a_deleted_task_back(tmp_path: Pa
     """A node that stood still sends it, for example."""
     async with open_replica_pair(tmp_path, connected=True) as both:
         assert (await both.submit(0, FIRST_SPEC, "weather")).created
-        both.desks[0].send_command(both.id, "delete")
-        deliver_messages(*both.desks)
+        both.harnesses[0].send_command(both.id, "delete")
+        deliver_messages(*both.harnesses)
         with pytest.raises(Refused, match="since been deleted") as caught:
             await both.submit(at, FIRST_SPEC, "weather")
         assert caught.value.problem.status == 409
@@ -152,9 +152,9 @@ async def test_a_late_repetition_does_not_bring_a_deleted_task_back(tmp_path: Pa
 async def test_a_repeated_resubmit_does_not_bring_a_deleted_task_back(tmp_path: Path) -> None:
     async with open_replica_pair(tmp_path, connected=True) as both:
         await both.submit(0, FIRST_SPEC, "weather")
-        both.desks[0].send_command(both.id, "delete")
+        both.harnesses[0].send_command(both.id, "delete")
         assert (await both.submit(0, FIRST_SPEC, "weather", key="second")).created
-        both.desks[0].send_command(both.id, "delete")
+        both.harnesses[0].send_command(both.id, "delete")
         with pytest.raises(Refused, match="since been deleted"):
             await both.submit(0, FIRST_SPEC, "weather", key="second")
         assert (await both.submit(0, FIRST_SPEC, "weather", key="third")).created
@@ -163,14 +163,14 @@ async def test_a_repeated_resubmit_does_not_bring_a_deleted_task_back(tmp_path: 
 @pytest.mark.parametrize("name", [None, "weather"])
 async def test_a_repeated_request_counts_only_disks_that_have_the_task(tmp_path: Path, name: str | None) -> None:
     async with open_replica_pair(tmp_path, connected=False) as both:
-        both.desks[0].durable = False
+        both.harnesses[0].durable = False
         for _ in range(2):
             with pytest.raises(Refused, match="could not write its log"):
                 await both.submit(0, FIRST_SPEC, name)
-        both.desks[0].durable = True
-        both.desks[0].sync_disk()
+        both.harnesses[0].durable = True
+        both.harnesses[0].sync_disk()
         assert (await both.submit(0, FIRST_SPEC, name)).level == 1
-        deliver_messages(*both.desks)
+        deliver_messages(*both.harnesses)
         async with asyncio.timeout(HANG_TIMEOUT):  # a replica that is slow to answer does not count
             while (await both.submit(0, FIRST_SPEC, name)).level < 2:
                 pass
@@ -189,11 +189,11 @@ async def test_a_task_that_hides_a_field_gets_a_secret_key(
             options = ControlOptions(spec=hiding, confirmed=True)
             await both.replicas[0].call_local(ControlTask(both.id, "replace", options, "edit"))
             await both.replicas[0].call_local(ControlTask(both.id, "run", ControlOptions(queue=True), "run"))
-            for desk in both.desks:
-                for job in list(desk.jobs.values()):
-                    desk.end_job(job)
-        advance_all(both.desks, 3.0)
-        (key,) = {job.checkpoint_key for desk in both.desks for job in desk.started if job.spec == hiding}
+            for harness in both.harnesses:
+                for job in list(harness.jobs.values()):
+                    harness.end_job(job)
+        advance_all(both.harnesses, 3.0)
+        (key,) = {job.checkpoint_key for harness in both.harnesses for job in harness.started if job.spec == hiding}
         assert key not in ("", "k")
 
 

@@ -9,11 +9,11 @@ from tests.node.core.harness import make_spec
 
 def test_changes_are_logged_without_the_options_of_plugins() -> None:
     feed = ScheduledTask()
-    feed.desk.advance()
-    feed.desk.send_command(
+    feed.harness.advance()
+    feed.harness.send_command(
         feed.id, "replace", spec=make_spec(schedule="every 1h", source={"plugin": "solo", "key": "sesame"})
     )
-    feed.desk.send_command(feed.id, "pause")
+    feed.harness.send_command(feed.id, "pause")
     texts = [entry.text for entry in build_timeline(feed.get_reader())]
     assert texts[:2] == ["paused", "schedule changed from every 30s to every 1h; source.key changed"]
     assert texts[2].endswith("ended: succeeded, 1,000 rows")
@@ -25,7 +25,7 @@ def test_a_credential_that_was_taken_out_of_a_step_or_a_stream_is_not_logged() -
     for key in ("sesame", {"secret": "KEY"}):
         streams = {"t": {"transform": [{"plugin": "t", "key": key}]}}
         spec = make_spec(schedule="every 30s", streams=streams, steps=[{"program": "dbt", "env": {"PASSWORD": key}}])
-        feed.desk.send_command(feed.id, "replace", spec=spec)
+        feed.harness.send_command(feed.id, "replace", spec=spec)
     assert "sesame" not in str(build_timeline(feed.get_reader()))
 
 

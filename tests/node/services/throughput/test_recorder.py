@@ -18,12 +18,12 @@ def test_a_ring_forgets_its_oldest_steps() -> None:
 
 
 async def test_the_rings_of_all_nodes_are_added_up_also_after_a_restart(tmp_path: Path) -> None:
-    desks, wire = [CoreHarness("a"), CoreHarness("b")], FakeRpcNetwork()
-    for desk in desks:
-        desk.set_members(make_member("a"), make_member("b"))
+    harnesses, wire = [CoreHarness("a"), CoreHarness("b")], FakeRpcNetwork()
+    for harness in harnesses:
+        harness.set_members(make_member("a"), make_member("b"))
     async with (
-        open_host(desks[0], tmp_path / "a", wire) as first_node,
-        open_host(desks[1], tmp_path / "b", wire) as two,
+        open_host(harnesses[0], tmp_path / "a", wire) as first_node,
+        open_host(harnesses[1], tmp_path / "b", wire) as two,
     ):
         for host, amounts in ((first_node, (50, 100)), (two, (0, 500))):
             recorder = ThroughputService(host)

@@ -94,21 +94,21 @@ async def test_parts_are_counted_measured_and_hashed(tmp_path: Path) -> None:
 
 
 async def test_archived_tasks_are_checked_as_well(tmp_path: Path) -> None:
-    desk = CoreHarness()
-    desk.set_members()
+    harness = CoreHarness()
+    harness.set_members()
     able = msgspec.structs.replace(make_node_facts("a"), plugins={"source:solo": "1", "sink:jsonl": "1"})
-    desk.core.handle_message(desk.name, able, desk.now, desk.wall)
-    (task,) = desk.submit(make_spec(sink=[{"plugin": "jsonl", "path": "out"}]))
-    desk.end_job(desk.only_job("solo", task), written=7)
-    desk.advance()
-    assert desk.run_state(task) == "succeeded"
+    harness.core.handle_message(harness.name, able, harness.now, harness.wall)
+    (task,) = harness.submit(make_spec(sink=[{"plugin": "jsonl", "path": "out"}]))
+    harness.end_job(harness.only_job("solo", task), written=7)
+    harness.advance()
+    assert harness.run_state(task) == "succeeded"
     at = parse_task_id(task)
     assert at is not None
-    async with open_host(desk, tmp_path) as host:
+    async with open_host(harness, tmp_path) as host:
         archive_batch(host.driver.compactor, at.slot, at.batch)
-        assert at.batch not in desk.core.replicator.ensure_ledger(at.slot).batches
+        assert at.batch not in harness.core.replicator.ensure_ledger(at.slot).batches
         registry, call = Registry.from_entry_points(), ListOutputs(list(range(8)), (-1, "", -1))
-        page = await SlotInspector(desk.core, host.driver, registry).list_outputs(call)
+        page = await SlotInspector(harness.core, host.driver, registry).list_outputs(call)
     assert "plugins" not in page["tasks"][0]
     assert [(entry["id"], entry["written"]) for entry in page["tasks"]] == [(task, {"0-submit": 7})]
 

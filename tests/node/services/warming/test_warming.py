@@ -64,17 +64,17 @@ async def test_only_a_task_that_may_run_is_warmed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hindrance: str | None
 ) -> None:
     monkeypatch.setattr(LiveTask, "seconds_until_check", lambda *_: service.LEAD_SECONDS)
-    desk = make_node_in_mesh("a")
-    monkeypatch.setattr(service, "read_boottime", lambda: desk.now)
-    (task,) = desk.submit(make_spec(schedule="0 0 29 2 *"))
-    async with open_host(desk, tmp_path) as host:
+    harness = make_node_in_mesh("a")
+    monkeypatch.setattr(service, "read_boottime", lambda: harness.now)
+    (task,) = harness.submit(make_spec(schedule="0 0 29 2 *"))
+    async with open_host(harness, tmp_path) as host:
         if hindrance == "quota":
-            tenant = desk.get_reader(task).live_task.tenant
+            tenant = harness.get_reader(task).live_task.tenant
             host.quotas.set_policies({tenant: TenantPolicy(records_per_day=1)})
             host.quotas.used[tenant]["records_per_day"] = 1
         elif hindrance:
-            desk.send_command(task, hindrance)
-        desk.advance()
+            harness.send_command(task, hindrance)
+        harness.advance()
         assert bool(list(service.WarmingService(host)._find_upcoming_runs())) == (hindrance is None)
 
 
