@@ -1,6 +1,6 @@
 """Gives a new task the state that its sink has kept in bookmarks.
 
-The state becomes a `RunSummary`, as if the task had made the earlier runs itself and had pruned them since. So no other
+The state becomes a `PrunedRunsSummary`, as if the task had made the earlier runs itself and had pruned them since. So no other
 code must know where it came from. `collect copy` does that whenever its state folder and its sink disagree.
 A task of a mesh does it once. It then stores its own identity in the sink, which refuses the command.
 """
@@ -24,13 +24,13 @@ from state.facts import (
     BoundNames,
     CarriedState,
     Fields,
-    RunSummary,
+    PrunedRunsSummary,
     StreamState,
     merge_fields,
 )
 
 
-def summarize_streams(streams: Sequence[InspectedStream]) -> RunSummary:
+def summarize_streams(streams: Sequence[InspectedStream]) -> PrunedRunsSummary:
     """Summarize the `saved` state of the streams. The task must get the generation of the only entry in `collected`."""
     carried = CarriedState("", 0, 0)
     names = BoundNames()
@@ -45,14 +45,14 @@ def summarize_streams(streams: Sequence[InspectedStream]) -> RunSummary:
         carried = replace(carried, fields=known)
         if stream.plan:
             states.append(_build_stream_state(stream, saved))
-    return RunSummary(collected=[carried], streams=states, names=names or None)
+    return PrunedRunsSummary(collected=[carried], streams=states, names=names or None)
 
 
-def summarize_log(saved: SavedLog) -> RunSummary:
+def summarize_log(saved: SavedLog) -> PrunedRunsSummary:
     """Summarize the state of a change stream, like `summarize_streams`."""
     position = msgspec.to_builtins(saved.position)
     carried = CarriedState(saved.published, saved.identity.generation, 0, position, published=saved.published)
-    return RunSummary(collected=[carried], names=saved.names)
+    return PrunedRunsSummary(collected=[carried], names=saved.names)
 
 
 def _build_stream_state(stream: InspectedStream, saved: SavedState) -> StreamState:
