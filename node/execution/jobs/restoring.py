@@ -1,8 +1,8 @@
 """Gives a new task the state that its sink has kept in bookmarks.
 
-The state becomes a `PrunedRunsSummary`, as if the task had made the earlier runs itself and had pruned them since. So no other
-code must know where it came from. `collect copy` does that whenever its state folder and its sink disagree.
-A task of a mesh does it once. It then stores its own identity in the sink, which refuses the command.
+The state becomes a `PrunedRunsSummary`, as if the task had made the earlier runs itself and had pruned them since. So
+no other code must know where it came from. `collect copy` does that whenever its state folder and its sink disagree. A
+task of a mesh does it once. It then stores its own identity in the sink, which refuses the command.
 """
 
 import asyncio
