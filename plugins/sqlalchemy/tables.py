@@ -28,7 +28,7 @@ from collect_node.plugin.values import build_converter
 from plugins.sqlalchemy.columns import build_loader, declare_column, dump_value, is_text_column, select_records
 from plugins.sqlalchemy.connection import describe_error
 from plugins.sqlalchemy.reading import describe_table, reflect_table, split_records
-from plugins.sqlalchemy.state import Chunk, CommitFirst, TableState, TargetState, TargetStore
+from plugins.sqlalchemy.state import Chunk, CommitFirst, SinkTableState, TargetState, TargetStore
 from plugins.tables.names import INTERNAL_PREFIX
 from plugins.tables.scopes import build_collation_error, build_missing_column_error, name_main_task, name_shared_owner
 
@@ -46,7 +46,7 @@ class _Declared(sa.types.UserDefinedType[Any]):
         return self.declaration
 
 
-def define_table(dialect: sa.Dialect, schema: str | None, name: str, own: TableState) -> sa.Table:
+def define_table(dialect: sa.Dialect, schema: str | None, name: str, own: SinkTableState) -> sa.Table:
     declared = {column.name: _Declared(declare_column(column, own.key, dialect)) for column in own.columns}
     names = {name.lower(): name for name in declared}
     key = [sa.PrimaryKeyConstraint(*(names[name.lower()] for name in own.key))] if own.key else []
@@ -75,7 +75,7 @@ class DestinationTable:
         self._state = state
         self.name = name
 
-        self.own = state.tables.setdefault(name.lower(), TableState())
+        self.own = state.tables.setdefault(name.lower(), SinkTableState())
         self.table = reflect_table(store.db, store.schema, name)
         self.stored = Schema() if self.table is None else describe_table(store.db, self.table)
 
@@ -190,10 +190,10 @@ class DestinationTable:
             if existing.casefold() == self.name.casefold():
                 raise build_twin_error("table", self.name, existing)
 
-    def _needs_new_table(self, wanted: TableState) -> bool:
+    def _needs_new_table(self, wanted: SinkTableState) -> bool:
         """Check whether the key or the declaration of an existing column must change."""
 
-        def declare_columns(table: TableState) -> set[tuple[str, str, Any]]:
+        def declare_columns(table: SinkTableState) -> set[tuple[str, str, Any]]:
             """The text of a key must be the same for equal values, so its scale counts too."""
             declared = set[tuple[str, str, Any]]()
             for column in table.columns:
@@ -213,7 +213,7 @@ class DestinationTable:
                 other.exec_driver_sql(f"ALTER TABLE {preparer.format_table(self._require_table())} ADD {column}")
         return bool(missing)
 
-    def _save_rows(self, wanted: TableState, *, starts_over: bool) -> None:
+    def _save_rows(self, wanted: SinkTableState, *, starts_over: bool) -> None:
         """Begin to create the table again: try its new definition, and save its rows as chunks."""
         table = self._require_table()
         own = self.own
@@ -253,7 +253,7 @@ class DestinationTable:
         self._create_table(self.name, own)
         own.step = "restore" if own.saved else ""
 
-    def _create_table(self, name: str, own: TableState, *, is_trial: bool = False) -> None:
+    def _create_table(self, name: str, own: SinkTableState, *, is_trial: bool = False) -> None:
         table = define_table(self._db.dialect, self._store.schema, name, own)
         if self._context.scope and not own.key:
             sa.Index(_name_scope_index(name), table.c[self._context.scope.column])

@@ -32,7 +32,7 @@ from plugins.tables.scopes import hash_scope
 from state.facts import TargetTotals
 from tests.node.execution.conftest import JobHarness
 from tests.plugins.databases import ScratchDatabase, query_file
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 INCREMENTAL = {"mode": "incremental", "incremental": {"field": "id"}}
 COLLIDING_IDS = ("95fcaab9f940", "26862cf3730b")
@@ -405,9 +405,9 @@ async def test_a_target_that_has_hung_gives_way_to_the_next_run(shops: Shops) ->
 
 
 async def test_a_command_does_not_run_the_list_of_another(shops: Shops) -> None:
-    job = await shops.plan(fingerprints=True)
+    job = await shops.plan(is_command=True)
     shops.write_list("b")
-    await shops.plan(fingerprints=True)
+    await shops.plan(is_command=True)
     reports = list[JobReport]()
     await JobRun(JobPlugins(job, shops.host), shops.host, reports.append).run()
     assert "another list" in reports[-1].error
