@@ -2,6 +2,9 @@
 .DEFAULT_GOAL := help
 PYTHON ?= python3
 VENV := .venv
+DEMO := .venv-demo
+NEWEST := .venv-newest
+NEWEST_VERSION := 3.14
 SERVERS := .venv-servers
 POSTGRESQL18 := .venv-postgresql18
 PEERS := .venv-peers
@@ -23,7 +26,7 @@ FUZZ_UPDATES ?= 1000000
 # Hundreds of processes start here: the code is compiled once, also where the environment says otherwise.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: help demo demo-sites test test-core test-all check fmt docs docs-serve servers sim chaos bench
+.PHONY: help demo demo-sites test test-newest test-core test-all check fmt docs docs-serve servers sim chaos bench
 .PHONY: servers-npm pictures sim-day sim-limits sim-mutants fuzz connectors outages orchestrators interop check-platforms
 .PHONY: upgrade-test install-test deploy-test sidecar-test dist lock audit
 
@@ -31,6 +34,7 @@ help:
 	@echo "make demo      start three nodes here, collect real data, kill one node, and compare the result"
 	@echo "make demo-sites  let three shops deliver to one warehouse, cut a link, and compare the result"
 	@echo "make test      run the quick tests, which need no server and no root"
+	@echo "make test-newest  run the quick tests with Python $(NEWEST_VERSION) from conda-forge (needs micromamba)"
 	@echo "make test-core  run the core of the slow tests, as CI does after the quick ones"
 	@echo "make test-all  run all tests; those that lack a server, root or ../shared are skipped with the reason"
 	@echo "               PART=plugins runs one of these parts: $(PARTS) rest"
@@ -43,7 +47,8 @@ help:
 	@echo "make bench     measure what a task costs; ONLY=list shows the other benchmarks"
 	@echo "The other targets are in docs/internals/developing.md."
 
-PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
+INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
+PIP := $(BIN)/python $(INSTALL)
 MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 EXTRAS := --extra all --extra notify
 LOCK := uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header --no-annotate
@@ -53,6 +58,17 @@ $(VENV)/ready: pyproject.toml requirements-dev.lock
 	$(PIP) --require-hashes --requirement requirements-dev.lock
 	$(PIP) --no-deps --no-build-isolation --editable .
 	@touch $@
+
+# The demos need only the product, as a user would install it: no extra and no development package.
+$(DEMO)/ready: pyproject.toml requirements.lock
+	$(PYTHON) -m venv $(DEMO)
+	$(DEMO)/bin/python $(INSTALL) --require-hashes --requirement requirements.lock
+	$(DEMO)/bin/python $(INSTALL) --no-deps --editable .
+	@touch $@
+
+$(NEWEST)/python/bin/python:
+	@command -v micromamba >/dev/null || { echo "make test-newest needs micromamba: https://mamba.readthedocs.io"; exit 1; }
+	micromamba create --yes --quiet --prefix ./$(NEWEST)/python --channel conda-forge python=$(NEWEST_VERSION)
 
 $(SERVERS)/bin/weed:
 	@command -v micromamba >/dev/null || { echo "make servers needs micromamba: https://mamba.readthedocs.io"; exit 1; }
@@ -78,18 +94,21 @@ servers: $(SERVERS)/bin/weed $(POSTGRESQL18)/bin/postgres .venv-clickhouse/ready
 
 servers-npm: .node-servers/ready
 
-demo: $(VENV)/ready
-	$(BIN)/python -m examples.demo
+demo: $(DEMO)/ready
+	$(DEMO)/bin/python -m examples.demo
 
-demo-sites: $(VENV)/ready
-	$(BIN)/python -m examples.demo_sites
+demo-sites: $(DEMO)/ready
+	$(DEMO)/bin/python -m examples.demo_sites
 
 # Each process that imports aiohttp would parse all public certificates twice. The tests bring their own.
 # The file must have a certificate, because the client of object stores does not start without any.
 PYTEST := SSL_CERT_FILE="$(CURDIR)/tests/plugins/expired.pem" $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -q
-# A test that hangs fails after twenty minutes, with the stacks of its threads. The longest take ten on a slow host.
-WATCHDOG := -o faulthandler_timeout=1200 -o faulthandler_exit_on_timeout=true
-SUITE := $(PYTEST) -rfEs $(WATCHDOG) $(if $(FORK),--fork)
+SUITE := $(PYTEST) -rfEs $(if $(FORK),--fork)
+# A test that hangs fails by name after this time, with the stacks of its threads. The limit of quick tests is above
+# HANG_TIMEOUT of the tests' own waits, which explain more. The longest slow tests take ten minutes on a slow host.
+QUICK_HANG_SECONDS := 300
+SLOW_HANG_SECONDS := 1200
+WATCHDOG = -o faulthandler_timeout=$(1) -o faulthandler_exit_on_timeout=true
 # A part is a folder of tests/. The part `rest` has all that is in none of PARTS.
 PART_PATHS := $(if $(filter rest,$(PART)),$(addprefix --ignore=tests/,$(filter-out $(PART),$(PARTS))),$(addprefix tests/,$(PART)))
 
@@ -99,14 +118,17 @@ $(VENV)/compiled: $(VENV)/ready
 	@touch $@
 
 test: $(VENV)/compiled
-	$(SUITE) -m 'not slow' $(PART_PATHS) $(PYTEST_ARGS)
+	$(SUITE) $(call WATCHDOG,$(QUICK_HANG_SECONDS)) -m 'not slow' $(PART_PATHS) $(PYTEST_ARGS)
 	@echo "Tests that need a server or root, and the long ones, were left out. To run them too: make test-all"
 
+test-newest: $(NEWEST)/python/bin/python
+	$(MAKE) test PYTHON=$< VENV=$(NEWEST)/venv
+
 test-core: $(VENV)/compiled
-	$(SUITE) -m 'slow and core' $(PART_PATHS) $(PYTEST_ARGS)
+	$(SUITE) $(call WATCHDOG,$(SLOW_HANG_SECONDS)) -m 'slow and core' $(PART_PATHS) $(PYTEST_ARGS)
 
 test-all: $(VENV)/compiled
-	$(SUITE) $(PART_PATHS) $(PYTEST_ARGS)
+	$(SUITE) $(call WATCHDOG,$(SLOW_HANG_SECONDS)) $(PART_PATHS) $(PYTEST_ARGS)
 
 check: $(VENV)/ready
 	$(BIN)/ruff check .

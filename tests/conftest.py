@@ -5,6 +5,7 @@ tests in the order that `tests.distribution` gives.
 long ones. CI also runs those of them that have the marker `core`. CONTRIBUTING.md explains the tiers.
 """
 
+import faulthandler
 import gc
 import os
 import signal
@@ -14,6 +15,7 @@ from collections.abc import Generator
 from typing import Any
 
 import pytest
+from _pytest.faulthandler import fault_handler_stderr_fd_key
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
@@ -129,6 +131,14 @@ def pytest_end_shared_fixtures(item: pytest.Item, nextitem: pytest.Item | None) 
     """A process may take over earlier tests of the same folder. They must not get a node that later tests have used."""
     if nextitem and nextitem.stash[TEST_INDEX] < item.stash[TEST_INDEX]:
         item.session._setupstate.teardown_exact(item.session)  # type: ignore[arg-type]  # the servers stay
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
+    """Restart the watchdog, which pytest stops when a test fails. The teardown that follows can still hang."""
+    seconds = float(node.config.getini("faulthandler_timeout"))
+    if seconds and isinstance(node, pytest.Item) and not node.config.getoption("usepdb"):
+        faulthandler.dump_traceback_later(seconds, exit=True, file=node.config.stash[fault_handler_stderr_fd_key])
 
 
 def _fail_if_skipped(report: Any) -> None:

@@ -28,7 +28,8 @@ jobs:
           - {target: check, python: "3.11"}
           - {target: check-platforms, python: "3.11"}
           - {target: test, python: "3.11"}
-          - {target: test, python: "3.13"}
+          - {target: test, python: "3.14"}
+          - {target: demo, python: "3.14"}
     steps:
       - uses: actions/checkout@v4
         with:
