@@ -2,16 +2,19 @@
 tests in the order that `tests.distribution` gives.
 
 `make test` leaves out the tests with the marker `slow`: those that need a server (see `tests.servers`) or root, and the
-long ones. CI also runs those of them that have the marker `core`. CONTRIBUTING.md explains the tiers.
+long ones. CI also runs those of them that have the marker `core`. The marker `costly` gives both to a test that would
+otherwise be quick. CONTRIBUTING.md explains the tiers.
 """
 
 import faulthandler
 import gc
 import os
+import re
 import signal
 import tempfile
 import warnings
 from collections.abc import Generator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -54,6 +57,7 @@ SCENARIOS = (
     "tests/sim/test_regions",
     "tests/sim/test_simulation.py",
 )
+SLOW_MODULE_MARK = re.compile(r"^pytestmark = (\[[^]]*)?pytest\.mark\.(slow|costly)\b", re.MULTILINE)
 MAX_FAILURE_CHARS = 2000
 TEST_INDEX = pytest.StashKey[int]()
 
@@ -82,9 +86,27 @@ def _read_new_files_at_once() -> None:
     uploads.CLOSED_SECONDS = 0.0
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """A run of the quick tests does not import modules that have none, since each of its processes would pay for it."""
+    is_quick_run = config.getoption("markexpr") == "not slow"
+    if not is_quick_run or not collection_path.match("test_*.py"):
+        return None
+    if collection_path.relative_to(config.rootpath).as_posix().startswith(SCENARIOS):
+        return True
+    if SLOW_MODULE_MARK.search(collection_path.read_text(encoding="utf-8")):
+        return True
+    return None  # False would overrule `--ignore`
+
+
+@pytest.hookimpl(trylast=True)  # after `tests.servers` has marked the tests that need a server
 def pytest_itemcollected(item: pytest.Item) -> None:
     if item.nodeid.startswith(SCENARIOS) or item.get_closest_marker("root"):
         item.add_marker("slow")
+
+    # Cases of the same test that need a server stay in their own tier.
+    if item.get_closest_marker("costly") and not item.get_closest_marker("slow"):
+        item.add_marker("slow")
+        item.add_marker("core")
 
 
 @pytest.hookimpl(trylast=True)

@@ -25,6 +25,8 @@ from plugins.sql.database import Database, DatabaseRole
 from plugins.sql.url import load_dialects
 from plugins.traits import TRAITS, PluginTraits
 
+pytestmark = pytest.mark.costly
+
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("collect_node", "gossip", "node", "plugins", "sharding", "state", "tui")
 EXAMPLE = ROOT / "examples" / "plugin"

@@ -8,6 +8,8 @@ import pytest
 
 from tests import event_loops
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.mark.parametrize("turns", range(6))
 def test_a_connection_that_arrives_as_its_server_closes_is_closed(turns: int) -> None:

@@ -27,6 +27,7 @@ def list_undocumented(scope: ast.Module | ast.ClassDef) -> list[str]:
     return names
 
 
+@pytest.mark.costly
 def test_every_public_class_and_function_has_a_docstring() -> None:
     missing = [
         f"{path.relative_to(ROOT)}: {name}"
@@ -36,6 +37,7 @@ def test_every_public_class_and_function_has_a_docstring() -> None:
     assert not missing, "\n".join(missing)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("statement", "unwanted"),
     [

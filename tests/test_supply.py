@@ -56,6 +56,7 @@ def test_both_locks_pin_the_same_versions() -> None:
     }
 
 
+@pytest.mark.costly
 def test_what_is_installed_is_what_is_pinned() -> None:
     here: dict[str, str] = {
         canonicalize_name(distribution.name): distribution.version for distribution in metadata.distributions()

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.costly
+
 PROGRAM = """
 import asyncio
 from tests.bench.counts import of_tasks

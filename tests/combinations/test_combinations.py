@@ -19,7 +19,7 @@ from tests.combinations.rounds import MAX_CASES, play_round
 from tests.combinations.sources import SOURCES
 from tests.plugins.tables.targets import TARGETS
 
-pytestmark = pytest.mark.core
+pytestmark = [pytest.mark.costly, pytest.mark.core]
 
 CHOSEN = os.environ.get("COMBINATION", "")
 ROUNDS = int(os.environ.get("COMBINATION_ROUNDS", "0"))

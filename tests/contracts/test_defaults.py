@@ -97,6 +97,7 @@ def test_what_a_source_overrides_decides_its_defaults() -> None:
     assert Planned.sharded
 
 
+@pytest.mark.costly
 def test_the_smallest_plugins_of_the_guide_run_on_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     site = tmp_path / "site"
     (metadata := site / "guide-1.dist-info").mkdir(parents=True)

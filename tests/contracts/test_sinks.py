@@ -19,11 +19,13 @@ from tests.plugins.sample_data import (
 )
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", sorted(JsonlSink.modes))
 async def test_the_jsonl_sink_meets_the_contract(tmp_path: Path, mode: str) -> None:
     await check_sink(JsonlSink, make_folder_target(tmp_path, JsonlSink.Options, read_published_jsonl, mode), seeds=6)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", sorted(CsvSink.modes))
 async def test_the_csv_sink_meets_the_contract(tmp_path: Path, mode: str) -> None:
     def read(folder: Path) -> list[dict[str, object]]:
@@ -32,6 +34,7 @@ async def test_the_csv_sink_meets_the_contract(tmp_path: Path, mode: str) -> Non
     await check_sink(CsvSink, make_folder_target(tmp_path, CsvSink.Options, read, mode), seeds=3)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", sorted(SqlSink.modes))
 async def test_the_sqlite_sink_meets_the_contract(tmp_path: Path, mode: str) -> None:
     def target(name: str) -> SinkTarget:
@@ -51,6 +54,7 @@ async def test_the_discard_sink_meets_the_contract(mode: str) -> None:
     await check_sink(DiscardSink, lambda _: SinkTarget(options=DiscardSink.Options(), stored=None, mode=mode))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", sorted(ParquetSink.modes))
 async def test_the_parquet_sink_meets_the_contract(tmp_path: Path, mode: str) -> None:
     pytest.importorskip("pyarrow")

@@ -26,6 +26,8 @@ from plugins.sql.reading.source import SqlSource
 from tests.plugins.http_server import serve_api
 from tests.plugins.sample_data import make_request
 
+pytestmark = pytest.mark.costly
+
 ROWS: list[Record] = [
     {
         "id": str(number),

@@ -65,6 +65,7 @@ class IgnoresTheLimit(StarterSource):
     limits_own_rate = True
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("kind", "rule"),
     [
@@ -98,6 +99,7 @@ class NeverReplacingSink(StarterSink):
         await super().publish(msgspec.structs.replace(run, replaces=False))
 
 
+@pytest.mark.costly
 async def test_a_sink_that_keeps_replaced_records_is_found(tmp_path: Path) -> None:
     from plugins.starter.tests.test_sink import read_stored
 

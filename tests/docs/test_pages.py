@@ -89,6 +89,7 @@ def test_new_mail(tmp_path: Path) -> None:
 """More tests for the plugins of the guide. The page leaves them out, because they show nothing new to a reader."""
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_the_reference_is_what_the_code_says(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
@@ -108,6 +109,7 @@ def test_help_and_options_say_table_row_and_sink() -> None:
     assert [prose[name.start() - 40 : name.end()] for name in old_names] == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", [*TOML, *FILES])
 def test_an_example_is_accepted(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A task by the checker of a node, and by that of its configuration what belongs there."""
@@ -148,6 +150,7 @@ def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
         pytest.fail("\n".join(f"{item.pointer}: {item.message} ({item.remedy})" for item in refused.items))
 
 
+@pytest.mark.costly
 def test_the_plugins_of_the_guide_keep_the_contract(tmp_path: Path) -> None:
     """Its Python blocks are one module, with tests of its own."""
     code = "\n\n".join(read_blocks(DOCS / "writing-plugins.md", "python"))
@@ -174,6 +177,7 @@ def test_the_plugins_of_the_guide_keep_the_contract(tmp_path: Path) -> None:
     assert "7 passed" in done.stdout, done.stdout + done.stderr
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("page", ALL_PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_links_lead_somewhere(page: Path) -> None:
     for file, anchor in re.findall(r"\]\((?!http)([^)#]*)#?([^)]*)\)", page.read_text()):
@@ -200,6 +204,7 @@ def test_the_commands_that_sentences_name_exist() -> None:
     assert set(" ".join(re.findall(r"`make ([a-z -]+)", text)).split()) <= set(targets)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("info", load_project_plugins(ROOT).describe_all(), ids=lambda info: f"{info.kind} {info.name}")
 def test_a_plugin_accepts_the_examples_of_its_options(info: PluginInfo) -> None:
     plugin: Any = load_project_plugins(ROOT).find_plugin(info.kind, info.name)
@@ -265,6 +270,7 @@ def _read_anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
 
 
+@pytest.mark.costly
 def test_the_messages_that_are_explained_exist() -> None:
     """Each message of docs/troubleshooting.md is a part of a text in the code; … stands for what varies."""
     modules = [path for package in ("collect_node", "node", "plugins") for path in (ROOT / package).rglob("*.py")]

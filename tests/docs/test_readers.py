@@ -12,6 +12,7 @@ from tests.plugins.databases import ScratchDatabase
 from tests.plugins.files.parquet_runs import ParquetTask, make_batch, query_duckdb
 
 
+@pytest.mark.costly
 async def test_the_pages_of_a_manifest_are_followed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(manifest, "MAX_LISTED_FILES", 1)
     task, folder = ParquetTask(tmp_path), tmp_path / "out"

@@ -24,6 +24,8 @@ from tests.docs.blocks import read_blocks
 from tests.node.running import RunningNode, wait_until_ready
 from tests.reference import ROOT
 
+pytestmark = pytest.mark.costly
+
 
 class Note(Struct):
     topic: str

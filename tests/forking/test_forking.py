@@ -38,6 +38,7 @@ def client() -> Iterator[ForkClient]:
         yield new_client
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("client")
 def test_a_fork_has_the_surroundings_of_a_real_start(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(DESCRIBE_PROCESS)

@@ -31,6 +31,7 @@ def apply_facts(to: Ledger, *content: tuple[str, bytes]) -> list[tuple[str, obje
     return to.apply_envelope(Envelope(1, SEGMENT, AUTHOR, 1, encode_update((Block(7, 0, structs),))))
 
 
+@pytest.mark.costly
 def test_ledgers_survive_hostile_authors() -> None:
     counts = Counter[str]()
     for seed in range(25):
@@ -44,6 +45,7 @@ def test_ledgers_survive_hostile_authors() -> None:
     assert len(counts) > 12, "refusals of many kinds"
 
 
+@pytest.mark.costly
 def test_the_campaign_counts_crashes_and_broken_properties(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(campaign, "LIVES", 2)
     result, deaths = campaign.run_campaign(4 * campaign.UPDATES_PER_TRIAL, 1, 2)
@@ -132,6 +134,7 @@ def test_a_wish_without_its_arguments_changes_nothing_else(kind: str, arguments:
     )
 
 
+@pytest.mark.costly
 def test_merging_random_facts_is_order_independent() -> None:
     """Wishes and ends as any author may have written them, joined in two orders."""
     for seed in range(150):

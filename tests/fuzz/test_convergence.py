@@ -3,6 +3,7 @@
 import itertools
 import random
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -19,6 +20,8 @@ from state.envelope import Envelope, Writer
 from state.ledger import Ledger, SequenceGap
 from state.replication import antientropy
 from tests.state.test_ledger import RandomWriters, describe_ledger
+
+pytestmark = pytest.mark.costly
 
 REPLICA_INDEXES = st.integers(0, 4)
 

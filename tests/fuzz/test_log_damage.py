@@ -8,6 +8,8 @@ import pytest
 from state.storage.log import LogDamaged, UnreadableStorage
 from tests.state.storage.files import list_offsets, read_all, write_log
 
+pytestmark = pytest.mark.costly
+
 PAYLOADS = [b"first", b"second record", b"", b"x" * 40, b"the last one"]
 BEFORE_LAST = PAYLOADS[:-1]
 

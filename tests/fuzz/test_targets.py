@@ -30,6 +30,7 @@ def test_the_valid_inputs_decode() -> None:
         assert checker.check_line(data).data
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", sorted(TARGETS))
 def test_a_target_raises_only_its_documented_error(name: str) -> None:
     rng, target = random.Random(name), TARGETS[name]
@@ -41,6 +42,7 @@ def test_a_target_raises_only_its_documented_error(name: str) -> None:
             pytest.fail(f"{name}: {data[:300]!r}: {type(error).__name__}: {error}")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", sorted(set(TARGETS) - set(COSTLY)))
 @settings(max_examples=60)
 @given(data=st.binary(max_size=120))

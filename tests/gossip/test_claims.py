@@ -218,6 +218,7 @@ def test_a_death_told_in_a_push_pull_is_only_a_suspicion() -> None:
     )
 
 
+@pytest.mark.costly
 def test_an_unknown_dead_member_is_remembered_with_its_age() -> None:
     swim = make_swim()
     b = Peer("b")

@@ -67,6 +67,7 @@ def test_junk_never_raises(junk: bytes) -> None:
     swim.handle(Received(NodeId("a"), junk), 1.0)
 
 
+@pytest.mark.costly
 @settings(max_examples=30)
 @given(st.integers(0, 2**32))
 def test_damaged_packets_never_raise_nor_stop_the_machine(seed: int) -> None:

@@ -29,6 +29,7 @@ def should_precede(incarnation: int, state: MemberState, held: int, held_state: 
             return incarnation > held or (incarnation == held and held_state is not MemberState.LEFT)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("state", "held_state"), list(itertools.product(STATES, STATES)))
 @pytest.mark.parametrize(("incarnation", "held"), list(itertools.product(range(3), range(3))))
 def test_precedence_is_the_published_order(
@@ -42,6 +43,7 @@ IMMEDIATE_RANK = {MemberState.ALIVE: 0, MemberState.SUSPECT: 1, MemberState.DEAD
 """What a claim can make of a member at once: a death that another tells is a suspicion until time is up."""
 
 
+@pytest.mark.costly
 @given(st.permutations(list(itertools.product(range(1, 3), range(3), STATES))))
 def test_claims_in_any_order_end_in_the_same_belief(claims: list[tuple[int, int, MemberState]]) -> None:
     swim = make_swim()

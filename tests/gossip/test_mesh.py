@@ -55,6 +55,7 @@ def test_halves_that_buried_each_other_meet_again(seed: int) -> None:
     mesh.run_until_converged(60)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(10))
 def test_one_cut_off_from_all_others_comes_back(seed: int) -> None:
     mesh = make_mesh(7, seed, link=LOSSY_LINK)
@@ -66,6 +67,7 @@ def test_one_cut_off_from_all_others_comes_back(seed: int) -> None:
     mesh.run_until_converged(60)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(10))
 def test_a_one_way_cut_between_two_buries_nobody(seed: int) -> None:
     mesh = make_mesh(6, seed)
@@ -206,6 +208,7 @@ def test_plain_loss_of_a_twentieth_buries_nobody() -> None:
     assert mesh.buried == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(3))
 def test_plain_loss_of_a_quarter_makes_few_suspicions(seed: int) -> None:
     """Each is news for all: where one probe in seven ended so, a thousand members could not carry them."""
@@ -227,6 +230,7 @@ def test_a_crash_is_detected_within_the_documented_times(n: int, suspected: floa
     assert means == pytest.approx([suspected, dead, known], abs=0.35)
 
 
+@pytest.mark.costly
 def test_the_same_seed_gives_the_same_history() -> None:
     def digest(seed: int) -> str:
         mesh = make_mesh(8, seed, link=LOSSY_LINK, logged=True)
@@ -246,6 +250,7 @@ def list_believed_states(mesh: GossipMesh, node: NodeId) -> set[MemberState]:
     return {mesh.live[observer].swim.members[node].state for observer in mesh.live if observer != node}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(10))
 def test_a_dead_member_that_is_retired_has_left_for_all_and_may_join_anew(seed: int) -> None:
     mesh = make_mesh(6, seed, link=LOSSY_LINK)
@@ -267,6 +272,7 @@ def test_a_dead_member_that_is_retired_has_left_for_all_and_may_join_anew(seed: 
     assert list_believed_states(mesh, gone) == {MemberState.ALIVE}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(10))
 def test_a_retired_member_that_was_only_cut_off_refutes_it(seed: int) -> None:
     mesh = make_mesh(5, seed)

@@ -17,6 +17,8 @@ from node.membership.roster_sync import RosterSync
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[list[NodeApp]]:

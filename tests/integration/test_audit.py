@@ -31,6 +31,7 @@ async def nodes(tmp_path: Path) -> AsyncIterator[list[NodeApp]]:
         yield apps
 
 
+@pytest.mark.costly
 async def test_the_audit_log_combines_the_entries_of_all_nodes(nodes: list[NodeApp]) -> None:
     first, second = nodes
     async with AsyncClient([first.url]) as client, AsyncClient([second.url]) as other:
@@ -83,6 +84,7 @@ async def test_a_rewritten_entry_is_found(nodes: list[NodeApp]) -> None:
         assert checks["second"].reason == "entry 1 was changed"
 
 
+@pytest.mark.costly
 async def test_a_log_rewritten_while_the_node_was_down_is_detected(nodes: list[NodeApp]) -> None:
     """The other node remembers the last entry."""
     first, second = nodes
@@ -102,6 +104,7 @@ async def test_a_log_rewritten_while_the_node_was_down_is_detected(nodes: list[N
             await back.stop()
 
 
+@pytest.mark.costly
 async def test_a_dead_node_is_named(nodes: list[NodeApp]) -> None:
     first, second = nodes
     await second.stop(leave=False)
@@ -111,6 +114,7 @@ async def test_a_dead_node_is_named(nodes: list[NodeApp]) -> None:
         assert [each.sound for each in await client.check_audit_logs()] == [True, None]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("alone", [False, True])
 async def test_a_replaced_log_stays_suspect_when_it_outgrows_the_true_one(nodes: list[NodeApp], *, alone: bool) -> None:
     """In a mesh it does not help to remove the node's own copy of the heads too."""
@@ -139,6 +143,7 @@ async def test_a_replaced_log_stays_suspect_when_it_outgrows_the_true_one(nodes:
     assert "other nodes remember another" in checks[config.node.name].reason
 
 
+@pytest.mark.costly
 async def test_a_viewer_cannot_flood_the_log(nodes: list[NodeApp]) -> None:
     first, _ = nodes
     async with AsyncClient([first.url]) as client:

@@ -52,6 +52,7 @@ def get_cache(app: NodeApp, tenant: str = "shop") -> TenantCache:
     return TenantCache(app.driver.rpc.call_local, tenant)
 
 
+@pytest.mark.costly
 async def test_nodes_share_the_entries_of_a_tenant(stack: AsyncExitStack, tmp_path: Path) -> None:
     first, second = await start_two_nodes(stack, tmp_path)
     await get_cache(first).put("test", {**ENTRIES, "large": bytes(MAX_CACHE_BYTES + 1)}, ttl=600)

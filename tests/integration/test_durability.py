@@ -13,6 +13,8 @@ from state.replication.messages import StoredAck
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.waiting import HANG_TIMEOUT, NEVER
 
+pytestmark = pytest.mark.costly
+
 TASK = b'{"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "every 1d"}'
 
 

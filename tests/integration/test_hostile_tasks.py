@@ -117,6 +117,7 @@ async def test_an_invalid_or_foreign_host_is_refused_at_submit(lab: AttackHarnes
         assert reason in str(refused.value.problem.errors)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("params", [{"status": 400}, {"status": 200}, {"status": 500, "charset": "utf-16"}], ids=str)
 async def test_an_expression_never_sees_a_secret_that_the_server_repeats(
     lab: AttackHarness, params: dict[str, Any]
@@ -132,6 +133,7 @@ async def test_an_expression_never_sees_a_secret_that_the_server_repeats(
     assert "kP" not in record["reversed"][::-1]
 
 
+@pytest.mark.costly
 async def test_a_token_that_was_obtained_with_a_bound_secret_is_masked_too(lab: AttackHarness) -> None:
     auth = {"type": "oauth2", "token_url": f"{lab.url}/token", "client_secret": SECRET_REFERENCE}
     _, (record,) = await lab.run(
@@ -140,6 +142,7 @@ async def test_a_token_that_was_obtained_with_a_bound_secret_is_masked_too(lab: 
     assert record["plain"] == "***"
 
 
+@pytest.mark.costly
 async def test_a_token_cannot_be_cut_out_of_a_quoted_secret(lab: AttackHarness) -> None:
     auth = {
         "type": "login",
@@ -153,12 +156,14 @@ async def test_a_token_cannot_be_cut_out_of_a_quoted_secret(lab: AttackHarness) 
     assert [key for key in lab.keys if "7qZ" in key] == []
 
 
+@pytest.mark.costly
 async def test_a_secret_is_no_user_name_just_because_auth_says_so(lab: AttackHarness) -> None:
     source = {"plugin": "http", "url": f"{lab.url}/echo", "params": {"key": SECRET_REFERENCE}}
     _, (record,) = await lab.run(source | {"auth": {"type": "basic", "user": SECRET_REFERENCE}})
     assert record["plain"] == "***"
 
 
+@pytest.mark.costly
 async def test_pages_and_files_do_not_repeat_a_secret(lab: AttackHarness) -> None:
     headers = {"X-Key": SECRET_REFERENCE}
     crawl = {"plugin": "crawl", "urls": [f"{lab.url}/page.html"], "fields": {"h": "h1"}, "robots": False}
@@ -169,6 +174,7 @@ async def test_pages_and_files_do_not_repeat_a_secret(lab: AttackHarness) -> Non
     assert "contains a secret" in str(task.reason)
 
 
+@pytest.mark.costly
 async def test_links_to_the_next_page_may_repeat_the_secret(lab: AttackHarness) -> None:
     source = {"plugin": "http", "url": f"{lab.url}/pages", "params": {"key": SECRET_REFERENCE}}
     _, records = await lab.run(source | {"records": "items", "next": "next"})
@@ -184,6 +190,7 @@ async def test_a_redirect_takes_no_bound_secret_to_another_host(lab: AttackHarne
     assert set(lab.hosts) == {lab.url.removeprefix("http://")}
 
 
+@pytest.mark.costly
 async def test_a_download_ends_at_the_limit_of_the_node_or_of_the_tenant(lab: AttackHarness) -> None:
     policy = encode({"storage": "1MiB", "networks": ["127.0.0.1/32"]})
     await lab.client.request("POST", "/v1/tenants/small", dict, body=policy)

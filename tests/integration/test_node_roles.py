@@ -4,12 +4,15 @@ import asyncio
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+import pytest
 from aiohttp import ClientSession
 
 from collect_node import AsyncClient
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.scenarios.mesh import wait_until as answered
 from tests.waiting import wait_until
+
+pytestmark = pytest.mark.costly
 
 TASK = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
 

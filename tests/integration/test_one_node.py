@@ -16,7 +16,7 @@ from collect_node import ProblemError
 from collect_node.schema.tasks import Task
 from tests.scenarios.mesh import Mesh, set_rate, submit_task, wait_for_end, wait_until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.costly, pytest.mark.processes]
 
 CANARY = "canary-5f2d91c07e"
 

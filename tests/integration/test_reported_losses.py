@@ -19,6 +19,8 @@ from tests.plugins.databases import ScratchDatabase, query_file
 from tests.plugins.http_server import serve_api
 from tests.plugins.kafka.consumers import wait_for_messages
 
+pytestmark = pytest.mark.costly
+
 MASK = [{"plugin": "fields", "mask": {"name": "redact"}}]
 PEOPLE = ("CREATE TABLE t (id int PRIMARY KEY, name text)", "INSERT INTO t VALUES (1, 'Ann')")
 

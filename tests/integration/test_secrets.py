@@ -16,6 +16,8 @@ from node.app import NodeApp
 from tests.node.running import get_join_token, make_local_config, wait_for_task, wait_until_ready
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.costly
+
 CANARY = "canary-77d0c1e4"
 BINDING_ERROR = "may go only to api.example.com, not to 127.0.0.1"
 

@@ -21,6 +21,8 @@ from node.spec.effective import decode_spec
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.waiting import HANG_TIMEOUT, wait_until
 
+pytestmark = pytest.mark.costly
+
 
 class ReadNote(Call[str], name="note"):
     """Any node -> all nodes: send the note."""

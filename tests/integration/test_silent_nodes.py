@@ -10,6 +10,8 @@ from collect_node import AsyncClient, Unconfirmed
 from node.app import NodeApp
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 
+pytestmark = pytest.mark.costly
+
 ONE_COPY = {"state.replicas": "1", "state.durability": "1"}
 
 

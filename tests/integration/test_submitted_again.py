@@ -8,7 +8,7 @@ import pytest
 from tests.plugins.sample_data import read_published_jsonl
 from tests.scenarios.mesh import Mesh, submit_task, wait_for_end
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.costly, pytest.mark.processes]
 
 
 async def test_an_incremental_task_that_ended_with_dead_letters_goes_on(tmp_path: Path) -> None:

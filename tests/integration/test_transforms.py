@@ -12,7 +12,7 @@ import pytest
 from collect_node.schema.tasks import Task
 from tests.scenarios.mesh import Mesh, submit_task, wait_for_end
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.costly, pytest.mark.processes]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

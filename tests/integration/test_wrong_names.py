@@ -31,6 +31,7 @@ def test_only_a_sink_has_the_stream_in_its_url() -> None:
         HttpOptions(url="https://example.org/{stream}")
 
 
+@pytest.mark.costly
 async def test_a_misspelt_cursor_of_an_api_gets_the_nearest_name(node: RunningNode) -> None:
     async def answer(_: web.BaseRequest) -> web.Response:
         return web.json_response([{"id": 1, "updated": 5}])

@@ -70,6 +70,7 @@ def test_the_options_of_a_manifest_are_checked(config: dict[str, Any], wrong: li
     assert [problem.pointer.removeprefix("/config/") for problem in problems] == wrong
 
 
+@pytest.mark.costly
 def test_a_task_takes_its_manifest_and_components_along(tmp_path: Path) -> None:
     (tmp_path / "shop.yaml").write_text(MANIFEST)
     (tmp_path / "components.py").write_text("class Orders: ...")

@@ -26,6 +26,7 @@ for log in (logging.getLogger("other"), structlog.get_logger()):
 """
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("form", ["text", "json"])
 def test_tracebacks_show_no_local_variables_or_parameters(form: str) -> None:
     script = SCRIPT.replace("CHOSEN", repr(form))

@@ -111,6 +111,7 @@ def test_the_sql_dialects_have_the_schemes_and_ports_of_their_systems() -> None:
     assert ports == {scheme: port for system in systems for scheme, port in system.ports.items()}
 
 
+@pytest.mark.costly
 def test_loading_the_systems_imports_no_plugin_and_no_driver() -> None:
     script = """
 import sys

@@ -84,6 +84,7 @@ READERS: dict[Any, Callable[[bytes], Any]] = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", READERS)
 async def test_records_are_erased_from_files(kind: Any, tmp_path: Path) -> None:
     def rows(pattern: str) -> Callable[[], Any]:

@@ -7,6 +7,8 @@ import pytest
 
 from tests.plugins.packages import ROOT, install_package, run_python
 
+pytestmark = pytest.mark.costly
+
 PACKAGE = ROOT / "examples" / "plugin"
 
 SCRIPT = """

@@ -193,6 +193,7 @@ def test_bucket_and_region_cannot_change_the_url_of_the_store(options: dict[str,
         decode_options(JsonlSource.Options, options)
 
 
+@pytest.mark.costly
 @given(st.lists(st.sampled_from([*"ab1.:@,/\\#?%[]\0\t ßü\u3002\uff0f", "%2e", "%40", "::1", ".test"]), max_size=7))
 @example(["\uff0f", "@"])
 def test_each_driver_reads_an_accepted_url_as_the_check_does(parts: list[str]) -> None:

@@ -114,6 +114,7 @@ async def test_each_version_of_a_document_is_stored_once(mongodb: str, tmp_path:
     assert (max(copy.read().values()), copy.alerts) == (1, [])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("server", ["sqlite", "postgresql"])
 @pytest.mark.parametrize("limit", ["MAX_KEYS", "MAX_DIGESTS"])
 async def test_limits_and_changes_of_lag(

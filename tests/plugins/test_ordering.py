@@ -83,6 +83,7 @@ def test_different_spellings_of_a_value_parse_the_same(value: str, same: object)
     assert to_sort_key(value) == to_sort_key(same)
 
 
+@pytest.mark.costly
 @given(INSTANTS, INSTANTS)
 def test_instants_compare_as_instants_in_any_offset(one: dt.datetime, other: dt.datetime) -> None:
     first, second = to_sort_key(one.isoformat()), to_sort_key(other.isoformat())
@@ -93,12 +94,14 @@ def test_instants_compare_as_instants_in_any_offset(one: dt.datetime, other: dt.
     assert (first < second) == (one.astimezone(dt.UTC) < other.astimezone(dt.UTC))
 
 
+@pytest.mark.costly
 @given(VALUES)
 def test_canonical_keeps_the_value_and_is_idempotent(value: object) -> None:
     assert to_sort_key(to_canonical(value)) == to_sort_key(value)
     assert to_canonical(to_canonical(value)) == to_canonical(value)
 
 
+@pytest.mark.costly
 @given(st.lists(VALUES, max_size=8))
 @example([0, False])
 def test_highest_does_not_depend_on_the_order(values: list[object]) -> None:
@@ -125,6 +128,7 @@ def test_after_keeps_only_values_above_the_cursor() -> None:
     assert all(map(build_cursor_filter(None), ("", None, "NA", 1)))
 
 
+@pytest.mark.costly
 @given(st.lists(VALUES), NUMBERS, NUMBERS)
 def test_the_memo_changes_nothing(values: list[object], one: float, other: float) -> None:
     low, high = min(one, other), max(one, other)
@@ -168,6 +172,7 @@ def test_steps_cut_a_range_into_adjacent_slices(
         assert all(low[1] == high[0] for low, high in itertools.pairwise(slices))
 
 
+@pytest.mark.costly
 @given(INSTANTS, st.integers(1, 10**8), st.sampled_from(["month", "week", "3h", "year", "13d", "quarter"]))
 def test_each_value_is_in_exactly_one_slice(start: dt.datetime, seconds: int, step: str) -> None:
     low = start.astimezone(dt.UTC)
@@ -214,6 +219,7 @@ def test_digits_that_are_no_number_python_holds_are_text(text: str) -> None:
     assert ordering.to_sort_key(text) != ordering.to_sort_key(0)
 
 
+@pytest.mark.costly
 @given(st.lists(st.integers(-2000, 2000), min_size=2, max_size=8), st.sampled_from([str, Decimal]))
 def test_numbers_compare_by_all_digits(offsets: list[int], form: type[Any]) -> None:
     """Decimal is the oracle. Around 1700000000.1, floats are 238 billionths apart."""

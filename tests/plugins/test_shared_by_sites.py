@@ -55,6 +55,7 @@ async def test_each_site_has_a_folder(suffix: str, mode: str, tmp_path: Path) ->
     assert not (folder / "paris").exists()
 
 
+@pytest.mark.costly
 async def test_each_site_has_a_single_file(tmp_path: Path) -> None:
     files = Destination(CsvSink, {"path": "out/t.csv"}, lambda: read_files(tmp_path / "out", "csv"), tmp_path)
     await check_sites(files, "replace")
@@ -86,6 +87,7 @@ async def test_sites_share_a_lake_table(name: str, mode: str, tmp_path: Path) ->
     await check_sites(open_lake(name, tmp_path), mode)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", FORMATS)
 async def test_a_site_widens_a_column_but_cannot_change_its_kind(name: str, tmp_path: Path) -> None:
     lake = open_lake(name, tmp_path)
@@ -98,6 +100,7 @@ async def test_a_site_widens_a_column_but_cannot_change_its_kind(name: str, tmp_
     assert sorted(lake.read(), key=repr) == sorted([*old.rows, *new.rows], key=repr)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("column", ["", "a\0b"])
 async def test_a_site_cannot_make_a_lake_table_unreadable(column: str, tmp_path: Path) -> None:
     good, bad = (Site(open_lake("delta", tmp_path), name, "append") for name in ("007", "7"))

@@ -63,6 +63,7 @@ async def publish_run(base: Path, kind: SinkFactory, *shards: str) -> None:
         await sink.shutdown()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("kind", "mode"), [(make_jsonl_sink, "append"), (make_sqlite_sink, "append"), (make_sqlite_sink, "upsert")]
 )

@@ -49,6 +49,7 @@ ODD_TEXTS = (
 )
 
 
+@pytest.mark.costly
 @quick
 @given(TYPES)
 def test_a_type_survives_its_text_and_arrow(kind: Type) -> None:
@@ -64,6 +65,7 @@ def test_an_unknown_type_lists_the_known_ones(text: str) -> None:
         parse_type(text)
 
 
+@pytest.mark.costly
 @quick
 @given(COLUMNS)
 def test_values_survive_arrow_and_json(column: tuple[Type, list[Any]]) -> None:
@@ -79,6 +81,7 @@ def test_values_survive_arrow_and_json(column: tuple[Type, list[Any]]) -> None:
             assert values.to_json_value(decoded) == values.to_json_value(converted)
 
 
+@pytest.mark.costly
 @quick
 @given(FLAT_TYPES, FLAT_TYPES, st.data())
 def test_a_wider_type_holds_the_values_of_both(first: Type, second: Type, data: st.DataObject) -> None:
@@ -89,6 +92,7 @@ def test_a_wider_type_holds_the_values_of_both(first: Type, second: Type, data: 
         assert repr(values.convert_value(values.convert_value(value, wider), first)) == repr(value)
 
 
+@pytest.mark.costly
 @quick
 @given(FLAT_TYPES, FLAT_TYPES, st.data())
 def test_a_cast_of_a_column_equals_that_of_its_values(own: Type, target: Type, data: st.DataObject) -> None:
@@ -103,6 +107,7 @@ def test_arrow_parses_no_text_differently(text: str, target: Type) -> None:
     _compare_casts(pa.array([text, None]), [text, None], target)
 
 
+@pytest.mark.costly
 @quick
 @given(st.lists(st.none() | st.uuids(), min_size=1, max_size=20))
 def test_uuids_are_cast_to_text_and_back_as_columns(given_values: list[Any]) -> None:

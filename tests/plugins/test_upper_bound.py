@@ -20,7 +20,10 @@ from plugins.mongodb.source import MongoSource
 from tests.plugins.copies import CopyRunner
 from tests.plugins.http_server import serve_api
 
-pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
+pytestmark = [
+    pytest.mark.costly,
+    pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning"),
+]
 """MongoDB's driver forgets a socket if its client is closed while it connects."""
 
 START = datetime(2024, 1, 1, tzinfo=UTC)

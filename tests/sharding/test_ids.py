@@ -14,12 +14,14 @@ from sharding.slots import SLOTS, digest_to_slot, hash_name, hash_submit_group, 
 DIGESTS = st.binary(min_size=16, max_size=16)
 
 
+@pytest.mark.costly
 @given(st.from_regex(r"[a-z0-9]{1,9}", fullmatch=True), st.integers(0, 4095), DIGESTS, st.integers(0, 4095))
 def test_an_id_names_slot_batch_and_index(region: str, slot: int, digest: bytes, place: int) -> None:
     task = TaskId(make_slot(region, slot), derive_batch_name(digest), place)
     assert parse_task_id(str(task)) == task
 
 
+@pytest.mark.costly
 @given(st.text(max_size=40))
 def test_other_text_is_no_id_or_the_same_id(text: str) -> None:
     task_id = parse_task_id(text)
@@ -56,6 +58,7 @@ def test_slots_are_even() -> None:
     assert max(count.values()) < 1150
 
 
+@pytest.mark.costly
 @given(
     st.dictionaries(st.sampled_from([NodeId(c) for c in "abcdef"]), st.integers(0, 20), min_size=1),
     st.text(max_size=5),

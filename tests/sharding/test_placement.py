@@ -45,6 +45,7 @@ def test_a_slot_has_as_many_owners_as_there_can_be(count: int) -> None:
     assert Placement([], slots=SLOT_COUNT).get_replicas(0) == ()
 
 
+@pytest.mark.costly
 @settings(max_examples=25, deadline=None)
 @given(st.integers(2, 8), st.integers(0, 7), st.lists(st.floats(0.5, 4), min_size=8, max_size=8))
 def test_removing_a_member_moves_only_its_slots(count: int, which: int, weights: list[float]) -> None:

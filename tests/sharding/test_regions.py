@@ -35,6 +35,7 @@ def list_slots(region: str) -> range:
     return range(make_slot(region, 0), make_slot(region, SLOT_COUNT))
 
 
+@pytest.mark.costly
 @given(REGIONS, st.integers(0, SLOTS - 1))
 def test_a_slot_says_its_region_and_fits_64_bits(region: str, number: int) -> None:
     slot = make_slot(region, number)
@@ -43,6 +44,7 @@ def test_a_slot_says_its_region_and_fits_64_bits(region: str, number: int) -> No
     assert is_valid_slot(slot)
 
 
+@pytest.mark.costly
 @given(REGIONS, REGIONS)
 def test_two_regions_share_no_slot(one: str, other: str) -> None:
     assert (encode_region(one) == encode_region(other)) == (one == other)
@@ -78,6 +80,7 @@ def test_an_invalid_region_name_has_no_code() -> None:
             encode_region(name)
 
 
+@pytest.mark.costly
 @given(REGIONS, st.integers(0, SLOTS - 1))
 def test_an_id_names_its_region(region: str, number: int) -> None:
     task = TaskId(make_slot(region, number), "a" * 13, 0)
@@ -85,6 +88,7 @@ def test_an_id_names_its_region(region: str, number: int) -> None:
     assert parse_task_id(str(task)) == task
 
 
+@pytest.mark.costly
 @settings(max_examples=60, deadline=None)
 @given(MESHES)
 def test_owners_are_at_home_and_the_copy_is_not(shape: list[tuple[str, str]]) -> None:
@@ -104,6 +108,7 @@ def test_owners_are_at_home_and_the_copy_is_not(shape: list[tuple[str, str]]) ->
         assert placement.get_holders(slot) == owners + (() if copy is None else (copy,))
 
 
+@pytest.mark.costly
 @settings(max_examples=60, deadline=None)
 @given(MESHES)
 def test_changes_in_other_regions_move_no_owner(shape: list[tuple[str, str]]) -> None:
@@ -115,6 +120,7 @@ def test_changes_in_other_regions_move_no_owner(shape: list[tuple[str, str]]) ->
             assert whole.get_replicas(make_slot("eu", number)) == alone.get_replicas(make_slot("eu", number))
 
 
+@pytest.mark.costly
 @settings(max_examples=60, deadline=None)
 @given(MESHES, st.integers(0, 8))
 def test_a_copy_moves_only_when_its_node_leaves(shape: list[tuple[str, str]], which: int) -> None:

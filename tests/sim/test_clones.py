@@ -5,7 +5,7 @@ import pytest
 from tests.repetitions import list_seeds
 from tests.sim.clones import simulate_clones
 
-pytestmark = pytest.mark.core
+pytestmark = [pytest.mark.costly, pytest.mark.core]
 
 
 @pytest.mark.parametrize("seed", list_seeds(suite=1, campaign=10))

@@ -2,7 +2,11 @@
 
 from statistics import median
 
+import pytest
+
 from tests.sim.membership_figures import measure_figures
+
+pytestmark = pytest.mark.costly
 
 
 def test_ten_members_without_loss_meet_the_documented_figures() -> None:

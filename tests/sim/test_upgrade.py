@@ -9,6 +9,8 @@ from tests.sim import checkers
 from tests.sim.upgrade import LEAVE_SECONDS, NEXT_PROTOCOL, Upgrade
 from tests.sim.world import World
 
+pytestmark = pytest.mark.costly
+
 
 def find_upgrade_world(seconds: float) -> tuple[World, Upgrade]:
     """The first seed with an upgrade; no other fault."""

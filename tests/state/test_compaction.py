@@ -75,6 +75,7 @@ def test_a_replica_continues_from_the_snapshot_of_another(seed: int, before: int
     assert describe_ledger(copy_via_snapshot(world, late)) == describe_ledger(late)
 
 
+@pytest.mark.costly
 @settings(max_examples=100, deadline=None)
 @given(st.integers(0, 2**32), st.integers(1, 30), st.integers(0, 15))
 def test_an_unarchived_batch_is_unchanged(seed: int, before: int, after: int) -> None:

@@ -3,10 +3,13 @@
 from collections import Counter
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from state.coverage import Interval, find_gaps, find_overlaps, merge_ranges
+
+pytestmark = pytest.mark.costly
 
 RANGES = st.lists(st.tuples(st.integers(0, 30), st.integers(0, 30)), max_size=8)
 

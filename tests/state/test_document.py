@@ -155,6 +155,7 @@ def test_an_update_of_two_clients_is_refused() -> None:
     assert_refused(Document(8), doc.get_update())
 
 
+@pytest.mark.costly
 @settings(max_examples=400, deadline=None)
 @given(st.binary(max_size=200))
 def test_random_bytes_are_refused_or_sound(data: bytes) -> None:
@@ -166,6 +167,7 @@ def test_random_bytes_are_refused_or_sound(data: bytes) -> None:
         assert dict(document.items()) == before
 
 
+@pytest.mark.costly
 @settings(max_examples=400, deadline=None)
 @given(st.integers(0, 2), st.integers(0, 2**32))
 def test_mutated_updates_are_refused_or_sound(which: int, seed: int) -> None:

@@ -2,10 +2,13 @@
 
 from itertools import chain, pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from state.envelope import chunk_by_size
+
+pytestmark = pytest.mark.costly
 
 
 @given(st.lists(st.binary(max_size=12)), st.integers(1, 20))

@@ -174,6 +174,7 @@ def test_replicas_are_equal_whatever_the_order(seed: int, steps: int) -> None:
     assert all(item == meanings[0] for item in meanings)
 
 
+@pytest.mark.costly
 @settings(max_examples=30, deadline=None)
 @given(st.integers(0, 2**32))
 def test_a_restart_gives_the_same_content_and_can_be_written_to(seed: int) -> None:
@@ -294,6 +295,7 @@ def test_of_two_submits_under_one_key_the_earlier_one_wins(order: tuple[int, int
     assert batch.losing_submits == [(2, "a")]
 
 
+@pytest.mark.costly
 @settings(max_examples=200)
 @given(st.binary(max_size=300))
 def test_bytes_that_are_no_envelope_are_refused(data: bytes) -> None:

@@ -57,6 +57,7 @@ def make_command(revision: int, kind: str, **arguments: object) -> CommandFact:
     return CommandFact(revision, kind, revision * 10, [0], "ann", arguments, str(arguments.get("run", "")))
 
 
+@pytest.mark.costly
 @given(WISHES, st.randoms(use_true_random=False))
 def test_wishes_join_alike_in_any_order_and_number(wishes: list[CommandFact], rng: random.Random) -> None:
     expected = merge.merge_commands(wishes)
@@ -65,6 +66,7 @@ def test_wishes_join_alike_in_any_order_and_number(wishes: list[CommandFact], rn
     assert merge.merge_commands(shuffled) == expected
 
 
+@pytest.mark.costly
 @given(WISHES)
 def test_cancel_is_absorbing(wishes: list[CommandFact]) -> None:
     """No wish of any kind brings back a run that was asked for before a cancel."""
@@ -129,6 +131,7 @@ def test_a_repeated_request_is_one_run_of_its_first_revision() -> None:
     assert [(request.run, request.revision) for request in wanted.requests] == [("x", 2), ("y", 3)]
 
 
+@pytest.mark.costly
 @given(
     st.lists(st.tuples(TOKENS, STATES), min_size=1, unique=True, max_size=6),
     st.randoms(use_true_random=False),
@@ -157,6 +160,7 @@ def test_ends_runs_and_plans_join_alike_in_any_order(
         assert (expected_run.state, folded.state) == ("succeeded", "succeeded")
 
 
+@pytest.mark.costly
 @given(st.lists(TOKENS, min_size=1, unique=True, max_size=5))
 def test_the_plan_of_the_lowest_token_counts(tokens: list[tuple[int, str, int]]) -> None:
     run = RunFacts()

@@ -41,6 +41,7 @@ VIEW_STATES = [
 ]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("looking", VIEW_STATES)
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (140, 30), (200, 60)])
 def test_no_more_lines_than_the_terminal_has(looking: UiState, width: int, height: int) -> None:

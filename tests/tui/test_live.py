@@ -70,6 +70,7 @@ def test_once_prints_one_plain_frame_to_a_pipe(node: RunningNode, tmp_path: Path
     assert "\x1b" not in shown.stdout
 
 
+@pytest.mark.costly
 def test_collect_top_starts_the_live_view(node: RunningNode, tmp_path: Path) -> None:
     command = [
         sys.executable,
@@ -115,6 +116,7 @@ def test_several_meshes_in_one_view(node: RunningNode, tmp_path: Path) -> None:
     assert (wrong.returncode, "no context 'nowhere'" in wrong.stderr) == (2, True)
 
 
+@pytest.mark.costly
 def test_a_missing_node_or_terminal_is_an_error(tmp_path: Path) -> None:
     silent = run_tui("--once", "--url", "http://127.0.0.1:9", cwd=tmp_path)
     assert silent.returncode == 4
@@ -132,6 +134,7 @@ def wait_for_text(terminal: int, text: str) -> None:
         output += os.read(terminal, 1 << 16)
 
 
+@pytest.mark.costly
 def test_an_unknown_key_does_nothing(node: RunningNode) -> None:
     terminal, screen = pty.openpty()
     command = [sys.executable, "-P", "-m", "tui", "--url", node.url]
@@ -146,6 +149,7 @@ def test_an_unknown_key_does_nothing(node: RunningNode) -> None:
     os.close(terminal)
 
 
+@pytest.mark.costly
 async def test_sorting_and_the_filter_reach_all_tasks(node: RunningNode) -> None:
     async with AsyncClient([node.url], None) as client:
         for n in range(6):
@@ -176,6 +180,7 @@ class ManualClock:
         return self.now
 
 
+@pytest.mark.costly
 async def test_the_watcher_fails_over_to_another_node(tmp_path: Path) -> None:
     """The second node is known from the cluster alone; what was seen stays when both are gone."""
     clock = ManualClock()
@@ -204,6 +209,7 @@ async def test_the_watcher_fails_over_to_another_node(tmp_path: Path) -> None:
             assert [listed.name for listed in build_task_rows(watcher.snapshot, UiState())] == ["weather"]
 
 
+@pytest.mark.costly
 async def test_a_summary_refresh_keeps_the_known_tasks(tmp_path: Path) -> None:
     clock = ManualClock()
     with closing(start_node_with_warning(tmp_path)) as node:
@@ -222,6 +228,7 @@ async def test_a_summary_refresh_keeps_the_known_tasks(tmp_path: Path) -> None:
             assert mesh_tab == ("2 lab: 1/1 nodes, mesh impaired, 2 warnings", True, False)
 
 
+@pytest.mark.costly
 async def test_a_task_is_opened_and_controlled_from_the_view(node: RunningNode) -> None:
     async with AsyncClient([node.url], None) as client:
         watcher = MeshWatcher(client, ManualClock())
@@ -247,6 +254,7 @@ async def test_a_task_is_opened_and_controlled_from_the_view(node: RunningNode) 
         assert (changed.priority, changed.spec["limits"]["rate"]) == (8, 5)
 
 
+@pytest.mark.costly
 async def test_every_page_has_its_text(node: RunningNode) -> None:
     async with AsyncClient([node.url], None) as client:
         watcher = MeshWatcher(client, ManualClock())

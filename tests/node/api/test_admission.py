@@ -13,6 +13,7 @@ from tests.node.running import RunningNode
 from tests.waiting import wait_until
 
 
+@pytest.mark.costly
 async def test_the_client_supports_every_enrollment_operation(tmp_path: Path) -> None:
     with closing(RunningNode(tmp_path, "first")) as first:
         async with AsyncClient([first.url]) as client:

@@ -17,6 +17,8 @@ from node.api.openapi import build_openapi
 from tests.node.api.conftest import ROUTES
 from tests.node.running import RunningNode, wait_until_ready
 
+pytestmark = pytest.mark.costly
+
 DOCUMENT = json.loads(json.dumps(build_openapi(ROUTES, "1")))
 STREAMING_OPERATIONS = {"read_events", "verify"}
 OPERATIONS = {

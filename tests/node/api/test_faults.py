@@ -28,6 +28,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
         yield own_node
 
 
+@pytest.mark.costly
 async def test_a_failed_run_names_its_side_and_its_remedies(client: AsyncClient, node: RunningNode) -> None:
     (node.root / "faults.jsonl").write_text('{"n": 1}\n')
     source, sink = {"plugin": "jsonl", "path": "faults.jsonl"}, {"plugin": "jsonl", "path": "faults"}
@@ -42,6 +43,7 @@ async def test_a_failed_run_names_its_side_and_its_remedies(client: AsyncClient,
     assert "run `collect run faults --full-refresh`" in str(task.last_error)
 
 
+@pytest.mark.costly
 async def test_a_missing_column_leaves_a_site_without_the_other_names(client: AsyncClient, node: RunningNode) -> None:
     (node.root / "cards.csv").write_text("private\n1\n")
     spec = {"source": {"plugin": "csv", "path": "cards.csv"}, "sink": {"plugin": "jsonl", "path": "cards"}}
@@ -53,6 +55,7 @@ async def test_a_missing_column_leaves_a_site_without_the_other_names(client: As
     assert "private" not in text + msgspec.json.encode(task.last_fault).decode()
 
 
+@pytest.mark.costly
 async def test_a_value_that_reads_like_a_remedy_is_not_one(client: AsyncClient, node: RunningNode) -> None:
     (node.root / "numbers.csv").write_text("n\n1\n")
     spec = {"source": {"plugin": "csv", "path": "numbers.csv"}, "sink": {"plugin": "jsonl", "path": "numbers"}}
@@ -80,6 +83,7 @@ def test_an_error_of_version_3_still_makes_a_takeover_ask() -> None:
     assert convert_old_error(text) == expected
 
 
+@pytest.mark.costly
 async def test_a_semicolon_in_a_name_does_not_begin_the_remedy(client: AsyncClient, node: RunningNode) -> None:
     (node.root / "odd.csv").write_text("n\n1\n")
     spec = {"name": "odd", "source": {"plugin": "csv", "path": "odd.csv"}, "sink": {"plugin": "jsonl", "path": "odd"}}

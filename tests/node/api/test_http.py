@@ -120,6 +120,7 @@ async def test_a_truncated_request_body_logs_no_error(
     assert "failed" not in caplog.text
 
 
+@pytest.mark.costly
 async def test_head_and_options_requests_are_answered(http: ClientSession, partial: Task) -> None:
     task = partial.id
     for path in (
@@ -138,6 +139,7 @@ async def test_head_and_options_requests_are_answered(http: ClientSession, parti
         assert not any(name.startswith("Access-Control") for name in response.headers)
 
 
+@pytest.mark.costly
 async def test_every_operation_that_is_not_open_needs_the_token(node: RunningNode) -> None:
     """Also on loopback: each user of the host can connect there."""
     async with ClientSession(node.url) as http:
@@ -159,6 +161,7 @@ async def test_every_operation_that_is_not_open_needs_the_token(node: RunningNod
             assert response.status == 200
 
 
+@pytest.mark.costly
 async def test_a_token_of_the_operator_replaces_the_one_of_the_mesh(tmp_path: Path) -> None:
     given = tmp_path / "token"
     given.write_text("canary-of-the-operator")
@@ -227,6 +230,7 @@ async def test_a_node_without_room_on_its_disk_takes_no_tasks(tmp_path: Path, mo
                 assert (response.status, response.headers["Retry-After"]) == (507, "5")
 
 
+@pytest.mark.costly
 async def test_the_client_lists_and_controls_the_nodes_of_a_mesh(tmp_path: Path) -> None:
     with (
         closing(RunningNode(tmp_path, "first")) as first,
@@ -309,6 +313,7 @@ async def test_an_idle_event_stream_sends_heartbeats(http: ClientSession, monkey
         assert await response.content.readuntil(b"\n\n") == b": heartbeat\n\n"
 
 
+@pytest.mark.costly
 async def test_open_requests_do_not_delay_the_shutdown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The parts that answer a request had ended before it, and the node waited for an answer in vain."""
     monkeypatch.setattr("node.api.server.SHUTDOWN_TIMEOUT", NEVER)

@@ -4,10 +4,13 @@ import re
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from aiohttp import ClientSession
 
 from node.services.page.service import SECURITY_HEADERS
 from tests.node.running import RunningNode
+
+pytestmark = pytest.mark.costly
 
 
 async def test_the_reference_needs_no_token_and_no_other_host(tmp_path: Path) -> None:

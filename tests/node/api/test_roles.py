@@ -36,11 +36,13 @@ async def bare(node: RunningNode) -> AsyncIterator[ClientSession]:
         yield session
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.name)
 def test_every_operation_names_its_role(route: Route) -> None:
     assert (route.role in ROLES) != route.open
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.name)
 async def test_a_role_may_do_what_its_operations_say_and_no_more(
     bare: ClientSession, tokens: dict[str | None, str], route: Route

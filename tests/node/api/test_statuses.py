@@ -47,6 +47,7 @@ def reached(node: RunningNode) -> StatusFinder:
     return CallGraph(node.app.driver.rpc._handlers).find_error_statuses
 
 
+@pytest.mark.costly
 @FOR_EACH_ROUTE
 def test_every_reachable_status_is_documented(route: Route, reached: StatusFinder) -> None:
     statuses_reached = {status for status in reached(route) if (route.name, status) not in IMPOSSIBLE_STATUSES}
@@ -73,6 +74,7 @@ def _make_example_path(route: Route) -> str:
     return re.sub(r"\{(\w+)(?::([^}]*))?\}", lambda match: match[2] or "x", route.path)
 
 
+@pytest.mark.costly
 @FOR_EACH_ROUTE
 async def test_the_statuses_for_malformed_requests_are_documented(http: ClientSession, route: Route) -> None:
     known, path = list_error_statuses(route) | set(route.answers), _make_example_path(route)

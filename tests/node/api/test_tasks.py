@@ -139,6 +139,7 @@ async def test_unreachable_durability_gets_503_also_when_repeated(http: ClientSe
             assert (await response.json(content_type=None))["state_changed"], "it was accepted and runs"
 
 
+@pytest.mark.costly
 async def test_a_filter_controls_many_tasks_at_once(client: AsyncClient, http: ClientSession) -> None:
     await client.submit_batch(encode_lines(*({**YEARLY_TASK, "tenant": f"many{number % 2}"} for number in range(10))))
     assert await client.control_tasks("pause", tenant="many0") == 5
@@ -177,6 +178,7 @@ async def test_a_batch_answers_each_line(client: AsyncClient) -> None:
     assert (await client.get_task("mine", tenant="lines")).id == answer.ids[3]
 
 
+@pytest.mark.costly
 async def test_a_batch_sent_again_is_the_same_tasks(client: AsyncClient) -> None:
     body = encode_lines(*({**VALID_TASK, "tenant": "again", "priority": number % 10} for number in range(600)))
     first = await client.submit_batch(body, key="k")
@@ -194,6 +196,7 @@ async def test_a_refused_name_does_not_block_other_lines_of_a_batch(client: Asyn
     assert answer.rejected[0].problem.status == 409
 
 
+@pytest.mark.costly
 async def test_many_names_in_one_batch_do_not_all_wait_for_the_disk_together(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -215,6 +218,7 @@ async def test_many_names_in_one_batch_do_not_all_wait_for_the_disk_together(
     assert most == MAX_CONCURRENT_SUBMITS
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("body", "headers", "status"),
     [
@@ -249,6 +253,7 @@ async def test_the_task_list_is_paginated(client: AsyncClient, http: ClientSessi
         assert response.headers["X-Collect-Next"] == page.next
 
 
+@pytest.mark.costly
 async def test_sorting_holds_across_pages(client: AsyncClient) -> None:
     """Each node sorts its part, and the parts are merged."""
     for number, priority in enumerate((3, 9, 1, 9, 5)):
@@ -279,6 +284,7 @@ async def test_a_list_with_too_many_tasks_is_marked_unsorted(
     assert (len(page.items), page.unsorted) == (10, True)
 
 
+@pytest.mark.costly
 async def test_the_streams_of_all_tasks_are_listed_problems_first(node: RunningNode, client: AsyncClient) -> None:
     with closing(sqlite3.connect(node.root / "listed.db")) as db:
         db.executescript("".join(f"CREATE TABLE {name} AS SELECT 1 AS id;" for name in ("ant", "bee", "cat")))
@@ -302,6 +308,7 @@ async def test_the_streams_of_all_tasks_are_listed_problems_first(node: RunningN
     assert [row.name for row in (await client.list_streams(search="sqlite listed bee")).items] == ["bee"]
 
 
+@pytest.mark.costly
 async def test_skipped_tables_come_last_and_each_status_is_a_filter(
     node: RunningNode, client: AsyncClient, http: ClientSession
 ) -> None:
@@ -316,6 +323,7 @@ async def test_skipped_tables_come_last_and_each_status_is_a_filter(
         assert [*page["statuses"].items()] == [("succeeded", 1), ("skipped", 1)]
 
 
+@pytest.mark.costly
 async def test_a_table_is_green_only_if_its_copy_is_whole_and_as_the_task_says(
     node: RunningNode, client: AsyncClient
 ) -> None:
@@ -347,6 +355,7 @@ async def test_a_table_is_green_only_if_its_copy_is_whole_and_as_the_task_says(
     assert await list_statuses() == {"ant": "held back", "bee": "succeeded", "cat": "held back"}
 
 
+@pytest.mark.costly
 async def test_failures_are_grouped_by_cause(node: RunningNode, client: AsyncClient, http: ClientSession) -> None:
     files = [node.root / f"{name}.csv" for name in ("apples", "pears")]
     for file in files:
@@ -381,6 +390,7 @@ async def test_an_invalid_filter_gets_400_with_the_reason(http: ClientSession, q
         assert words in (await response.json(content_type=None))["detail"]
 
 
+@pytest.mark.costly
 async def test_shards_come_in_pages(
     client: AsyncClient, http: ClientSession, partial: Task, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -395,6 +405,7 @@ async def test_shards_come_in_pages(
     assert await client.list_shards(partial.id) == whole
 
 
+@pytest.mark.costly
 async def test_runs_shards_errors_and_dead_letters_can_be_read(
     client: AsyncClient, http: ClientSession, partial: Task
 ) -> None:
@@ -481,6 +492,7 @@ async def test_patch_and_replace_change_a_task_or_are_refused(client: AsyncClien
         await client.replace_task(task.id, {"sink": []})
 
 
+@pytest.mark.costly
 async def test_verify_streams_findings_and_ends_with_the_summary(
     node: RunningNode, client: AsyncClient, partial: Task, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -95,6 +95,7 @@ async def test_a_client_must_trust_the_certificate(served: TlsServer) -> None:
             await gets_hello(client)
 
 
+@pytest.mark.costly
 @needs_openssl
 async def test_a_renewed_certificate_is_for_new_connections(served: TlsServer) -> None:
     trust = ssl.create_default_context(cafile=served.first.cert)
@@ -123,6 +124,7 @@ async def test_a_mismatched_certificate_and_key_leave_the_old_pair_in_use(
     assert await served.presents_certificate(served.second)
 
 
+@pytest.mark.costly
 @needs_openssl
 async def test_files_that_are_gone_leave_the_old_pair(served: TlsServer, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):

@@ -65,6 +65,7 @@ def truncate_objects(folder: Path) -> None:
         path.write_bytes(path.read_bytes()[:-1])
 
 
+@pytest.mark.costly
 async def test_a_node_drills_after_ten_minutes_then_weekly_and_soon_after_a_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -112,6 +113,7 @@ async def test_a_node_drills_after_ten_minutes_then_weekly_and_soon_after_a_fail
         assert [bool(result.problems) for result in (weekly, repeated)] == [True, False]
 
 
+@pytest.mark.costly
 async def test_the_backup_heals_after_faults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.services.backup.service.MAX_LAG", 0.1)
     monkeypatch.setattr("node.services.backup.shipper.MAX_QUEUED_BYTES", 1)

@@ -107,6 +107,7 @@ def show_task(capsys: Capture, name: str) -> dict[str, Any]:
     return task
 
 
+@pytest.mark.costly
 def test_submit_accepts_several_files(mesh: RunningNode, capsys: Capture) -> None:
     toml = write_file("c.toml", 'name = "several-c"\n[source]\nplugin = "bench"\n[sink]\nplugin = "discard"\n')
     out, err = run_cli(capsys, "submit", write_task("several-a"), toml, "--durability", "1")
@@ -118,6 +119,7 @@ def test_submit_accepts_several_files(mesh: RunningNode, capsys: Capture) -> Non
     assert "only 1 of 2 disks" in run_cli(capsys, "submit", unnamed, "--durability", "2", code=1)[1]
 
 
+@pytest.mark.costly
 def test_a_covered_range_is_collected_again_only_with_force(mesh: RunningNode, capsys: Capture) -> None:
     within = {"mode": "range", "range": {"field": "n", "from": 12000, "to": 12009}}
     covered = write_spec(make_copy_spec(mesh, "covered", '{"n":12001}\n{"n":12002}\n', **within))
@@ -158,6 +160,7 @@ def test_a_file_is_compared_with_the_task_as_it_is_now(mesh: RunningNode, capsys
     run_cli(capsys, "submit", write_task("compared", limits={"rate": "800/s", "shards": 2}))
 
 
+@pytest.mark.costly
 def test_set_changes_a_task_while_it_exists(mesh: RunningNode, capsys: Capture) -> None:
     run_cli(capsys, "submit", write_task("set", limits={"rate": "200/s", "shards": 2}, **YEARLY))
     out, err = run_cli(capsys, "task", "set", "set", "priority=9", "rate=2000/s", "attempts=2")
@@ -171,6 +174,7 @@ def test_set_changes_a_task_while_it_exists(mesh: RunningNode, capsys: Capture) 
         run_cli(capsys, "task", "set", "set", *wrong, code=2)
 
 
+@pytest.mark.costly
 def test_apply_submits_a_new_task_and_changes_a_known_one(mesh: RunningNode, capsys: Capture) -> None:
     assert run_cli(capsys, "task", "apply", write_task("applied", **YEARLY))[0] == "applied: submitted\n"
     assert run_cli(capsys, "task", "apply", write_task("applied", **YEARLY))[0] == "applied: unchanged\n"
@@ -188,6 +192,7 @@ def test_apply_submits_a_new_task_and_changes_a_known_one(mesh: RunningNode, cap
     assert "/mode" in run_cli(capsys, "task", "apply", wrong, changed, code=2)[1]
 
 
+@pytest.mark.costly
 def test_a_plan_says_what_a_submit_would_do_and_changes_nothing(mesh: RunningNode, capsys: Capture) -> None:
     part = {"field": "n", "from": 0, "to": 3}
     known = make_copy_spec(mesh, "planned", '{"n":1}\n{"n":8}\n', mode="range", range=part)
@@ -253,6 +258,7 @@ def test_apply_warns_of_a_plain_credential(mesh: RunningNode, capsys: Capture) -
     assert "abc123" not in warning
 
 
+@pytest.mark.costly
 def test_bulk_names_refused_lines(mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.cli.tasks.submit.MAX_BULK_LINES", 2)  # the first request ends with the empty line
     first, two = (json.dumps(make_spec(name)) for name in ("bulk-1", "bulk-2"))
@@ -267,6 +273,7 @@ def test_bulk_names_refused_lines(mesh: RunningNode, capsys: Capture, monkeypatc
     assert "2 accepted, 0 refused" in run_cli(capsys, "submit", "--bulk", sound)[0]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "argv",
     [
@@ -299,6 +306,7 @@ def test_wrong_usage_exits_with_2(capsys: Capture, argv: tuple[str, ...]) -> Non
     assert (task["state"], task["revision"]) == ("running", 0)
 
 
+@pytest.mark.costly
 def test_list_and_show_support_filters_and_output_formats(
     mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -328,6 +336,7 @@ def test_list_and_show_support_filters_and_output_formats(
     assert "succeeded" in run_cli(capsys, "show", "form-a", *tenant_flags, "--shards")[0]
 
 
+@pytest.mark.costly
 def test_nodes_have_names_and_a_list_fits_a_terminal(mesh: RunningNode, capsys: Capture) -> None:
     run_command(["submit", write_spec(make_copy_spec(mesh, "narrow-weather-2013", '{"n":1}\n', schedule="0 0 1 1 *"))])
     capsys.readouterr()
@@ -337,6 +346,7 @@ def test_nodes_have_names_and_a_list_fits_a_terminal(mesh: RunningNode, capsys: 
     assert f"scheduler  {mesh.name}" in shown
 
 
+@pytest.mark.costly
 def test_a_schedule_whose_last_run_failed_is_found(mesh: RunningNode, capsys: Capture) -> None:
     missing = make_copy_spec(mesh, "ailing", "", schedule="every 1s", retry={"attempts": 1})
     file_, log = write_spec(missing), mesh.root / "ailing.jsonl"
@@ -357,6 +367,7 @@ def test_a_schedule_whose_last_run_failed_is_found(mesh: RunningNode, capsys: Ca
     run_cli(capsys, "task", "delete", "ailing", "--yes")
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("mesh", "ended")
 def test_equal_errors_are_printed_once(capsys: Capture) -> None:
     output = run_cli(capsys, "task", "errors", "dead")[0]
@@ -366,6 +377,7 @@ def test_equal_errors_are_printed_once(capsys: Capture) -> None:
     assert run_cli(capsys, "task", "errors", "dead", "-o", "csv")[0].startswith("run,shard,step")
 
 
+@pytest.mark.costly
 def test_show_and_verify_report_the_gaps_of_a_range(mesh: RunningNode, capsys: Capture) -> None:
     days: dict[str, Any] = {"field": "day", "from": "2013-01-01", "to": "2013-02-01"}
     january = make_copy_spec(mesh, "days", '{"day":"2013-01-05"}\n', mode="range", range=days)
@@ -385,6 +397,7 @@ def test_show_and_verify_report_the_gaps_of_a_range(mesh: RunningNode, capsys: C
     run_cli(capsys, "task", "delete", "days", "--yes")
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("mesh", "ended")
 def test_why_names_the_remedy(capsys: Capture) -> None:
     assert "`collect task retry " in run_cli(capsys, "why", "bad")[0]
@@ -392,6 +405,7 @@ def test_why_names_the_remedy(capsys: Capture) -> None:
     assert "nothing to resume" in run_cli(capsys, "task", "resume", "bad", code=1)[1]
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("mesh")
 def test_why_and_list_call_a_task_failing_and_name_its_connection(capsys: Capture) -> None:
     run_cli(capsys, "connections", "add", "closed", "redis://ann:hunter2@127.0.0.1:9")
@@ -419,6 +433,7 @@ def test_why_explains_that_no_node_can_run_a_task(capsys: Capture) -> None:
     assert "is in zone (none)" in why
 
 
+@pytest.mark.costly
 def test_options_may_stand_before_the_command(mesh: RunningNode, capsys: Capture) -> None:
     run_command(["submit", write_task("before-a"), write_task("before-b"), "--wait"])
     capsys.readouterr()
@@ -431,12 +446,14 @@ def test_options_may_stand_before_the_command(mesh: RunningNode, capsys: Capture
     assert "Unknown" in run_cli(capsys, "--nothing", "nowhere", code=2)[1]
 
 
+@pytest.mark.costly
 def test_an_unknown_or_ambiguous_task_is_an_error(mesh: RunningNode, capsys: Capture) -> None:
     run_command(["submit", write_task("ambiguous-a"), write_task("ambiguous-b")])
     assert "there is no task 'zzz'" in run_cli(capsys, "show", "zzz", code=1)[1]
     assert "'local-' is the beginning of more than one task" in run_cli(capsys, "show", "local-", code=1)[1]
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("mesh", "ended")
 def test_the_exit_code_of_wait_follows_the_task_state(capsys: Capture) -> None:
     assert "succeeded" in run_cli(capsys, "task", "wait", "good", "--timeout", "60")[0]
@@ -449,6 +466,7 @@ def test_the_exit_code_of_wait_follows_the_task_state(capsys: Capture) -> None:
     assert "is paused, not succeeded, after 0 s" in stderr
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("ended")
 def test_watch_follows_several_tasks_to_their_end(
     mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch
@@ -471,6 +489,7 @@ def test_watch_follows_several_tasks_to_their_end(
     assert "running" in states
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("mesh", "ended")
 def test_tasks_are_controlled_by_id(capsys: Capture) -> None:
     run_cli(capsys, "submit", write_task("by-id-a", **YEARLY), write_task("by-id-b", **YEARLY))
@@ -486,6 +505,7 @@ def test_tasks_are_controlled_by_id(capsys: Capture) -> None:
     assert "there is no task" in run_cli(capsys, "show", "by-id-b", code=1)[1]
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("mesh", "ended")
 def test_tasks_are_controlled_by_filter(capsys: Capture) -> None:
     tenant_flags = ("--tenant", "filter")
@@ -501,6 +521,7 @@ def test_tasks_are_controlled_by_filter(capsys: Capture) -> None:
     assert run_cli(capsys, "list", *tenant_flags)[0].count("scheduled") == 2
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("mesh")
 def test_a_run_of_a_scheduled_task_is_waited_for(capsys: Capture) -> None:
     run_cli(capsys, "submit", write_task("awaited", **YEARLY))
@@ -508,6 +529,7 @@ def test_a_run_of_a_scheduled_task_is_waited_for(capsys: Capture) -> None:
     assert "names of the tasks" in run_cli(capsys, "run", "--all", "--wait", code=2)[1]
 
 
+@pytest.mark.costly
 def test_dead_letters_are_listed_edited_and_replayed(mesh: RunningNode, capsys: Capture) -> None:
     lines = '{"n":1}\nbroken\nbroken\n{"n":2}\nbroken\n'
     run_cli(capsys, "submit", write_spec(make_copy_spec(mesh, "letters", lines)), "--wait", code=3)
@@ -528,6 +550,7 @@ def test_dead_letters_are_listed_edited_and_replayed(mesh: RunningNode, capsys: 
     assert "broken.jsonl:2" in run_cli(capsys, "task", "retry", "letters", "--file", broken, code=2)[1]
 
 
+@pytest.mark.costly
 def test_more_dead_letters_than_one_request_holds(mesh: RunningNode, capsys: Capture) -> None:
     run_cli(capsys, "submit", write_spec(make_copy_spec(mesh, "many-letters", "broken\n" * 20)), "--wait", code=3)
     record = "\u2028" + "x" * 60_000
@@ -543,6 +566,7 @@ def test_more_dead_letters_than_one_request_holds(mesh: RunningNode, capsys: Cap
     )
 
 
+@pytest.mark.costly
 def test_cluster_and_plugins_list_nodes_and_plugins(mesh: RunningNode, capsys: Capture) -> None:
     shown = run_cli(capsys, "cluster")[0]
     assert mesh.name in shown
@@ -552,6 +576,7 @@ def test_cluster_and_plugins_list_nodes_and_plugins(mesh: RunningNode, capsys: C
     assert "csv" in run_cli(capsys, "--url", mesh.url, "plugins", "-o", "json")[0]
 
 
+@pytest.mark.costly
 def test_plugins_are_listed_without_a_node_unless_one_is_named(
     node: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -606,6 +631,7 @@ def test_the_page_opens_by_a_file_that_others_cannot_read(
     assert len(opened) == 1, "there is no screen"
 
 
+@pytest.mark.costly
 def test_export_is_atomic_and_overwrites_only_with_force(mesh: RunningNode, capsys: Capture) -> None:
     run_command(["submit", write_spec(make_copy_spec(mesh, "export", '{"n":1}\n{"n":2}\n')), "--wait"])
     capsys.readouterr()
@@ -617,6 +643,7 @@ def test_export_is_atomic_and_overwrites_only_with_force(mesh: RunningNode, caps
     assert sorted(path.name for path in Path().iterdir()) == ["export.json", "rows.jsonl"]
 
 
+@pytest.mark.costly
 def test_bench_tasks_counts_all(mesh: RunningNode, capsys: Capture) -> None:
     assert run_benchmark(["tasks", "--tasks", "40", "--batch", "10", "--connections", "2"]) == 0
     out = capsys.readouterr().out
@@ -627,6 +654,7 @@ def test_bench_tasks_counts_all(mesh: RunningNode, capsys: Capture) -> None:
     assert len(payloads) == len(set(payloads)) == 40
 
 
+@pytest.mark.costly
 def test_bench_records_cleans_up(own_mesh: RunningNode, capsys: Capture) -> None:
     assert run_benchmark(["records", "--rows", "10", "--folder", str(own_mesh.root)]) == 0
     out = capsys.readouterr().out
@@ -661,6 +689,7 @@ def test_every_command_explains_its_options_and_has_an_example(words: list[str],
         build_app(argv).parse_args(argv, exit_on_error=False, print_error=False)
 
 
+@pytest.mark.costly
 def test_help_loads_no_heavy_library() -> None:
     """The start is quick because nothing is imported that the command does not need."""
     code = (
@@ -690,6 +719,7 @@ def test_drain_progress_shows_the_share_and_what_is_left(drain: DrainProgress, d
     assert left in format_remaining_work(drain)
 
 
+@pytest.mark.costly
 def test_a_node_is_drained_and_forgotten(tmp_path: Path, capsys: Capture) -> None:
     folder = tmp_path / "not-home"
     folder.mkdir()
@@ -716,6 +746,7 @@ def test_a_node_is_drained_and_forgotten(tmp_path: Path, capsys: Capture) -> Non
         assert run_cli(capsys, "cluster", *here)[1] == ""
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("own_mesh")
 def test_verify_finds_nothing_in_a_healthy_mesh(capsys: Capture) -> None:
     out, _ = run_cli(capsys, "cluster", "verify", "--deep")
@@ -724,6 +755,7 @@ def test_verify_finds_nothing_in_a_healthy_mesh(capsys: Capture) -> None:
     assert json.loads(out)["findings"] == []
 
 
+@pytest.mark.costly
 def test_verify_names_differences_and_remedies(tmp_path: Path, capsys: Capture) -> None:
     with closing(RunningNode(tmp_path, "one", settings={"gossip.profile": "lan"})) as first:  # compacts later
         here = ("--url", first.url)
@@ -742,6 +774,7 @@ def test_verify_names_differences_and_remedies(tmp_path: Path, capsys: Capture) 
         assert all(json.loads(finding)["repaired"] for finding in out.splitlines())
 
 
+@pytest.mark.costly
 def test_verify_exits_with_3_if_a_folder_was_not_checked(own_mesh: RunningNode, capsys: Capture) -> None:
     folder = own_mesh.root / "dead"
     folder.rename(own_mesh.root / "aside")

@@ -56,6 +56,7 @@ def test_both_clients_have_the_same_methods() -> None:
     assert Client.run.__doc__ == AsyncClient.run.__doc__
 
 
+@pytest.mark.costly
 def test_the_result_counts_each_stream(node: RunningNode, client: Client) -> None:
     with closing(sqlite3.connect(node.root / "shop.db")) as db:
         db.executescript("""
@@ -76,6 +77,7 @@ def test_the_result_counts_each_stream(node: RunningNode, client: Client) -> Non
     assert {stream.name: stream.records for stream in client.wait(task).streams} == {"a": 3, "b": 1}
 
 
+@pytest.mark.costly
 def test_apply_takes_files_and_structs_and_protects_the_cursor(
     node: RunningNode, client: Client, tmp_path: Path
 ) -> None:
@@ -100,6 +102,7 @@ def test_apply_takes_files_and_structs_and_protects_the_cursor(
             client.apply(wrong)
 
 
+@pytest.mark.costly
 def test_failures_are_exceptions_with_their_cause(node: RunningNode, client: Client) -> None:
     spec = {"name": "fails", "source": {"plugin": "jsonl", "path": "fails.jsonl"}, "sink": {"plugin": "discard"}}
     (node.root / "fails.jsonl").touch()
@@ -123,6 +126,7 @@ def test_failures_are_exceptions_with_their_cause(node: RunningNode, client: Cli
     assert copy_by_pickle(unreachable.value).code == "unreachable"
 
 
+@pytest.mark.costly
 def test_a_wait_can_be_continued_after_a_timeout(client: Client) -> None:
     with pytest.raises(WaitTimeout) as late:
         client.run({**SLOW, "name": "late"}, timeout=0.1)
@@ -139,6 +143,7 @@ def test_an_interrupted_call_leaves_no_thread(client: Client) -> None:
     assert [thread for thread in threading.enumerate() if thread.name == "collect"] == []
 
 
+@pytest.mark.costly
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_one_client_works_in_a_running_loop_in_threads_and_after_a_fork(client: Client) -> None:
     def count_records(_: int = 0) -> int:

@@ -79,6 +79,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "RETRY_DELAY", 0.01)
 
 
+@pytest.mark.costly
 async def test_the_client_continues_with_another_node(nodes: Nodes) -> None:
     node, _ = nodes
     async with AsyncClient([make_dead_url(), node.url.removeprefix("http://")]) as client:
@@ -134,6 +135,7 @@ def make_member_at(name: str, http: str) -> Member:
     return msgspec.structs.replace(base, meta=msgspec.structs.replace(base.meta, http=http))
 
 
+@pytest.mark.costly
 async def test_the_client_continues_with_a_node_that_it_learned_of(nodes: Nodes) -> None:
     first, second = nodes
     same = second.url.removeprefix("http://")
@@ -147,6 +149,7 @@ async def test_the_client_continues_with_a_node_that_it_learned_of(nodes: Nodes)
         assert (await client.get_cluster()).node == "b"
 
 
+@pytest.mark.costly
 async def test_only_a_temporary_refusal_is_retried_on_another_node(nodes: Nodes) -> None:
     first, second = nodes
     first.intake.refusal = build_refusal(503, "not-ready", "starting")
@@ -160,6 +163,7 @@ async def test_only_a_temporary_refusal_is_retried_on_another_node(nodes: Nodes)
             await client.submit_task(VALID_TASK)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("status", [503, 507])
 async def test_a_change_waits_until_one_of_several_nodes_is_back(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, status: int
@@ -210,6 +214,7 @@ async def test_a_node_that_hangs_is_given_up(nodes: Nodes) -> None:
             assert (await client.get_cluster()).node == "a"
 
 
+@pytest.mark.costly
 async def test_not_found_is_no_answer_while_another_node_may_have_made_the_change(nodes: Nodes) -> None:
     async def drop(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readline()
@@ -251,6 +256,7 @@ async def test_a_node_that_dies_during_a_request_may_have_made_the_change(method
                 await client.request(method, "/v1/tasks/one", dict)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("answers", "status"),
     [
@@ -294,6 +300,7 @@ async def test_an_answer_of_another_service_is_an_error() -> None:
     await runner.cleanup()
 
 
+@pytest.mark.costly
 async def test_events_continue_through_another_node(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "STREAM_TIMEOUT", NEVER)
     first, second = nodes

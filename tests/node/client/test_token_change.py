@@ -10,6 +10,8 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.client import connection
 from tests.node.running import RunningNode
 
+pytestmark = pytest.mark.costly
+
 
 async def test_a_refused_token_is_read_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with closing(RunningNode(tmp_path)) as node:

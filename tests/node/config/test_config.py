@@ -266,6 +266,7 @@ def test_ports_that_do_not_overlap_are_taken(tmp_path: Path, http: str, mesh: st
     assert (str(config.http.bind), str(config.mesh.bind)) == (http, mesh)
 
 
+@pytest.mark.costly
 def test_example_changes_no_default_and_names_every_key(tmp_path: Path) -> None:
     file = write_config(tmp_path, read_example_config())
     example, plain = load_config(file, {}, {}, cwd=tmp_path), load_config(None, {}, {}, cwd=tmp_path / "..")

@@ -66,6 +66,7 @@ def test_jobs_of_an_invalid_task_are_reported_as_not_leased() -> None:
     assert answer.message == PermitReply(1.0, {}, [nonsense])
 
 
+@pytest.mark.costly
 @given(st.lists(st.binary(max_size=2000), max_size=20), st.booleans())
 def test_a_compressed_message_is_the_same_message(items: list[bytes], packed: bool) -> None:
     message = Envelopes(items)

@@ -37,6 +37,7 @@ async def mesh(tmp_path: Path) -> AsyncIterator[MembershipMesh]:
     await mesh.stop(*mesh.nodes)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("count", [3, 5, 10])
 async def test_all_find_each_other_through_one_seed(mesh: MembershipMesh, count: int) -> None:
     nodes = await mesh.start_joined_nodes(count)
@@ -52,6 +53,7 @@ async def test_all_find_each_other_through_one_seed(mesh: MembershipMesh, count:
     }
 
 
+@pytest.mark.costly
 async def test_a_chain_of_seeds_is_enough(mesh: MembershipMesh) -> None:
     nodes = [await mesh.start(f"n{number}") for number in range(4)]
     for first, other in itertools.pairwise(nodes):
@@ -59,6 +61,7 @@ async def test_a_chain_of_seeds_is_enough(mesh: MembershipMesh) -> None:
     await mesh.wait_until_connected()
 
 
+@pytest.mark.costly
 async def test_nodes_find_each_other_by_mdns(mesh: MembershipMesh) -> None:
     service = f"_ct-{secrets.token_hex(4)}._tcp.local."
     nodes = [await mesh.start(f"n{number}") for number in range(3)]
@@ -81,6 +84,7 @@ async def test_nodes_find_each_other_by_mdns(mesh: MembershipMesh) -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
+@pytest.mark.costly
 async def test_another_clusters_node_stays_out(mesh: MembershipMesh) -> None:
     first, other = await mesh.start_joined_nodes(2)
     stranger = await mesh.start("stranger", cluster=generate_cluster_key())
@@ -96,6 +100,7 @@ async def test_another_clusters_node_stays_out(mesh: MembershipMesh) -> None:
         assert node.get_peer_state(stranger) is None
 
 
+@pytest.mark.costly
 async def test_a_crash_is_seen_as_death(mesh: MembershipMesh) -> None:
     first, other, crashed = await mesh.start_joined_nodes(3)
     await mesh.stop("n2")
@@ -106,6 +111,7 @@ async def test_a_crash_is_seen_as_death(mesh: MembershipMesh) -> None:
     assert first.get_peer_state(other) is MemberState.ALIVE
 
 
+@pytest.mark.costly
 async def test_no_old_messages_wait_for_a_dead_member(mesh: MembershipMesh) -> None:
     """They would arrive after the partition, and declare live members dead."""
     here, other, crashed = await mesh.start_joined_nodes(3)
@@ -134,6 +140,7 @@ def _unpack_messages(packets: list[bytes]) -> list[object]:
     return [message for packet in packets for message in decode_packet(packet).messages]
 
 
+@pytest.mark.costly
 async def test_a_blocked_main_loop_is_no_reason_for_suspicion(mesh: MembershipMesh) -> None:
     nodes = await mesh.start_joined_nodes(3)
     known = [len(node.changes) for node in nodes]
@@ -174,6 +181,7 @@ def get_roster_boot(node: MembershipNode, other: MembershipNode) -> int | None:
     return None if entry is None else entry.boot
 
 
+@pytest.mark.costly
 async def test_all_restart_without_seeds(mesh: MembershipMesh) -> None:
     binds = {f"n{number}": f"127.0.0.1:{reserve_ports(3)}" for number in range(3)}
     nodes = [await mesh.start(name, bind) for name, bind in binds.items()]
@@ -189,6 +197,7 @@ async def test_all_restart_without_seeds(mesh: MembershipMesh) -> None:
     assert all(mesh.nodes[f"n{number}"].boot > nodes[number].boot for number in range(3))
 
 
+@pytest.mark.costly
 async def test_a_node_that_lost_its_roster_is_met_again(mesh: MembershipMesh) -> None:
     first, other, third = await mesh.start_joined_nodes(3)
     await mesh.stop("n2")
@@ -203,6 +212,7 @@ async def revoke_node(by: MembershipNode, node: MembershipNode) -> None:
     await by.membership.run_enrollment(lambda enrollment: enrollment.set_node_revoked(node.id, revoked=True))
 
 
+@pytest.mark.costly
 async def test_a_revoked_node_is_out_at_once_everywhere(mesh: MembershipMesh) -> None:
     first, other, evil = await mesh.start_joined_nodes(3)
     await revoke_node(first, evil)
@@ -212,6 +222,7 @@ async def test_a_revoked_node_is_out_at_once_everywhere(mesh: MembershipMesh) ->
     assert first.get_peer_state(other) is MemberState.ALIVE
 
 
+@pytest.mark.costly
 async def test_a_revoked_node_comes_back_only_when_it_is_admitted_again(mesh: MembershipMesh) -> None:
     first, other, evil = await mesh.start_joined_nodes(3)
     await revoke_node(first, evil)
@@ -229,6 +240,7 @@ async def test_a_revoked_node_comes_back_only_when_it_is_admitted_again(mesh: Me
     await mesh.wait_until_connected()
 
 
+@pytest.mark.costly
 async def test_a_returning_node_learns_of_a_revocation_before_it_admits_the_revoked_node(mesh: MembershipMesh) -> None:
     first, away, evil = await mesh.start_joined_nodes(3)
     await mesh.stop("n1")
@@ -241,6 +253,7 @@ async def test_a_returning_node_learns_of_a_revocation_before_it_admits_the_revo
     assert away.id == back.id
 
 
+@pytest.mark.costly
 async def test_a_rotation_reaches_all_members_and_interrupts_none(mesh: MembershipMesh) -> None:
     first, other, away = await mesh.start_joined_nodes(3)
     await mesh.stop("n2")
@@ -272,6 +285,7 @@ async def test_a_rotation_reaches_all_members_and_interrupts_none(mesh: Membersh
     assert {id_ for id_, _, _ in first.changes[seen:]} <= {back.id, newcomer.id}
 
 
+@pytest.mark.costly
 async def test_a_token_that_one_member_issued_is_good_at_another_once(mesh: MembershipMesh) -> None:
     first, other, third = await mesh.start_joined_nodes(3)
     join_token, token = await first.membership.run_enrollment(lambda enrollment: enrollment.issue_token(uses=1, ttl=60))
@@ -330,6 +344,7 @@ async def test_a_node_whose_main_loop_hangs_is_declared_not_ready(mesh: Membersh
     assert first.membership.record_heartbeat(), "it is to say itself how it is"
 
 
+@pytest.mark.costly
 async def test_a_retired_member_can_join_again(mesh: MembershipMesh) -> None:
     first, two, crashed = await mesh.start_joined_nodes(3)
     await mesh.stop("n2")

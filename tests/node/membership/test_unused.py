@@ -34,6 +34,7 @@ USES: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("use", USES)
 async def test_a_used_node_stays_in_its_mesh(tmp_path: Path, use: str) -> None:
     with closing(RunningNode(tmp_path)) as node:
@@ -44,6 +45,7 @@ async def test_a_used_node_stays_in_its_mesh(tmp_path: Path, use: str) -> None:
         RunningNode(tmp_path, join=TOKEN)
 
 
+@pytest.mark.costly
 async def test_an_unused_node_joins_as_a_new_node_without_its_tokens(tmp_path: Path) -> None:
     with closing(RunningNode(tmp_path, "second")) as before:
         async with AsyncClient([before.url]) as client:

@@ -47,6 +47,7 @@ async def test_compaction_goes_on_when_the_log_folder_cannot_be_read(
     assert compactor.compactions == 1
 
 
+@pytest.mark.costly
 async def test_the_slot_of_a_frequent_task_does_not_grow_with_its_runs(node: LoneNode) -> None:
     """It is never quiet, so it kept every pruned run until all slots together had grown by 64 MB."""
     desk = CoreHarness()

@@ -118,6 +118,7 @@ async def test_a_plugin_learns_that_its_lock_is_lost(tmp_path: Path) -> None:
         assert (await locks.read("t", "x")).token == taken.token
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("source", ["locked", "locked-heavy"])
 async def test_locks_reach_plugins_on_the_loop_and_in_workers(tmp_path: Path, source: str) -> None:
     async with open_lone_locks(tmp_path) as locks:

@@ -46,6 +46,7 @@ async def _run_node_once(root: Path, **encryption: str) -> int:
         await app.stop()
 
 
+@pytest.mark.costly
 async def test_encryption_is_enabled_rotated_and_disabled_without_loss(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -46,6 +46,7 @@ def find_unsafe_code(source: str) -> list[str]:
     return hits
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("package", PACKAGES)
 def test_no_module_turns_bytes_into_code(package: str) -> None:
     wrong = [
@@ -69,6 +70,7 @@ def test_the_check_accepts_harmless_calls() -> None:
     assert not find_unsafe_code("import re, yaml\nre.compile('x')\nyaml.safe_load(y)\nmodel.evaluate(z)")
 
 
+@pytest.mark.costly
 def test_only_the_python_transform_imports_a_file_by_its_path() -> None:
     """It runs what `[exec] functions` allows, as tests/plugins/transforms/test_python.py checks."""
     paths = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]

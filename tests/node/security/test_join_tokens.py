@@ -20,6 +20,7 @@ def test_a_token_is_one_word_that_can_be_parsed_again() -> None:
     assert repr(KEY.secret) not in repr(TOKEN)
 
 
+@pytest.mark.costly
 @given(st.integers(4, len(TOKEN.to_text()) - 1), st.sampled_from("abcdefghijklmnopqrstuvwxyz234567!"))
 def test_any_changed_character_is_found(position: int, character: str) -> None:
     text = TOKEN.to_text()
@@ -42,6 +43,7 @@ def test_nonsense_is_a_clear_error(text: str) -> None:
             parse_token(candidate)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("cut", range(4, len(TOKEN.to_text()) - 1))
 def test_a_truncated_token_is_refused(cut: int) -> None:
     with pytest.raises(BadToken):

@@ -53,6 +53,7 @@ def merge_tokens(*parts: list[JoinTokenRecord]) -> JoinTokens:
     return join_tokens
 
 
+@pytest.mark.costly
 @given(RECORD_LISTS, RECORD_LISTS)
 def test_merging_does_not_depend_on_order_or_repetition(a: list[JoinTokenRecord], b: list[JoinTokenRecord]) -> None:
     assert merge_tokens(a, b).encode() == merge_tokens(b, a).encode() == merge_tokens(a, b, a).encode()
@@ -62,6 +63,7 @@ def test_merging_does_not_depend_on_order_or_repetition(a: list[JoinTokenRecord]
     )
 
 
+@pytest.mark.costly
 @given(RECORD_LISTS, RECORD_LISTS)
 def test_no_merge_gives_a_use_back(a: list[JoinTokenRecord], b: list[JoinTokenRecord]) -> None:
     both = {join_token.verifier: join_token for join_token in merge_tokens(a, b).list_records(NOW)}

@@ -26,6 +26,7 @@ ENTRIES = st.builds(
 ENTRY_LISTS = st.lists(ENTRIES, max_size=12)
 
 
+@pytest.mark.costly
 @given(ENTRY_LISTS, ENTRY_LISTS, ENTRY_LISTS)
 def test_merging_is_commutative_associative_idempotent(
     a: list[RosterEntry], b: list[RosterEntry], c: list[RosterEntry]
@@ -45,6 +46,7 @@ def merge_entries(a: list[RosterEntry], b: list[RosterEntry]) -> list[RosterEntr
     return Roster([*a, *b]).list_entries()
 
 
+@pytest.mark.costly
 @given(ENTRY_LISTS)
 def test_the_roster_matches_a_reference_model(entries: list[RosterEntry]) -> None:
     roster = Roster(entries)
@@ -60,12 +62,14 @@ def test_the_roster_matches_a_reference_model(entries: list[RosterEntry]) -> Non
             assert (stored.id in roster.keys) == (not stored.revoked)
 
 
+@pytest.mark.costly
 @given(ENTRY_LISTS, ENTRY_LISTS)
 def test_digests_are_equal_exactly_for_equal_rosters(a: list[RosterEntry], b: list[RosterEntry]) -> None:
     local, other = Roster(a), Roster(b)
     assert (local.compute_digest() == other.compute_digest()) == (local.encode() == other.encode())
 
 
+@pytest.mark.costly
 @given(ENTRY_LISTS, ENTRY_LISTS)
 def test_an_exchange_makes_both_rosters_their_join(a: list[RosterEntry], b: list[RosterEntry]) -> None:
     local, other = Roster(a), Roster(b)
@@ -82,6 +86,7 @@ def test_an_exchange_makes_both_rosters_their_join(a: list[RosterEntry], b: list
     assert other.encode() == wanted
 
 
+@pytest.mark.costly
 @given(ENTRY_LISTS)
 def test_news_carry_the_changed_entries(entries: list[RosterEntry]) -> None:
     local, other = Roster(entries), Roster()
@@ -121,6 +126,7 @@ def test_bad_entries_are_refused_whole(entry: RosterEntry) -> None:
     assert roster.list_entries() == []
 
 
+@pytest.mark.costly
 def test_the_roster_and_its_messages_are_limited_in_size() -> None:
     roster = Roster(RosterEntry(public_key=b"%040d" % number) for number in range(MAX_ENTRIES))
     with pytest.raises(BadRoster, match="at most 4096"):
@@ -134,6 +140,7 @@ def test_the_roster_and_its_messages_are_limited_in_size() -> None:
     assert max(len(answer) for answer in answers) < 64_000
 
 
+@pytest.mark.costly
 def test_large_buckets_and_lists_go_in_pieces() -> None:
     """Forged entries of one member made messages that were too large to send, and rosters were no longer compared."""
     address = "h" * 240 + ":1"

@@ -49,6 +49,7 @@ def merge_tokens(*parts: list[AccessTokenRecord]) -> AccessTokens:
     return tokens
 
 
+@pytest.mark.costly
 @given(RECORD_LISTS, RECORD_LISTS, RECORD_LISTS)
 def test_merging_does_not_depend_on_order_or_repetition(
     a: list[AccessTokenRecord], b: list[AccessTokenRecord], c: list[AccessTokenRecord]
@@ -60,6 +61,7 @@ def test_merging_does_not_depend_on_order_or_repetition(
     )
 
 
+@pytest.mark.costly
 @given(RECORD_LISTS, RECORD_LISTS)
 def test_no_merge_undoes_a_withdrawal(a: list[AccessTokenRecord], b: list[AccessTokenRecord]) -> None:
     withdrawn = {each.key for each in (*a, *b) if each.withdrawn}
@@ -72,6 +74,7 @@ def test_a_withdrawal_is_remembered_for_as_long_as_the_token_could_be_used() -> 
     assert [each.withdrawn for each in tokens.list_records(NOW * 1000)] == [True]
 
 
+@pytest.mark.costly
 def test_the_token_limit_does_not_prevent_a_merge_after_a_partition() -> None:
     local, other = (merge_tokens([make_record(f"{side}{n}") for n in range(MAX_TOKENS)]) for side in "ab")
     with pytest.raises(BadRoster, match=f"there are {MAX_TOKENS} access tokens already"):

@@ -401,6 +401,7 @@ def test_any_json_is_a_task_or_has_errors(value: Any) -> None:
         assert checker.check_line(data).data == data
 
 
+@pytest.mark.costly
 @settings(deadline=None)
 @given(st.sampled_from(["full", "range", "incremental"]), st.integers(0, 9), st.booleans(), st.text(max_size=5))
 def test_the_canonical_form_is_a_fixed_point(mode: str, priority: int, keyed: bool, delimiter: str) -> None:
@@ -419,6 +420,7 @@ def test_the_canonical_form_is_a_fixed_point(mode: str, priority: int, keyed: bo
     assert checker.check_line(once).data == once
 
 
+@pytest.mark.costly
 def test_only_the_first_hundred_errors_are_listed() -> None:
     """To look for the nearest word of each of 60,000 wrong keys took the loop of a node five seconds."""
     many = {f"k{number}": 1 for number in range(20_000)}

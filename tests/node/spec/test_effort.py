@@ -44,6 +44,7 @@ def test_a_slow_check_is_interrupted_even_if_it_handles_errors(monkeypatch: pyte
     assert signal.getitimer(signal.ITIMER_VIRTUAL) == (0, 0)
 
 
+@pytest.mark.costly
 def test_the_import_of_a_plugin_does_not_count(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     code = "import time\nend = time.thread_time() + 0.3\nwhile time.thread_time() < end: sum(range(9999))"
     (tmp_path / "slow_to_import.py").write_text(code)
@@ -74,6 +75,7 @@ def test_a_toml_key_has_few_parts(form: str) -> None:
         parse_toml(form.format(parts * 40 + "z").encode())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("merge", ["<<", "!!merge m"])
 @pytest.mark.parametrize(("count", "keys"), [(2, 500), (500, 0)])
 def test_the_merges_of_a_manifest_are_counted(merge: str, count: int, keys: int) -> None:
@@ -103,6 +105,7 @@ def test_plain_names_are_neither_limited_nor_matched_in_pairs(monkeypatch: pytes
     assert list_changed_rules(before.spec, after.spec, REGISTRY) == ["table_7"]
 
 
+@pytest.mark.costly
 async def test_each_route_that_takes_a_task_limits_its_check(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     task = {"name": "a", "source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "0 0 1 1 *"}
     fields = {"compute": {f"c{n}": "x" for n in range(1500)}, "mask": {f"m{n}": "redact" for n in range(1500)}}

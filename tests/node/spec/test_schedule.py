@@ -44,6 +44,7 @@ def test_in_the_repeated_hour_time_never_goes_back() -> None:
     assert find_next_instant("40 2 * * *", BERLIN, second_half_past) > second_half_past
 
 
+@pytest.mark.costly
 @settings(deadline=None)
 @given(
     st.sampled_from(["*/20 * * * *", "30 2 * * *", "0 0 1 * *", "every 90s", "every 1h", "15 3 * * 0"]),
@@ -59,6 +60,7 @@ def test_the_next_time_is_the_earliest_one_in_the_future(schedule: str, timezone
     assert find_next_instant(schedule, timezone, middle) == following
 
 
+@pytest.mark.costly
 @settings(deadline=None, max_examples=300)
 @given(
     st.sampled_from(["*/20 * * * *", "30 2 * * *", "30 1 * * *", "0 0 1 * *", "15 3 * * 0", "59 23 31 12 *"]),

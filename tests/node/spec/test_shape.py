@@ -53,6 +53,7 @@ def check_or_get_errors(checker: SpecChecker, text: bytes) -> Any:
         return error.items
 
 
+@pytest.mark.costly
 def test_the_result_for_a_line_does_not_depend_on_the_previous_line() -> None:
     alone = {text: check_or_get_errors(SpecChecker(REGISTRY, CONTEXT), text) for text in LINES}
     assert sum(isinstance(result, list) for result in alone.values()) == 11

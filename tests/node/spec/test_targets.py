@@ -156,6 +156,7 @@ def test_a_url_is_filled_in(template: str, value: Any, url: str) -> None:
     assert render_source(check_task(API | {"url": template}), value)["url"] == url
 
 
+@pytest.mark.costly
 def test_a_part_of_a_host_stays_in_its_domain() -> None:
     for options in render_hostile_values(API | {"url": "https://{target.v}.example.org/a"}).values():
         url = URL(options["url"])
@@ -186,6 +187,7 @@ def test_each_target_has_its_connection() -> None:
     assert render_source(spec, "http://evil.test")["url"] == "https://a.example.org/v1/http%3A%2F%2Fevil.test"
 
 
+@pytest.mark.costly
 async def test_a_server_gets_each_value_as_it_is_in_the_list() -> None:
     async def describe_request(request: web.Request) -> web.Response:
         parts = [*map(unquote, request.raw_path.partition("?")[0].split("/"))]
@@ -238,6 +240,7 @@ def test_a_database_gets_each_value_as_it_is_in_the_list(
             assert [*map(tuple, run(render_source(spec, value)["query"]))] == [(value, "--", str(value))]
 
 
+@pytest.mark.costly
 async def test_a_table_is_one_name(tmp_path: Path) -> None:
     accepted = render_hostile_values({"plugin": "sql", "path": "a.db", "table": "t{target.v}"}, 0)
     plugin = REGISTRY.get_source("sql")

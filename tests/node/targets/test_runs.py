@@ -149,6 +149,7 @@ async def shops(tmp_path: Path) -> AsyncIterator[Shops]:
             await item.close()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("sink", SINKS)
 async def test_each_target_has_its_own_cursor_and_failure(
     shops: Shops, request: pytest.FixtureRequest, sink: str
@@ -170,6 +171,7 @@ async def test_each_target_has_its_own_cursor_and_failure(
     assert shops.read_copy() == "A1 A2 a1 a8 a9 b1 b2 https://A/../1"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("sink", SINKS)
 async def test_a_full_run_replaces_only_what_it_has_read(
     shops: Shops, request: pytest.FixtureRequest, sink: str
@@ -182,6 +184,7 @@ async def test_a_full_run_replaces_only_what_it_has_read(
     assert shops.read_copy() == "a8 b1"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_filtered", [False, True])
 async def test_deleting_by_key_touches_one_target(shops: Shops, is_filtered: bool) -> None:
     shops.spec["sink"][0] |= {"mode": "upsert", "on_delete": "delete"}
@@ -194,6 +197,7 @@ async def test_deleting_by_key_touches_one_target(shops: Shops, is_filtered: boo
     assert shops.read_copy() == "a8 b1"
 
 
+@pytest.mark.costly
 async def test_a_table_fails_alone(shops: Shops) -> None:
     shops.spec |= INCREMENTAL
     del shops.spec["source"]["table"]
@@ -208,6 +212,7 @@ async def test_a_table_fails_alone(shops: Shops) -> None:
     assert (shops.read_copy(), shops.read_copy("items")) == ("a1 a8 b1 b2", "a5 b1")
 
 
+@pytest.mark.costly
 async def test_an_unusable_list_gives_way_to_the_previous_one(shops: Shops) -> None:
     await shops.run()
     shops.write_list()
@@ -216,6 +221,7 @@ async def test_an_unusable_list_gives_way_to_the_previous_one(shops: Shops) -> N
     assert shops.read_copy() == "a1 a8 b1 b2"
 
 
+@pytest.mark.costly
 async def test_a_changed_address_stops_a_target_until_it_is_refreshed(shops: Shops) -> None:
     shops.spec |= INCREMENTAL
     await shops.run()
@@ -228,6 +234,7 @@ async def test_a_changed_address_stops_a_target_until_it_is_refreshed(shops: Sho
     assert shops.read_copy() == "a1 a2 b1 b2"
 
 
+@pytest.mark.costly
 async def test_another_task_with_the_same_name_must_take_the_table_over(shops: Shops) -> None:
     shops.spec |= INCREMENTAL
     await shops.run()
@@ -237,6 +244,7 @@ async def test_another_task_with_the_same_name_must_take_the_table_over(shops: S
     assert shops.read_copy() == "a8 b1"
 
 
+@pytest.mark.costly
 async def test_masks_must_match_in_each_target_and_hide_its_cursor(shops: Shops) -> None:
     shops.bench.environment["COLLECT_SECRET_KEY"] = "k" * 32
     step = {"plugin": "fields", "mask": {"note": "hash"}, "mask_key": {"secret": "KEY"}}
@@ -250,6 +258,7 @@ async def test_masks_must_match_in_each_target_and_hide_its_cursor(shops: Shops)
     assert not any(b"private" in file.read_bytes() for file in shops.folder.glob("out.db*"))
 
 
+@pytest.mark.costly
 async def test_an_empty_input_is_refused_only_where_it_would_replace_rows(shops: Shops) -> None:
     shops.spec["source"] = {"plugin": "json", "path": "{target.db}.json"}
     (shops.folder / "a.json").write_text('[{"id": 1}]')
@@ -260,6 +269,7 @@ async def test_an_empty_input_is_refused_only_where_it_would_replace_rows(shops:
     assert shops.read_copy() == "a1"
 
 
+@pytest.mark.costly
 async def test_small_targets_share_commits_if_the_table_can_tell_them_apart(shops: Shops) -> None:
     shops.query("out", "CREATE TABLE orders (_target TEXT COLLATE NOCASE, id INTEGER, note TEXT)")
     await shops.run()
@@ -269,6 +279,7 @@ async def test_small_targets_share_commits_if_the_table_can_tell_them_apart(shop
     assert shops.query("out", "SELECT staging FROM _collect_tables WHERE run LIKE '%-002-%'") == [("",), ("",)]
 
 
+@pytest.mark.costly
 async def test_files_are_read_once(shops: Shops) -> None:
     shops.spec |= {"mode": "incremental", "source": {"plugin": "csv", "path": "{target.db}-*.csv"}}
     for names in (["a-1", "a-2", "b-1"], ["b-2"], []):
@@ -278,6 +289,7 @@ async def test_files_are_read_once(shops: Shops) -> None:
     assert shops.read_copy() == "a1 a2 b1 b2"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("sink", SINKS)
 async def test_each_row_is_stored_once_if_two_nodes_run_a_shard(
     shops: Shops, request: pytest.FixtureRequest, sink: str
@@ -292,6 +304,7 @@ async def test_each_row_is_stored_once_if_two_nodes_run_a_shard(
     assert shops.read_copy() == "a1 a8 a9 a10 b1"
 
 
+@pytest.mark.costly
 async def test_a_successor_completes_the_publication_of_a_folder(shops: Shops, request: pytest.FixtureRequest) -> None:
     shops.use_sink(request, "folder")
     job = await shops.plan()
@@ -302,6 +315,7 @@ async def test_a_successor_completes_the_publication_of_a_folder(shops: Shops, r
     assert (manifest.exists(), shops.read_copy()) == (True, "a1 a8 b1")
 
 
+@pytest.mark.costly
 async def test_a_new_id_cannot_take_the_digest_of_another(shops: Shops) -> None:
     old, new = COLLIDING_IDS
     assert hash_scope(old) == hash_scope(new)
@@ -339,6 +353,7 @@ async def api(shops: Shops) -> AsyncIterator[Api]:
         yield api
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_same_run", [True, False])
 async def test_an_interrupted_target_resumes_and_delays_no_other(shops: Shops, api: Api, is_same_run: bool) -> None:
     job = await shops.plan()
@@ -355,6 +370,7 @@ async def test_an_interrupted_target_resumes_and_delays_no_other(shops: Shops, a
     assert api.requests.count("a1") == (1 if is_same_run else 2), api.requests  # the new run asks for newer rows
 
 
+@pytest.mark.costly
 async def test_a_timeout_fails_the_target_and_not_its_shard(shops: Shops, api: Api) -> None:
     shops.host = dataclasses.replace(shops.host, monotonic=lambda: float("a3" in api.requests))
     shops.write_list("a")
@@ -381,6 +397,7 @@ async def test_retries_of_a_hanging_target_do_not_delay_the_next_run(shops: Shop
     assert len(requests) == attempts
 
 
+@pytest.mark.costly
 async def test_a_target_that_has_hung_gives_way_to_the_next_run(shops: Shops) -> None:
     requests = []
     may_answer = asyncio.Event()

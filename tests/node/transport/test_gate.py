@@ -3,10 +3,14 @@
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from node.security.keys import load_node_keys
 from tests.node.running import RunningNode
 from tests.node.transport.kit import new_keys
 from tests.node.transport.strangers import is_admitted
+
+pytestmark = pytest.mark.costly
 
 
 def test_all_ports_of_a_node_refuse_strangers(tmp_path: Path) -> None:

@@ -87,6 +87,7 @@ async def test_a_program_that_repeats_itself_gives_each_record_once(bridge: Brid
     assert list_ids(await read_batches(source, since=5)) == [6, 7, 8]  # from `collect state set`
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("later", [[9, 1, 2, 3], [3]])
 async def test_a_program_that_gives_other_records_loses_none(bridge: Bridge, later: list[int]) -> None:
     before = await read_batches(await bridge.make_plugin(ExecSource, COUNTER))
@@ -203,6 +204,7 @@ async def test_what_cannot_run_names_the_remedy(bridge: Bridge) -> None:
         await read_batches(await bridge.make_plugin(ExecSource))
 
 
+@pytest.mark.costly
 async def test_a_tap_gets_its_catalog_and_state_but_no_other_secret(
     bridge: Bridge, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -233,6 +235,7 @@ async def test_a_tap_gets_its_catalog_and_state_but_no_other_secret(
         await read_batches(await bridge.make_plugin(TapSource, config={"catalog": CATALOG}))
 
 
+@pytest.mark.costly
 async def test_airbyte_keeps_the_last_state_of_each_stream_with_a_cursor(bridge: Bridge) -> None:
     def state(name: str, at: int) -> dict[str, Any]:
         return {"type": "STREAM", "stream": {"stream_descriptor": {"name": name}, "stream_state": {"at": at}}}
@@ -300,6 +303,7 @@ async def test_a_cursor_with_which_the_program_could_not_start_is_not_kept(bridg
         await read_batches(source)
 
 
+@pytest.mark.costly
 async def test_a_run_takes_the_catalog_that_was_read_just_before(
     bridge: Bridge, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -342,6 +346,7 @@ def test_a_json_schema_gives_types(part: Any, expected: str | None) -> None:
     assert [str(field.type) for field in fields] == [expected] * bool(expected)
 
 
+@pytest.mark.costly
 async def test_one_stream_of_a_tap_selects_its_parent_and_keeps_only_its_own_records(bridge: Bridge) -> None:
     parent = [{"breadcrumb": [], "metadata": {"parent-tap-stream-id": "orders"}}]
     catalog = {"streams": [*CATALOG["streams"], {"tap_stream_id": "db-items", "stream": "items", "metadata": parent}]}
@@ -357,6 +362,7 @@ async def test_one_stream_of_a_tap_selects_its_parent_and_keeps_only_its_own_rec
         )
 
 
+@pytest.mark.costly
 async def test_streams_that_share_a_state_are_not_run_apart(bridge: Bridge) -> None:
     def configure(*columns: str) -> dict[str, Any]:
         streams = [{"name": "a", "json_schema": {"properties": {name: {"type": "string"} for name in columns}}}]

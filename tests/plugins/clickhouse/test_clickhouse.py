@@ -14,6 +14,7 @@ from tests.plugins.generated_types import TYPES
 from tests.ports import reserve_ports
 
 
+@pytest.mark.costly
 @given(TYPES)
 def test_a_column_tells_its_type(kind: Type) -> None:
     column = choose_field(Field("c", kind))
@@ -38,6 +39,7 @@ def test_an_invalid_url_is_refused(url: str) -> None:
         ClickHouseSink.Options(url=url, table="t")
 
 
+@pytest.mark.costly
 async def test_a_forbidden_and_a_silent_server_are_explained() -> None:
     context = make_context(ClickHouseSink.Options(url=f"clickhouse://127.0.0.1:{reserve_ports(1)}/db", table="t"))
     for allow, error, text in (([], Permanent, "loopback"), (["127.0.0.1"], Retryable, "HTTP port")):

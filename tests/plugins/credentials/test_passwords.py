@@ -140,6 +140,7 @@ async def test_a_follower_outlasts_its_password(node: RunningNode, owner: AsyncC
     assert not [password for password in passwords if password[:32].encode() in stored]
 
 
+@pytest.mark.costly
 async def test_a_refused_token_is_fetched_again_and_never_shown(node: RunningNode, owner: AsyncClient) -> None:
     async def answer(request: web.BaseRequest) -> web.Response:
         if request.headers["Authorization"] == "Bearer third-token":

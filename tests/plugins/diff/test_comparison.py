@@ -48,6 +48,7 @@ def small_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spill, "MAX_HELD_BYTES", 10_000)
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("small_memory")
 @pytest.mark.parametrize("order", ["same", "reversed", "shuffled", "gap"])
 async def test_any_order_gives_the_same_differences(order: str) -> None:
@@ -69,6 +70,7 @@ async def test_any_order_gives_the_same_differences(order: str) -> None:
     assert (result.source_rows, result.stored_rows) == (len(source), len(stored))
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("small_memory")
 async def test_rows_without_a_key_are_multisets() -> None:
     chance = random.Random(1)
@@ -160,6 +162,7 @@ PAIRS: list[tuple[str, Any, str, list[Any], list[Any]]] = [
 ]  # fmt: skip
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("key", ["id", "v"])
 @pytest.mark.parametrize(("declared", "value", "column", "equal", "others"), PAIRS)
 async def test_values_across_types(

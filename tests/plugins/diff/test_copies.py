@@ -125,6 +125,7 @@ async def test_a_repair_never_overwrites_a_newer_row(request: pytest.FixtureRequ
     assert (await route.compare()).is_equal
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("plugin", ["parquet", "csv", "jsonl"])
 @pytest.mark.parametrize("place", ["folder", "file", *PLACES])
 @pytest.mark.campaign("*azurite*")

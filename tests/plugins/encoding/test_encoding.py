@@ -95,6 +95,7 @@ def test_a_hostile_table_is_refused(encoded: EncodedBatch) -> None:
     assert caught.value.code == "malformed"
 
 
+@pytest.mark.costly
 @given(st.booleans(), st.lists(st.tuples(st.integers(0, 999), st.integers(0, 255)), min_size=1, max_size=4))
 def test_a_damaged_batch_is_decoded_or_refused(is_arrow: bool, flips: list[tuple[int, int]]) -> None:
     records = [{"a": 1, "b": Decimal(2), "c": dt.date(2024, 1, 2), "d": ["x"]}]

@@ -37,6 +37,7 @@ def logical(stored: str, name: str, **more: Any) -> dict[str, Any]:
     return {"type": stored, "logicalType": name, **more}
 
 
+@pytest.mark.costly
 async def test_types_reach_parquet(tmp_path: Path) -> None:
     point = {"type": "record", "name": "Point", "fields": [{"name": "day", "type": logical("int", "date")}]}
     fields = {
@@ -98,6 +99,7 @@ async def test_snappy_blocks_are_verified(tmp_path: Path) -> None:
         await collect_run(AvroSource, OPTIONS, tmp_path)
 
 
+@pytest.mark.costly
 async def test_a_truncated_file_is_an_error(tmp_path: Path) -> None:
     data = write_avro(tmp_path, {"id": "int"}, [{"id": number} for number in range(200)])
     for size in (size for size in range(0, len(data), 7) if not data[:size].endswith(b"s" * 16)):

@@ -27,6 +27,7 @@ async def read_csv(folder: Path, data: bytes, shards: int = 1, **options: Any) -
     return records, [letter.raw for letter in rejected]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("pack", [bytes, gzip.compress], ids=["plain", "packed"])
 @pytest.mark.parametrize("shards", [1, 3])
 @pytest.mark.parametrize(

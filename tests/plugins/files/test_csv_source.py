@@ -325,6 +325,7 @@ async def test_flights_by_month_are_all_flights() -> None:
     assert count_records(records) == count_records(source)
 
 
+@pytest.mark.costly
 @shared
 @needs_data
 @pytest.mark.parametrize("name", ["airlines", "airports", "planes", "weather"])
@@ -338,6 +339,7 @@ async def test_real_files_are_read_exactly_in_shards(name: str) -> None:
     assert (records, rejected) == (source, [])
 
 
+@pytest.mark.costly
 async def test_a_slice_reads_where_its_rows_are(tmp_path: Path) -> None:
     rows = [f"{place * 50},{number}" for place in "abcd" for number in range(1000)]
     (tmp_path / "series.csv").write_text("\n".join(["place,n", *rows]) + "\n")

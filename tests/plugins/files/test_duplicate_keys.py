@@ -26,6 +26,7 @@ CHANGES = [
 ]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("old", "new", "repeats"), CHANGES)
 @pytest.mark.parametrize("form", ["columns", "typed columns", "rows", "array", "documents"])
 async def test_a_repeated_key_is_counted(tmp_path: Path, form: str, old: bytes, new: bytes, repeats: int) -> None:

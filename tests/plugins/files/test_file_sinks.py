@@ -322,6 +322,7 @@ def _race_for_shard(base: str, seed: int, go: Any) -> None:
     asyncio.run(work())
 
 
+@pytest.mark.costly
 async def test_processes_that_race_for_a_shard_end_with_one_copy(tmp_path: Path) -> None:
     context = multiprocessing.get_context("spawn")
     go = context.Event()

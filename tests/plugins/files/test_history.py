@@ -14,6 +14,8 @@ from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.files.formats.jsonl import JsonlSink
 from tests.plugins.files.parquet_runs import query_duckdb
 
+pytestmark = pytest.mark.costly
+
 CONTEXT = SinkContext(task="t", run="0-submit", shard="0", changes=True)
 
 

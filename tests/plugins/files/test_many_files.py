@@ -63,6 +63,7 @@ async def test_files_that_come_go_and_change_meanwhile(tmp_path: Path) -> None:
     assert [await read_shard(source, plan) for plan in plans] == [["a"], ["b"], ["other", "rows"]]
 
 
+@pytest.mark.costly
 async def test_small_files_share_batches_and_resume_after_each(tmp_path: Path) -> None:
     expected = []
     for number in range(FILE_COUNT):

@@ -169,6 +169,7 @@ def export_rows(path: Path, ids: str) -> list[str]:
     return [str(number) for (number,) in query_duckdb(f"SELECT id FROM '{path}'")]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("kind", "name"),
     [(CsvSource, "a.csv"), (CsvSource, "a.csv.gz"), (JsonlSource, "a.jsonl"), (ParquetSource, "a.parquet")],
@@ -246,6 +247,7 @@ async def test_no_row_is_collected_twice_without_a_warning(
         old = rows
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("first_id", [4900, 4999, 5000])
 async def test_the_sample_covers_the_rows_that_were_appended(tmp_path: Path, first_id: int) -> None:
     file, task = tmp_path / "a.jsonl", FileTask(tmp_path, JsonlSource, path="a.jsonl", min_age=0)
@@ -331,6 +333,7 @@ async def test_a_rotated_and_compressed_log_is_compared_as_a_whole(tmp_path: Pat
     assert await task.run() == []
 
 
+@pytest.mark.costly
 async def test_a_replaced_file_without_a_sample_is_reported(tmp_path: Path) -> None:
     task = FileTask(tmp_path, path="*.csv", min_age=0)
     for number in range(70):
@@ -475,6 +478,7 @@ async def test_thousands_of_small_files_need_few_shards(tmp_path: Path) -> None:
     assert await task.run() == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("field", ["", "id"])
 @pytest.mark.parametrize("path", ["out/_manifest.json", "out/*.jsonl"])
 async def test_a_compacted_folder_does_not_repeat_rows_silently(tmp_path: Path, path: str, field: str) -> None:
@@ -495,6 +499,7 @@ async def test_a_compacted_folder_does_not_repeat_rows_silently(tmp_path: Path, 
     assert not reader.warnings
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("field", ["", "id"])
 @pytest.mark.parametrize(
     ("folder", "path"),

@@ -151,6 +151,7 @@ async def test_large_files_are_cut_between_their_groups(tmp_path: Path) -> None:
     assert [record["id"] for record in records] == list(range(1000))
 
 
+@pytest.mark.costly
 async def test_many_partitions_do_not_fill_the_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(parts, "MAX_BUFFERED_BYTES", 1 << 20)
     rows = [{"part": number % 30, "text": "x" * 5000} for number in range(3000)]

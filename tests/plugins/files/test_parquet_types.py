@@ -129,6 +129,7 @@ DUCKDB_VALUES = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", DUCKDB_VALUES)
 async def test_duckdb_reads_its_own_types_and_extremes_from_a_copy(tmp_path: Path, kind: str) -> None:
     rows = ", ".join(["(NULL)", *(f"('{text}')" for text in DUCKDB_VALUES[kind])])
@@ -140,6 +141,7 @@ async def test_duckdb_reads_its_own_types_and_extremes_from_a_copy(tmp_path: Pat
     assert is_same_table(tmp_path / "x.parquet", copy)
 
 
+@pytest.mark.costly
 async def test_types_that_spark_refuses_are_text(tmp_path: Path) -> None:
     pq.write_table(ALL_TYPES, tmp_path / "x.parquet")
     await ParquetTask(tmp_path, {"path": "y.parquet"}).run(await read_batches(tmp_path / "x.parquet"))
@@ -215,6 +217,7 @@ async def test_int96_gets_the_unit_that_holds_its_values(tmp_path: Path, moment:
     assert pq.read_table(task.list_files()) == table
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "wanted",
     [

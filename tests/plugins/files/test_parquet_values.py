@@ -75,6 +75,7 @@ def expect_records(table: Any) -> list[Any]:
     return [dict(zip(table.column_names, row, strict=True)) for row in zip(*columns, strict=True)]
 
 
+@pytest.mark.costly
 @shared
 @needs_data
 @pytest.mark.parametrize(
@@ -130,6 +131,7 @@ def generate_column(chance: random.Random, depth: int) -> tuple[Any, Any]:
     return kind, lambda: None if chance.random() < 0.15 else build()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("int96", [False, True])
 @pytest.mark.parametrize("seed", range(3))
 async def test_generated_files_keep_their_values(

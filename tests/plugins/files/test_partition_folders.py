@@ -31,6 +31,7 @@ async def read_sorted(form: str, folder: Path, request: Any = None, **options: A
     return sorted(records, key=itemgetter("id"))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("form", SOURCES)
 async def test_folders_become_fields(tmp_path: Path, form: str) -> None:
     options, rows = write_partitions(tmp_path, form)
@@ -40,6 +41,7 @@ async def test_folders_become_fields(tmp_path: Path, form: str) -> None:
     assert (await read_sorted(form, tmp_path, path=options["path"], hive_partitioning=False))[0].keys() == {"id"}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("form", SOURCES)
 @pytest.mark.parametrize(("field", "low", "high"), [("year", 2021, 2024), ("id", 5, 8)])
 async def test_ranges_and_cursors_work_on_any_column(

@@ -289,6 +289,7 @@ async def test_a_file_without_a_version_is_not_resumed(site: FakeApi) -> None:
     await source.shutdown()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("headers", [{}, {"ETag": '"1"'}])
 async def test_only_a_file_that_has_changed_is_read_again(site: FakeApi, headers: dict[str, str]) -> None:
     async def count(notes: dict[str, Any]) -> int:

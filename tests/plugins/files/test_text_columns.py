@@ -170,6 +170,7 @@ async def test_a_nested_cursor_value_is_reported_also_if_it_is_the_only_odd_one(
     assert copy.dropped == {"not above the cursor": 1, "no value in 'id' that can be compared with the cursor": 1}
 
 
+@pytest.mark.costly
 @settings(generated, max_examples=15)
 @given(st.lists(RECORDS, min_size=1, max_size=30))
 async def test_the_columns_have_the_values_that_python_reads(records: list[dict[str, Any]]) -> None:
@@ -206,6 +207,7 @@ _VALUES = st.recursive(
 )
 
 
+@pytest.mark.costly
 @settings(generated, max_examples=50)
 @given(st.lists(_VALUES.filter(lambda value: isinstance(value, list | dict | None)), min_size=1, max_size=5))
 def test_a_column_of_documents_has_the_texts_of_the_row_path(documents: list[Any]) -> None:

@@ -48,6 +48,7 @@ def describe_types(schema: Schema) -> dict[str, str]:
     return {field.name: str(field.type) for field in schema.fields}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("texts", "expected"),
     [
@@ -85,6 +86,7 @@ async def test_real_files_arrive_as_duckdb_reads_them(tmp_path: Path, name: str)
     assert not copy.letters
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("repeats", [1, 10_000])
 async def test_markers_become_null_except_in_text_columns(tmp_path: Path, repeats: int) -> None:
     copy = await copy_csv(tmp_path, "n,price,land\n" + "1,1.50,DE\nNA,NA,NA\n,,\n" * repeats, {"price": "text"})
@@ -150,6 +152,7 @@ def test_a_column_of_numbers_is_parsed_as_its_single_values_are(kind: str) -> No
         assert repr(cast.convert_column([text])) == repr(cast._replace(parse_all=None).convert_column([text]))
 
 
+@pytest.mark.costly
 async def test_the_sample_reaches_the_ends_of_files(tmp_path: Path) -> None:
     rows = "".join(f'{n},{n},"{n}\nx,y,z"\n' for n in range(50_000))
     assert describe_types((await copy_csv(tmp_path, f"a,b,c\n{rows}1,A1,\n")).schema)["b"] == "text"
@@ -159,6 +162,7 @@ async def test_the_sample_reaches_the_ends_of_files(tmp_path: Path) -> None:
     assert describe_types(copy.schema) == {"a": "int64", "b": "text"}
 
 
+@pytest.mark.costly
 async def test_large_files_are_split_between_records(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(csv_format, "MIN_SCAN_BYTES", 0)
     rows = [f'{n},"{n}\n1,""y""\n2,z"\n' if n != 7777 else f'{n},5" pipe\n' for n in range(30_000)]

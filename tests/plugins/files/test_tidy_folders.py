@@ -170,6 +170,7 @@ def place(request: pytest.FixtureRequest) -> Place | None:
 # ---- cost
 
 
+@pytest.mark.costly
 async def test_an_empty_run_leaves_nothing(tmp_path: Path, place: Place | None) -> None:
     task = Task(tmp_path, bucket=place)
     await task.run(0, [1, 2, 3])
@@ -184,6 +185,7 @@ async def test_an_empty_run_leaves_nothing(tmp_path: Path, place: Place | None) 
         assert list_run_folders(place.open_store(f"{tmp_path.name}/out")) == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("compact", [False, True])
 async def test_the_cost_of_a_run_does_not_grow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compact: bool) -> None:
     task, cost = Task(tmp_path, compact=compact), Counter[str]()
@@ -216,6 +218,7 @@ async def test_the_cost_of_a_run_does_not_grow(tmp_path: Path, monkeypatch: pyte
     assert len(task.list_visible_files()) == (1 if compact else 60)
 
 
+@pytest.mark.costly
 async def test_the_manifest_lists_all_files_up_to_a_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("plugins.files.writing.manifest.MAX_LISTED_FILES", 15)
     task = Task(tmp_path)
@@ -233,6 +236,7 @@ async def test_the_manifest_lists_all_files_up_to_a_limit(tmp_path: Path, monkey
 # ---- merging
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", [JsonlSink, CsvSink, ParquetSink])
 async def test_a_small_run_gives_one_file_in_each_folder(tmp_path: Path, kind: Any) -> None:
     task = Task(tmp_path, kind, partition=["group"])
@@ -277,6 +281,7 @@ async def test_csv_columns_follow_the_schema(tmp_path: Path) -> None:
     assert task.path.read_text() == "id,group,more\n,a,1\n"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", [CsvSink, ParquetSink])
 @pytest.mark.parametrize(("path", "partition"), [("out", []), ("out", ["group"]), ("all.{}", [])])
 async def test_an_empty_table_is_readable(tmp_path: Path, kind: Any, path: str, partition: list[str]) -> None:
@@ -288,6 +293,7 @@ async def test_an_empty_table_is_readable(tmp_path: Path, kind: Any, path: str, 
         task.check(ids)
 
 
+@pytest.mark.costly
 async def test_compaction_may_be_turned_on_later(tmp_path: Path) -> None:
     task = Task(tmp_path, ParquetSink, partition=["group"])
     for number in range(13):
@@ -301,6 +307,7 @@ async def test_compaction_may_be_turned_on_later(tmp_path: Path) -> None:
 # ---- old runs
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("_small_pages")
 async def test_old_runs_are_still_known(tmp_path: Path, place: Place | None) -> None:
     task = Task(tmp_path, bucket=place)
@@ -328,6 +335,7 @@ async def test_old_runs_are_still_known(tmp_path: Path, place: Place | None) -> 
     assert len([name for name in task.list_files() if not name.endswith(".folder")]) == 4
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("_small_pages")
 @pytest.mark.parametrize("lost", range(7))
 async def test_the_loss_of_any_file_is_noticed_in_turn(tmp_path: Path, lost: int) -> None:

@@ -94,6 +94,7 @@ def test_pipes_and_folders_are_no_files(root: Path) -> None:
             Tree(root).open(path)
 
 
+@pytest.mark.costly
 def test_a_file_that_becomes_a_link_is_never_followed(root: Path) -> None:
     """Another program exchanges them all the time."""
     done = threading.Event()

@@ -47,6 +47,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
         yield running
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("limit", "shards"), [(None, 1), (1, 1), (20, 1), (6, 3), (2, 3)])
 async def test_detail_pages_follow_the_limit_of_the_task(node: RunningNode, limit: int | None, shards: int) -> None:
     expected = limit or 5

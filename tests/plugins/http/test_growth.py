@@ -34,6 +34,7 @@ class GrowingApi:
         return web.json_response(rows[(page - 1) * SIZE : page * SIZE])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("at", range(1, 8))
 @pytest.mark.parametrize("more", [1, 2, 3, 6, 9])
 async def test_no_record_is_passed_over_and_none_read_twice(api: FakeApi, at: int, more: int) -> None:

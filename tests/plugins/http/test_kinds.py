@@ -66,6 +66,7 @@ async def test_a_cursor_that_repeats_is_the_end_and_empty_pages_are_not(api: Fak
     assert len(api.requests) == 11
 
 
+@pytest.mark.costly
 async def test_cursors_without_end_fail_until_the_task_says_where_they_end(api: FakeApi) -> None:
     async def endless(request: web.Request) -> web.Response:
         at = int(request.query.get("cursor", 0))

@@ -83,6 +83,7 @@ async def test_an_error_message_is_not_a_record(api: FakeApi) -> None:
         await api.collect_ids(params={"at": "{offset}"})
 
 
+@pytest.mark.costly
 async def test_empty_pages_are_followed_while_there_is_more(api: FakeApi) -> None:
     serve_pages(api, lambda at: {"items": ITEMS if at == 1100 else [], "next": at + 1, "has_more": at < 1100})
     assert await api.collect_ids(**BY_CURSOR) == IDS

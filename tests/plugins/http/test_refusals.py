@@ -135,6 +135,7 @@ async def test_an_answer_that_cannot_be_read_is_no_empty_page(api: FakeApi, body
         await api.collect_batches(params={"page": "{page}"})
 
 
+@pytest.mark.costly
 async def test_the_size_limit_applies_after_decompression(api: FakeApi) -> None:
     packed = gzip.compress(b"[" + b" " * 50_000_000 + b"]")
     api.handler = respond_with(lambda: web.Response(body=packed, headers={"Content-Encoding": "gzip"}))

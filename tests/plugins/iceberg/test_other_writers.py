@@ -45,6 +45,7 @@ def create_versions(root: Path, count: int) -> list[str]:
     return names
 
 
+@pytest.mark.costly
 async def test_a_table_is_read_by_its_folder_or_its_metadata_file(tmp_path: Path) -> None:
     first, second = create_versions(tmp_path, 2)
     shutil.move(tmp_path / "t", tmp_path / "moved")
@@ -61,6 +62,7 @@ async def test_a_table_is_read_by_its_folder_or_its_metadata_file(tmp_path: Path
         await read_table(tmp_path, "moved/metadata/v7.metadata.json")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("rival", ["00002-lost.metadata.json", "v1.metadata.json", "another table"])
 async def test_a_folder_without_a_clear_newest_version_is_refused(tmp_path: Path, rival: str) -> None:
     first, _ = create_versions(tmp_path, 2)
@@ -88,6 +90,7 @@ async def test_equality_deletes_are_applied(tmp_path: Path, seed: int) -> None:
         )
 
 
+@pytest.mark.costly
 async def test_an_equality_delete_on_a_list_is_refused(tmp_path: Path) -> None:
     rows = pa.table({"id": [1, 2], "tags": [["a"], ["b"]]})
     with open_catalog(tmp_path) as catalog:

@@ -87,6 +87,7 @@ async def test_the_sink_keeps_the_contract_on_s3_with_a_rest_catalog(place: Plac
     await check_sink(ConnectedSink, build_target, seeds=1)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("key", [["id"], ["id", "at"]])
 async def test_upserts_by_uuid_and_time(place: Place, key: list[str]) -> None:
     schema = build_schema(id="uuid", at="time", n="int64")
@@ -96,6 +97,7 @@ async def test_upserts_by_uuid_and_time(place: Place, key: list[str]) -> None:
     assert place.read_rows() == [row | {"at": str(row["at"])} for row in (rows[0], changed, rows[2])]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("place", ["sqlite"], indirect=True)
 async def test_a_time_column_of_the_user_keeps_its_type(place: Place) -> None:
     create_other_table(place, pa.schema({"id": pa.int64(), "at": pa.time64("us")}))
@@ -142,6 +144,7 @@ async def check_rewrite(place: Place, kind: types.Type, values: list[Any]) -> No
     assert to_json_value([at if at is None else convert_value(at, kind) for at in found]) == to_json_value(values)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("place", ["sqlite"], indirect=True)
 async def test_values_stay_in_a_column_whose_name_is_used_again(place: Place) -> None:
     schema = build_schema(id="int32", v="struct<a: int32, b: int32>", m="map<text, list<int32>>", gone="text")
@@ -154,6 +157,7 @@ async def test_values_stay_in_a_column_whose_name_is_used_again(place: Place) ->
     assert place.read_rows() == await collect_rows(place) == [wanted]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("place", ["sqlite"], indirect=True)
 async def test_source_follows_the_changes_of_another_program(place: Place) -> None:
     schema = build_schema(id="int32", gone="text", tag="uuid", parts="list<struct<a: int32, b: text>>")
@@ -171,6 +175,7 @@ async def test_source_follows_the_changes_of_another_program(place: Place) -> No
     ]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("place", ["sqlite"], indirect=True)
 async def test_rows_that_another_engine_has_deleted_stay_deleted(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     schema = build_schema(id="int64")

@@ -59,6 +59,7 @@ def list_ids(place: Place) -> list[int]:
     return [row["id"] for row in place.read_rows()]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("place", KINDS, indirect=True)
 async def test_stale_writer_cannot_commit(place: Place) -> None:
     table, frozen = await place.open_table(), await place.open_table()
@@ -72,6 +73,7 @@ async def test_stale_writer_cannot_commit(place: Place) -> None:
     assert (list_ids(place), (await load(frozen)).marker) == ([1, 2], 2)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("place", [kind for kind in KINDS if "rest" not in str(kind)], indirect=True)
 async def test_one_of_racing_writers_commits(place: Place) -> None:
     tables = [await place.open_table() for _ in range(4)]
@@ -83,6 +85,7 @@ async def test_one_of_racing_writers_commits(place: Place) -> None:
     assert list_ids(place) == [1, 2]
 
 
+@pytest.mark.costly
 async def test_writer_cannot_reuse_a_deleted_version(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalogs, "KEPT_METADATA_FILES", 2)
     table = await place.open_table()
@@ -95,6 +98,7 @@ async def test_writer_cannot_reuse_a_deleted_version(place: Place, monkeypatch: 
     assert (list_ids(place), (await load(table)).rows) == ([0, 1, 2, 3, 4], 5)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("place", [KINDS[0], KINDS[1], KINDS[3]], indirect=True)
 async def test_old_snapshots_stay_readable_after_types_change(place: Place) -> None:
     table = await place.open_table()
@@ -137,6 +141,7 @@ async def test_readers_find_rows_by_partition(place: Place, kind: str, value: An
     assert place.read_rows() == [{"id": 1, "at": value}]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("place", [KINDS[1], KINDS[3]], indirect=True)
 async def test_expiry_deletes_only_files_that_no_snapshot_needs(place: Place) -> None:
     table = await place.open_table()
@@ -157,6 +162,7 @@ async def test_expiry_deletes_only_files_that_no_snapshot_needs(place: Place) ->
     assert set(stored) == {path.rpartition("/")[2] for path in needed}
 
 
+@pytest.mark.costly
 async def test_metadata_stays_small(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(versions, "MAX_SNAPSHOTS", 5)
     monkeypatch.setattr(versions, "MIN_RETENTION_SECONDS", 0)
@@ -168,6 +174,7 @@ async def test_metadata_stays_small(place: Place, monkeypatch: pytest.MonkeyPatc
     assert (len(judge.snapshots()), len(judge.inspect.manifests()), list_ids(place)) == (5, 4, list(range(25)))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("place", ["sqlite"], indirect=True)
 async def test_table_of_another_program(place: Place) -> None:
     rows = pa.table({"id": [1, 2, 3], "label": ["a", "b", None]})

@@ -55,6 +55,7 @@ async def test_a_table_in_a_remote_store(lake: Lake, request: pytest.FixtureRequ
     assert await read_table(lake, **location) == wanted
 
 
+@pytest.mark.costly
 async def test_the_marker_outlives_other_writers_and_their_clean_up(lake: Lake, monkeypatch: Any) -> None:
     monkeypatch.setattr(delta_table, "CHECKPOINT_INTERVAL", 2)
     for number in range(3):
@@ -81,6 +82,7 @@ async def test_a_partitioned_table_of_another_program_is_read(lake: Lake, column
     assert await read_table(lake) == to_json_value(rows)
 
 
+@pytest.mark.costly
 async def test_rows_are_upserted_into_a_table_of_another_program(lake: Lake) -> None:
     schema = pa.schema([pa.field("id", pa.int64(), nullable=False), ("Group", pa.string()), ("v", pa.int64())])
     write_deltalake(lake.root / "t", pa.table([[1, 2, 3], ["a b%"] * 3, [0] * 3], schema), partition_by=["Group"])
@@ -98,6 +100,7 @@ async def test_rows_are_upserted_into_a_table_of_another_program(lake: Lake) -> 
         await lake.load([{"id": 5, "v": -1}])
 
 
+@pytest.mark.costly
 async def test_deletion_vectors_and_column_mapping_are_read(lake: Lake) -> None:
     """The inline vector is the example of the protocol, in the format of today. It deletes the rows 3, 4, 7, ..."""
     write_deltalake(lake.root / "t", pa.table({"col-1": range(40)}))
@@ -163,6 +166,7 @@ def build_rows(columns: dict[str, tuple[int, list[int]]]) -> pa.Table:
     return pa.table([values for _, values in columns.values()], schema=pa.schema(fields))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "server", ["folder", *(pytest.param(name, marks=pytest.mark.slow) for name in ("s3", "azurite"))]
 )
@@ -266,6 +270,7 @@ async def test_statistics_never_hide_a_row(lake: Lake) -> None:
         assert pa.table(DeltaTable(lake.root / "t").scan(predicate=f"\"{name}\" = '{value}'").read_all()).num_rows == 1
 
 
+@pytest.mark.costly
 async def test_a_log_cannot_lead_out_of_the_table(lake: Lake) -> None:
     await lake.load([{"id": 1}])
     log = lake.root / f"t/_delta_log/{0:020d}.json"

@@ -19,6 +19,8 @@ from plugins.lakes.sink import LakeSink
 from tests.plugins.lakes.formats import FORMATS, Lake
 from tests.plugins.lakes.test_tables import Mirror
 
+pytestmark = pytest.mark.costly
+
 GB_PER_DAY = 0.001
 BYTES_PER_SECOND = GB_PER_DAY * 1e9 / 86400
 

@@ -59,6 +59,7 @@ def lake(request: pytest.FixtureRequest, tmp_path: Path) -> Lake:
     return Lake(FORMATS[request.param], tmp_path)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["append", "replace", "upsert"])
 async def test_the_sink_keeps_the_contract(lake: Lake, mode: str) -> None:
     def build_target(check: str) -> SinkTarget:
@@ -69,6 +70,7 @@ async def test_the_sink_keeps_the_contract(lake: Lake, mode: str) -> None:
     await check_sink(lake.kind.sink, build_target, seeds=2)
 
 
+@pytest.mark.costly
 async def test_the_source_keeps_the_contract(lake: Lake) -> None:
     records = make_records(9)
     await lake.load(records[:5], records[5:], options={"partition": ["text"]})
@@ -107,6 +109,7 @@ async def read_source_table(lake: Lake) -> tuple[dict[str, str], list[Record]]:
     return {field.name: str(field.type) for field in batches[0].schema.fields}, records
 
 
+@pytest.mark.costly
 async def test_the_source_restores_the_types_that_the_sink_was_given(lake: Lake) -> None:
     table = LAKE_TYPES.drop_columns("json")
     schema = from_arrow_schema(table.schema)
@@ -117,6 +120,7 @@ async def test_the_source_restores_the_types_that_the_sink_was_given(lake: Lake)
     assert to_json_value(records) == to_json_value([*Columns(table)])
 
 
+@pytest.mark.costly
 async def test_a_type_is_restored_only_while_all_values_have_it(lake: Lake) -> None:
     await lake.load([{"id": 1, "v": "24:00:00", "n": "NaN"}], schema=build_schema(v="time", n="decimal(40,1)"))
     await lake.load([{"id": 2, "v": None, "n": "1.25"}], schema=build_schema(n="decimal(40,2)"))
@@ -129,6 +133,7 @@ async def test_a_type_is_restored_only_while_all_values_have_it(lake: Lake) -> N
     assert (await read_source_table(lake))[0] == {"id": "int64", "v": "time"}
 
 
+@pytest.mark.costly
 async def test_columns_are_added_and_widened(lake: Lake) -> None:
     await lake.load([{"id": 1, "n": 5}], schema=build_schema(id="int32", n="int32"))
     await lake.load([{"id": 2, "n": 6, "at": "2024-01-31T10:00:00"}], schema=build_schema(id="int32", at="datetime"))
@@ -167,6 +172,7 @@ async def test_the_last_row_of_a_key_wins(lake: Lake, monkeypatch: pytest.Monkey
         )
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("on_delete", "ids"), [("keep", [1, 2, 3]), ("delete", [2, 3]), ("soft_delete", [1, 2, 3])])
 async def test_a_full_run_finds_deleted_rows(lake: Lake, on_delete: str, ids: list[int]) -> None:
     for run in ([1, 2], [2, 3]):
@@ -185,6 +191,7 @@ async def test_shards_with_different_columns_make_one_table(lake: Lake) -> None:
     assert lake.read_rows() == [rows[0] | {"c": None}, rows[1]]
 
 
+@pytest.mark.costly
 async def test_nulls_inside_a_column_are_refused_where_the_table_forbids_them(lake: Lake) -> None:
     number = pa.field("n", pa.int64(), nullable=False)
     columns = {"s": pa.struct([number]), "l": pa.list_(number), "m": pa.map_(pa.string(), number)}
@@ -213,6 +220,7 @@ async def test_a_struct_whose_fields_differ_in_case_is_text(lake: Lake) -> None:
     assert lake.read_rows() == [{"id": 1, "v": '{"a":1,"A":2}'}]
 
 
+@pytest.mark.costly
 async def test_the_source_reads_the_tables_of_a_folder(lake: Lake) -> None:
     for name in ("lake/raw_a", "lake/raw_b c", "lake/other"):
         await lake.load([{"id": name}], options={"name": name})
@@ -230,6 +238,7 @@ async def test_the_source_reads_the_tables_of_a_folder(lake: Lake) -> None:
         assert remedy in str(await check_failure(lake.kind.source, msgspec.convert(wrong, source.Options), roots=roots))
 
 
+@pytest.mark.costly
 async def test_a_frozen_publisher_cannot_commit_again(lake: Lake, monkeypatch: pytest.MonkeyPatch) -> None:
     await lake.load([{"id": 1}])
     table_class, calls = lake.kind.sink.table_class, []
@@ -251,6 +260,7 @@ async def test_a_frozen_publisher_cannot_commit_again(lake: Lake, monkeypatch: p
     assert lake.read_rows() == [{"id": 1}, {"id": 2}, {"id": 3}]
 
 
+@pytest.mark.costly
 async def test_small_files_are_merged_and_old_ones_deleted(lake: Lake) -> None:
     options = {"compact_files": 3, "retention_days": 0}
     for number in range(7):
@@ -260,6 +270,7 @@ async def test_small_files_are_merged_and_old_ones_deleted(lake: Lake) -> None:
     assert await (await lake.create_sink()).verify_published(TASK_ID, accept=False) == ""
 
 
+@pytest.mark.costly
 async def test_rows_of_another_task_are_replaced_only_on_request(lake: Lake) -> None:
     await lake.load([{"id": 1}], task="other")
     await lake.load([{"id": 2}])
@@ -289,6 +300,7 @@ async def test_a_replayed_record_does_not_overwrite_a_newer_row(lake: Lake) -> N
         await lake.load([{"id": 1, "v": 4}], version_field="v", **UPSERT)
 
 
+@pytest.mark.costly
 async def test_a_repair_rewrites_rows_unless_they_have_changed(lake: Lake) -> None:
     await lake.load([{"id": 1, "v": 1}, {"id": 2, "v": 2}, {"id": 3, "v": 3}], **UPSERT)
     sink, copy = await lake.create_sink(), CopyContext(task=TASK_ID, key=["id"], mode="upsert")
@@ -370,6 +382,7 @@ async def test_a_mirror_follows_random_changes(lake: Lake, on_delete: str) -> No
     assert sum(bool(row.get("_deleted_at")) for row in kept) == (len(kept) - len(rows)) * (on_delete == "soft_delete")
 
 
+@pytest.mark.costly
 async def test_a_mirror_keeps_its_key_and_its_partitioning_after_an_action(lake: Lake) -> None:
     mirror = Mirror(lake, "delete", partition=["v", "other"])
     for action, load in (("begin", "load"), ("truncate", "")):
@@ -395,6 +408,7 @@ async def test_a_mirror_without_a_key_deletes_one_equal_row(lake: Lake) -> None:
     assert mirror.read_live("plain") == [(1, "a"), (1, "a"), (2, "b")]
 
 
+@pytest.mark.costly
 async def test_a_frozen_follower_cannot_commit(lake: Lake) -> None:
     await (frozen := Mirror(lake, "delete")).open()
     await frozen.write("keyed", {"id": 1, "v": "old"})
@@ -419,6 +433,7 @@ async def test_a_removed_table_stops_a_mirror(tmp_path: Path) -> None:
         await mirror.commit()
 
 
+@pytest.mark.costly
 async def test_a_commit_that_the_table_has_lost_is_reported(lake: Lake, tmp_path: Path) -> None:
     await lake.load([{"id": 1}])
     (log,) = (Path(folder) for folder, _, _ in os.walk(tmp_path) if folder.endswith(("_delta_log", "metadata")))

@@ -51,6 +51,7 @@ def table(request: pytest.FixtureRequest, tmp_path: Path) -> UserTable:
     return UserTable(request.param, tmp_path)
 
 
+@pytest.mark.costly
 async def test_an_upsert_keeps_the_other_columns(table: UserTable, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(merging, "MAX_KEYS", 7)
     chance = random.Random(1)
@@ -66,6 +67,7 @@ async def test_an_upsert_keeps_the_other_columns(table: UserTable, monkeypatch: 
     assert table.read_rows()[0] == (0, None, "memo 0")
 
 
+@pytest.mark.costly
 async def test_an_upsert_does_not_choose_between_two_rows(table: UserTable) -> None:
     table.create(pa.table({"id": [1, 1], "memo": ["a", "b"]}))
     with pytest.raises(Permanent, match="several rows with id = 1"):
@@ -73,6 +75,7 @@ async def test_an_upsert_does_not_choose_between_two_rows(table: UserTable) -> N
     assert len(table.read_rows()) == 2
 
 
+@pytest.mark.costly
 async def test_values_are_converted_to_the_types_of_the_table(table: UserTable) -> None:
     table.create(pa.table({"id": [1], "n": pa.array([5], pa.int32()), "price": [Decimal("0.50")]}))
     schema = table.read().schema
@@ -84,6 +87,7 @@ async def test_values_are_converted_to_the_types_of_the_table(table: UserTable) 
     assert table.read().schema == schema
 
 
+@pytest.mark.costly
 async def test_a_replace_changes_only_the_columns_of_the_sink(table: UserTable) -> None:
     schema = pa.schema([pa.field("id", pa.int32(), nullable=False), ("memo", pa.int64())])
     table.create(schema.empty_table())

@@ -178,12 +178,14 @@ def route(running: RunningNode) -> Route:
     return Route(running)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("function", ["plain", "listed", "awaited"])
 def test_each_form_of_rows_is_stored(route: Route, function: str) -> None:
     assert not route.run(function).error
     assert route.read_column("id") == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("function", ["flaky", "flaky_async"])
 def test_rows_are_committed_only_with_their_checkpoint(route: Route, function: str) -> None:
     assert not route.run(function).error
@@ -232,6 +234,7 @@ def test_a_preview_ends_an_endless_function(route: Route) -> None:
     asyncio.run(wait_until(Path(route.config["log"]).exists))
 
 
+@pytest.mark.costly
 def test_values_keep_their_types(running: RunningNode) -> None:
     row = {"day": dt.date(2024, 1, 31), "price": Decimal("1.50"), "raw": b"a", "ratio": float("inf")}
     assert pq.read_table(Route(running).write_file("typed", "parquet")).to_pylist() == [row]
@@ -241,6 +244,7 @@ def test_values_keep_their_types(running: RunningNode) -> None:
     assert (table["id"].type, table.to_pydict()) == (pa.int16(), {"id": [0, 1], "tags": [["a"], ["a"]]})
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("function", "message"),
     [
@@ -256,6 +260,7 @@ def test_a_mistake_is_explained(route: Route, function: str, message: str) -> No
     assert message in str(route.run(function).error)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("case", ["library", "secret", "mask"])
 def test_an_exception_names_the_line_of_the_user_and_no_hidden_value(route: Route, case: str) -> None:
     route.client.store_secret("METERS", "hidden-value")
@@ -265,6 +270,7 @@ def test_an_exception_names_the_line_of_the_user_and_no_hidden_value(route: Rout
     assert "hidden-value" not in error
 
 
+@pytest.mark.costly
 def test_an_applied_edit_keeps_the_state(route: Route, running: RunningNode) -> None:
     route.run("edited.py:read", mode="incremental")
     route.run_again()

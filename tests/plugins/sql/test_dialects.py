@@ -120,6 +120,7 @@ async def test_a_dialect_of_version_3_0_writes_and_reads(tmp_path: Path) -> None
         await collect_run(SqlSource, SqlSource.Options(url="clash:shop.db", table="t"), tmp_path)
 
 
+@pytest.mark.costly
 def test_checking_options_imports_no_driver() -> None:
     code = """
 import sys

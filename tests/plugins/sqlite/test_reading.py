@@ -194,6 +194,7 @@ async def test_an_oversized_row_is_refused(tmp_path: Path) -> None:
             await read_rows(tmp_path, query=f"SELECT id, {value} AS v FROM t", key="id")
 
 
+@pytest.mark.costly
 async def test_pages_of_large_rows_have_fewer_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan, "MAX_PAGE_BYTES", 10_000)
     wide = "SELECT value AS k, CASE WHEN value % 7 THEN 'x' ELSE hex(zeroblob(2000)) END AS v FROM generate"

@@ -123,6 +123,7 @@ async def test_an_older_run_cannot_commit_once_a_newer_has_opened(tmp_path: Path
     assert read_stored(tmp_path) == ROWS[:3]
 
 
+@pytest.mark.costly
 async def test_a_run_is_not_published_silently_once_a_later_one_was(tmp_path: Path) -> None:
     """Its rows are on_delete: of a run that adds rows, they would be missing beside those of the later."""
     await commit_rows(await open_sink(tmp_path, R1), ROWS[:1])
@@ -139,6 +140,7 @@ async def test_a_run_is_not_published_silently_once_a_later_one_was(tmp_path: Pa
     assert read_stored(tmp_path) == ROWS[1:3]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["upsert", "append"])
 async def test_a_run_that_was_published_may_be_published_again_after_a_later_one(tmp_path: Path, mode: str) -> None:
     for at, run in enumerate((R1, R2)):
@@ -241,6 +243,7 @@ def test_invalid_table_names_are_refused(table: str) -> None:
         decode_options(SqlSink.Options, {"path": "x", "table": table})
 
 
+@pytest.mark.costly
 async def test_a_full_run_in_append_mode_replaces_when_the_node_says_so(tmp_path: Path) -> None:
     for run, rows in ((R1, ROWS), (R2, ROWS[:4])):
         await commit_rows(await open_sink(tmp_path, run), rows)
@@ -276,6 +279,7 @@ async def test_a_run_may_be_published_in_parts(tmp_path: Path) -> None:
         assert read_stored(tmp_path) == ROWS
 
 
+@pytest.mark.costly
 async def test_another_task_may_append_to_a_table_but_not_replace_it(tmp_path: Path) -> None:
     for task in ("t", "other"):
         await commit_rows(await open_sink(tmp_path, task=task), ROWS)

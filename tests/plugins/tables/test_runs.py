@@ -3,6 +3,7 @@
 import itertools
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -68,6 +69,7 @@ def decide_as_mongodb(run: RunSummary, before: tuple[int, str] | None) -> bool |
     return replaces
 
 
+@pytest.mark.costly
 @given(st.lists(st.sampled_from(RUNS), unique_by=lambda run: run.run))
 def test_the_result_is_that_of_the_file_sinks(runs: list[RunSummary]) -> None:
     assert select_published_runs(runs) == decide_as_files(runs)

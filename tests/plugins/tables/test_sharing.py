@@ -115,6 +115,7 @@ def make_rows(day: str | None, *ids: int) -> list[Record]:
     return [{"id": key, "day": day} for key in ids]
 
 
+@pytest.mark.costly
 @run_on("folder", *TARGETS)
 async def test_tasks_append_at_the_same_time(place: Place) -> None:
     for rows in (1, 0, 0, 1):
@@ -164,6 +165,7 @@ async def test_a_small_upsert_does_not_hide_that_a_table_was_emptied(place: Plac
     assert not await place.read_last_run("first")
 
 
+@pytest.mark.costly
 @run_on(*SQL, "clickhouse")
 async def test_a_task_widens_the_column_of_another(place: Place) -> None:
     await place.load("first", [{"id": 1, "v": 1}])
@@ -172,6 +174,7 @@ async def test_a_task_widens_the_column_of_another(place: Place) -> None:
     assert place.read("v") == [(1, 1), (2, 2.5), (3, 3)]
 
 
+@pytest.mark.costly
 @run_on(*SQL, "mongodb")
 async def test_on_delete_removes_exactly_the_rows_that_the_task_wrote_last(place: Place) -> None:
     rng = random.Random(1)
@@ -185,6 +188,7 @@ async def test_on_delete_removes_exactly_the_rows_that_the_task_wrote_last(place
         assert place.read() == sorted(writers.items())
 
 
+@pytest.mark.costly
 @run_on("folder", *SQL)
 async def test_a_run_replaces_the_partitions_that_it_brings(place: Place) -> None:
     rng = random.Random(2)
@@ -200,6 +204,7 @@ async def test_a_run_replaces_the_partitions_that_it_brings(place: Place) -> Non
     assert place.read()[len(expected) :] == [(999, "z")]
 
 
+@pytest.mark.costly
 @run_on(*SQL)
 @pytest.mark.parametrize("memo", ["", ", memo text"])
 async def test_partitions_of_a_prepared_table(place: Place, memo: str) -> None:

@@ -10,6 +10,8 @@ from collect_node import AsyncClient, Client
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.costly
+
 CODE = """\
 import os, pathlib, sqlite3, time
 

@@ -180,6 +180,7 @@ def route(node: RunningNode) -> Route:
 INCREMENTAL: dict[str, Any] = {"mode": "incremental", "incremental": {"field": "id"}}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("suffix", ["parquet", "jsonl"])
 def test_a_function_gets_the_values_that_pyarrow_reads(route: Route, suffix: str) -> None:
     path = route.convert("show", "typed.parquet", suffix)
@@ -191,6 +192,7 @@ def test_a_function_gets_the_values_that_pyarrow_reads(route: Route, suffix: str
     assert [eval(row["seen"], names) for row in rows] == TYPED.to_pylist()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "text"),
     [
@@ -205,6 +207,7 @@ def test_numbers_in_text_are_exact_and_keep_their_spelling(route: Route, name: s
     assert all(line.startswith(given.rstrip("}")) for line, given in zip(lines, text.splitlines(), strict=True))
 
 
+@pytest.mark.costly
 def test_untouched_columns_keep_their_types_and_others_get_new_ones(route: Route) -> None:
     result = pq.read_table(route.convert("triple", "typed.parquet", "parquet"))
     untouched = ["id", "price", "ratio", "at", "day", "ref", "data"]
@@ -216,12 +219,14 @@ def test_untouched_columns_keep_their_types_and_others_get_new_ones(route: Route
     }
 
 
+@pytest.mark.costly
 def test_a_function_can_take_arrow_batches(route: Route) -> None:
     result = pq.read_table(route.convert("triple_batch", "typed.parquet", "parquet"))
     assert result.drop_columns("total").equals(TYPED.slice(1).drop_columns("secret"))
     assert result["total"].to_pylist() == [Decimal("0.30")]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("kind", "target"), [("csv", "parquet"), ("jsonl", "duckdb"), ("jsonl", "jsonl")])
 def test_arrow_batches_have_exact_fractions(route: Route, kind: str, target: str) -> None:
     """Each batch needs another scale."""
@@ -241,6 +246,7 @@ def test_arrow_batches_have_exact_fractions(route: Route, kind: str, target: str
     assert [(price, Decimal(total)) for price, total in rows] == expected
 
 
+@pytest.mark.costly
 def test_arrow_batches_are_built_from_rows(route: Route) -> None:
     assert route.run("keep_batch", **INCREMENTAL).state == "succeeded"
     assert route.read_copy() == route.query("SELECT * FROM a")
@@ -254,17 +260,20 @@ def test_a_decimal_without_a_precision_is_a_number_in_arrow() -> None:
     assert (list(records), schema) == (rows[:2], build_schema(n="decimal"))
 
 
+@pytest.mark.costly
 def test_an_empty_table_is_created_with_its_key(route: Route) -> None:
     route.query("DELETE FROM a")
     assert route.run("upper").state == "succeeded"
     assert route.query("SELECT id FROM a", "-copy") == []
 
 
+@pytest.mark.costly
 def test_a_row_can_become_none_or_several(route: Route) -> None:
     assert route.run("split").state == "succeeded"
     assert route.read_copy() == [(2, "grace", 0), (3, "alan", 0), (3, "alan", 1)]
 
 
+@pytest.mark.costly
 def test_the_key_survives(route: Route) -> None:
     route.query("ALTER TABLE a ADD version INTEGER DEFAULT 1")
     route.run("upper", mode="incremental", incremental={"field": "version"})
@@ -273,6 +282,7 @@ def test_the_key_survives(route: Route) -> None:
     assert route.read_copy() == route.query("SELECT id, upper(v), version FROM a")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("function", "reason"),
     [
@@ -288,6 +298,7 @@ def test_an_upsert_stops_if_its_key_does_not_survive(route: Route, function: str
     assert reason in str(task.error)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("function", "key", "rows"), [("shift", ["id"], 3), ("split", ["id", "line"], 3), ("split", ["id"], None)]
 )
@@ -304,6 +315,7 @@ def locate_line(text: str) -> str:
     return f"code.py, line {1 + CODE[: CODE.index(text)].count(chr(10))}"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("function", "reason"),
     [("fail", f"{locate_line('raise ValueError')}: cannot use ecarg"), ("give_set", "a set in the field 'v'")],
@@ -316,6 +328,7 @@ def test_a_row_that_fails_is_a_dead_letter(route: Route, function: str, reason: 
     assert route.read_copy() == [(1, "ada"), (3, "alan")]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("later", [[], [{"plugin": "fields", "mask": {"v": "redact"}}]])
 def test_an_exception_shows_no_masked_value(route: Route, later: list[Any]) -> None:
     step = route.build_spec("fail")["transform"][0] | {"masks": not later}
@@ -326,6 +339,7 @@ def test_an_exception_shows_no_masked_value(route: Route, later: list[Any]) -> N
     assert "ecarg" not in repr(letter)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("function", "reason"),
     [

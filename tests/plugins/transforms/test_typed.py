@@ -183,6 +183,7 @@ def test_a_cast_of_an_untyped_source_keeps_the_order_of_the_fields() -> None:
     assert result.records == [{"a": "x", "b": Decimal("1.5")}]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("word", "value", "text"),
     [
@@ -235,6 +236,7 @@ def test_numbers_that_are_hashed_are_not_inferred_as_floats() -> None:
     assert [field.type.kind for field in protected.fields] == ["text", "text", "float64"]
 
 
+@pytest.mark.costly
 def test_a_boolean_of_mysql_is_also_a_number() -> None:
     schema, records = Schema((Field("a", parse_type("boolean"), native=("mysql", "tinyint(1)")),)), [{"a": True}]
     for batch in (records, build_columns(schema, records)):

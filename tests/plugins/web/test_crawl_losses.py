@@ -111,6 +111,7 @@ async def shop_without_notes(shop: Site) -> Site:
     return shop
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "change",
     [
@@ -171,6 +172,7 @@ async def test_without_the_last_list_of_pages_every_failure_counts(shop: Site) -
         await shop.crawl_and_publish()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", ["/2.xml", "/renamed.xml"])
 @pytest.mark.parametrize(
     "answer",

@@ -51,6 +51,7 @@ def test_css_xpath_and_regex_can_be_mixed(items: str, selector: Any, values: lis
     assert [item["x"] for item in extract_items(PAGE, items=items, fields={"x": selector})] == values
 
 
+@pytest.mark.costly
 @given(st.decimals(-(10**12), 10**12, places=2), st.sampled_from(["{}", "${}", "{}\xa0€", "CHF {}"]), st.booleans())
 def test_prices_are_exact(price: Decimal, form: str, is_german: bool) -> None:
     text = form.format(f"{price:,}".translate(str.maketrans(",.", ".,") if is_german else {}))
@@ -170,6 +171,7 @@ async def test_robots_txt_without_a_sitemap_leads_to_the_home_page(site: Site) -
     assert await site.crawl_paths("/robots.txt", follow=["/a"], store=["/c"]) == ["/c"]
 
 
+@pytest.mark.costly
 async def test_links_in_a_feed_become_absolute(site: Site) -> None:
     site.pages["/blog/feed"] = """<feed xmlns="http://www.w3.org/2005/Atom"><entry><id>2</id><link href="?p=2"/></entry>
     <entry xml:base="2024/"><id>urn:1</id>

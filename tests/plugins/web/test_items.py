@@ -148,6 +148,7 @@ async def test_items_without_a_key_are_told_apart_by_their_content(crawler: Craw
     assert list_prices(await crawler.crawl(**LISTS)) == crawler.list_products(5)
 
 
+@pytest.mark.costly
 async def test_streams_have_their_own_records(crawler: Crawler) -> None:
     streams = {"products": WAYS["pages"], "properties": {"store": ["/products/*"], "table": True}}
     await crawler.crawl("full", follow=["/category/*"], streams=streams)
@@ -186,6 +187,7 @@ async def test_a_selector_that_breaks_changes_nothing(
     assert await crawler.crawl(mode, **options) == (good if mode == "full" else [])
 
 
+@pytest.mark.costly
 async def test_a_few_items_and_optional_fields_may_lose_their_values(crawler: Crawler) -> None:
     options = {**WAYS["pages"], "fields": {"sku": ".sku", "price": {"css": ".price", "optional": True}}}
     await crawler.crawl(**options)
@@ -236,6 +238,7 @@ async def test_what_a_failed_run_has_sent_is_corrected(crawler: Crawler) -> None
     assert (list_prices(records), count_deleted(records)) == (crawler.list_products(1), 1)
 
 
+@pytest.mark.costly
 async def test_a_value_that_does_not_convert_is_a_dead_letter(crawler: Crawler) -> None:
     options, price = {**WAYS["details"], "report_deleted": True}, f"${crawler.shop.products[10].price:,}"
     await crawler.crawl(**options)
@@ -246,6 +249,7 @@ async def test_a_value_that_does_not_convert_is_a_dead_letter(crawler: Crawler) 
     assert "price = 'on request' is not of type decimal" in letter.reason
 
 
+@pytest.mark.costly
 async def test_a_failed_download_is_tried_again_by_the_next_run(crawler: Crawler) -> None:
     options: dict[str, Any] = {
         "store": ["/products/*"],
@@ -306,6 +310,7 @@ async def test_what_a_failed_first_run_has_sent_is_deleted(crawler: Crawler) -> 
     assert [record["_change"] for record in others] == ["insert"] * 20
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("way", ["pages", "details", "lists"])
 async def test_dead_letters_do_not_replace_a_good_result(crawler: Crawler, way: str) -> None:
     await crawler.crawl("full", **WAYS[way])
@@ -341,6 +346,7 @@ async def test_the_home_page_is_no_detail_page(crawler: Crawler) -> None:
     assert ["redirects to" in letter.reason for batch in crawler.batches for letter in batch.rejected] == [True]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("after_end", ["", "<li>40</li>"])
 async def test_an_endless_list_ends(crawler: Crawler, after_end: str) -> None:
     def build_page(path: str) -> str:

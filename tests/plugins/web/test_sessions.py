@@ -75,6 +75,7 @@ def build_login(shop: Shop, password: str = PASSWORD, **more: str) -> dict[str, 
     return {"url": shop.build_url("/login"), "fields": {"user": USER, "password": password}, **more}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("target", ["{path}", "/check?back={path}"])
 async def test_a_redirect_that_sets_a_cookie_is_passed(shop: Shop, target: str) -> None:
     def check_cookie(request: web.Request) -> web.Response | None:
@@ -88,6 +89,7 @@ async def test_a_redirect_that_sets_a_cookie_is_passed(shop: Shop, target: str) 
     (await Crawl(shop).run()).assert_complete()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "suffix", ["?sid={}", "?utm_medium=x&amp;session_id={}", ";jsessionid={}", "?PHPSESSID={}", "?visit={}"]
 )
@@ -110,6 +112,7 @@ async def test_a_parameter_that_selects_content_stays(shop: Shop, values: list[s
     assert [record["url"].partition("sid=")[2] for record in crawl.records[1:]] == values
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("expiry", ["redirect", "401", "form", "guest", "404", "elsewhere"])
 async def test_an_expired_session_is_renewed(shop: Shop, expiry: str) -> None:
     def answer_guest(request: web.Request) -> web.Response | None:
@@ -131,6 +134,7 @@ async def test_an_expired_session_is_renewed(shop: Shop, expiry: str) -> None:
     assert "/account/logout" not in shop.requested_paths
 
 
+@pytest.mark.costly
 async def test_answers_to_an_expired_session_do_not_spoil_the_new_one(shop: Shop) -> None:
     async def replace_cookies(request: web.Request) -> web.Response | None:
         if request.path in ("/login", "/robots.txt") or shop.sessions.get(request.cookies.get("session", "")):
@@ -165,6 +169,7 @@ async def test_the_password_goes_to_no_other_server(shop: Shop) -> None:
         assert other.logins == 0
 
 
+@pytest.mark.costly
 async def test_a_page_beyond_the_rights_of_the_user_is_a_dead_letter(shop: Shop) -> None:
     intercept_requests(shop, lambda request: web.Response(status=403) if request.path == "/products/3" else None)
     crawl = await Crawl(shop).run(login=build_login(shop))
@@ -172,6 +177,7 @@ async def test_a_page_beyond_the_rights_of_the_user_is_a_dead_letter(shop: Shop)
     assert len(crawl.products) == len(shop.products) - 1
 
 
+@pytest.mark.costly
 async def test_each_file_is_downloaded_once(shop: Shop, tmp_path: Path) -> None:
     shop.session_requests = 20
     options: dict[str, Any] = {
@@ -232,6 +238,7 @@ def test_wrong_options_are_refused(options: dict[str, Any], message: str) -> Non
         decode_options(CrawlOptions, {"urls": ["https://example.org/"], **options})
 
 
+@pytest.mark.costly
 async def test_an_isolated_tenant_gets_no_browser(shop: Shop) -> None:
     with pytest.raises(Permanent, match="isolated"):
         await Crawl(shop, isolated=True).run(render=True)
@@ -377,6 +384,7 @@ async def test_links_with_numeric_entities_stay_intact(shop: Shop) -> None:
     assert sorted(shop.requested_paths) == ["/", "/a?x=1&y=2", "/b?x=1&y=3", "/c"]
 
 
+@pytest.mark.costly
 async def test_single_sign_on_with_an_old_form(shop: Shop) -> None:
     """The form is in Latin-1, between the rows of a table, and needs a parameter from the site."""
 

@@ -14,6 +14,8 @@ from sharding.ownership import OwnershipConfig
 from state.replication.copies import MAX_QUERY_BACKOFF, QUERY_INTERVAL
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
 
+pytestmark = pytest.mark.costly
+
 CONFIG = OwnershipConfig.local()
 D = NodeId("d")
 

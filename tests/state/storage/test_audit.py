@@ -80,6 +80,7 @@ def test_a_changed_snapshot_is_found(archive: Archive, data: bytes) -> None:
         list(archive.iter_snapshots())
 
 
+@pytest.mark.costly
 def test_flipped_bytes_anywhere_are_detected_or_harmless(archive: Archive) -> None:
     """Nothing else than what was written is ever read as sound."""
     archive.close()

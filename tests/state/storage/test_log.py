@@ -71,6 +71,7 @@ def test_a_new_file_is_begun_beyond_the_size(tmp_path: Path, monkeypatch: pytest
     log.close()
 
 
+@pytest.mark.costly
 def test_a_record_cut_short_anywhere_is_cut_off_and_nothing_else(tmp_path: Path) -> None:
     path = write_log(tmp_path / "whole", PAYLOADS)
     data = path.read_bytes()
@@ -114,6 +115,7 @@ def test_a_file_without_a_header_is_deleted(tmp_path: Path, data: bytes) -> None
         log.close()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("bit", [0, 3, 7])
 def test_a_flipped_bit_anywhere_is_damage_and_changes_nothing(tmp_path: Path, bit: int) -> None:
     path = write_log(tmp_path, PAYLOADS)
@@ -203,6 +205,7 @@ def test_a_later_version_is_refused_even_to_salvage(tmp_path: Path) -> None:
     assert path.read_bytes() == data
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("payloads", [PAYLOADS, []])
 @pytest.mark.parametrize("bit", range(8 * HEADER))
 def test_a_damaged_header_is_damage_and_costs_no_record(tmp_path: Path, payloads: list[bytes], bit: int) -> None:

@@ -12,6 +12,7 @@ from tests.node.running import RunningNode
 Capture = pytest.CaptureFixture[str]
 
 
+@pytest.mark.costly
 def test_a_token_is_created_used_listed_and_revoked(mesh: RunningNode, capsys: Capture) -> None:
     assert run_command(["access", "create", "grafana", "--role", "viewer", "--expires", "30d"]) == OK
     token = capsys.readouterr().out

@@ -31,6 +31,7 @@ def test_audit_lists_entries_and_detects_a_changed_log(mesh: RunningNode, capsys
         path.write_bytes(true)
 
 
+@pytest.mark.costly
 def test_an_export_has_each_entry_once(mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.cli.access.audit.PAGE_SIZE", 3)
     for number in range(8):

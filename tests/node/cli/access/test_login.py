@@ -55,6 +55,7 @@ async def run_cli(line: str) -> int:
     return await asyncio.to_thread(run_command, line.split())
 
 
+@pytest.mark.costly
 async def test_later_commands_have_the_role_of_the_rule(
     provider: FakeOidcProvider, mesh: RunningNode, capsys: Capture
 ) -> None:
@@ -67,6 +68,7 @@ async def test_later_commands_have_the_role_of_the_rule(
     assert (await run_cli("access logout"), await run_cli("access list")) == (OK, OK)
 
 
+@pytest.mark.costly
 async def test_a_rule_with_a_tenant_gives_its_role_only_there(provider: FakeOidcProvider, capsys: Capture) -> None:
     provider.claims["groups"] = ["sales"]
     assert await run_cli("access login --port 0") == FAILED
@@ -84,6 +86,7 @@ async def test_a_rule_with_a_tenant_gives_its_role_only_there(provider: FakeOidc
     assert (await run_cli("show outside"), await run_cli("config list")) == (FAILED, FAILED)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "claims",
     [
@@ -103,6 +106,7 @@ async def test_wrong_claims_are_refused(provider: FakeOidcProvider, claims: dict
     assert "you are not signed in" in capsys.readouterr().err
 
 
+@pytest.mark.costly
 async def test_forged_signatures_are_refused(provider: FakeOidcProvider, capsys: Capture) -> None:
     for signing in ((None, "none"), ("x" * 32, "HS256"), (rsa.generate_private_key(65537, 2048), "RS256")):
         provider.signing = signing

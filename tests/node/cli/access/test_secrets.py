@@ -73,6 +73,7 @@ def test_invalid_arguments_are_explained_without_the_value(
     assert CANARY not in err
 
 
+@pytest.mark.costly
 def test_a_typed_value_is_not_shown(mesh: RunningNode) -> None:
     command = [
         sys.executable,

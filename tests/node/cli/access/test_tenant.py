@@ -13,6 +13,7 @@ TASK = 'name = "yearly"\nschedule = "0 0 1 1 *"\n[source]\nplugin = "bench"\n[si
 pytestmark = pytest.mark.usefixtures("mesh")
 
 
+@pytest.mark.costly
 def test_a_tenant_is_created_used_and_changed(capsys: Capture) -> None:
     assert run_command(["tenant", "create", "team", "weight=3", "bytes_per_day=5GB", "roots=a", "tasks=1"]) == OK
     assert "0 of 5,000,000,000" in capsys.readouterr().out

@@ -50,6 +50,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.costly
 @given(st.dictionaries(st.text(), VALUES, max_size=4))
 def test_a_task_file_holds_any_value(task: dict[str, Any]) -> None:
     assert tomllib.loads(format_task_file(task)) == task
@@ -127,6 +128,7 @@ def test_the_table_of_a_file_may_name_a_schema(
     assert "To run it regularly" not in advice
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("more", [[], ["--set", "sink.mode=append"]])
 def test_a_database_may_get_a_history(more: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.environ", {"HOME": str(Path.home())})

@@ -57,6 +57,7 @@ def test_one_table_is_read_back_with_its_partitions_and_a_lost_part_is_reported(
     assert ["is missing" in (table.error or "") for table in result.tables] == [False, True, False]
 
 
+@pytest.mark.costly
 def test_the_error_for_another_folder_names_a_source_that_works() -> None:
     Path("exports/2024").mkdir(parents=True)
     Path("exports/2024/a.csv").write_text("id\n1\n")

@@ -164,6 +164,7 @@ def test_a_lake_table_is_refused_stopped_and_loaded_alone(postgresql_logical: st
         run_psql(shop, statement)
 
 
+@pytest.mark.costly
 def test_options_that_cannot_work_are_named() -> None:
     Path("task.toml").touch()
     assert "leave out --sink-table, --follow;" in run_copy("task.toml", "--follow", "--sink-table", "t").stderr

@@ -30,6 +30,7 @@ def _shop(_home: None) -> None:
     query("shop.db", "INSERT INTO a VALUES (1, 'ada'), (2, 'grace'), (3, 'alan')")
 
 
+@pytest.mark.costly
 def test_an_incremental_copy_notices_that_its_function_was_edited() -> None:
     command = ("shop.db", "out.db", "--incremental", "id", "--transform", "f.py:run")
     Path("f.py").write_text("def run(row):\n    return {**row, 'v': row['v'].upper()}\n")
@@ -39,6 +40,7 @@ def test_an_incremental_copy_notices_that_its_function_was_edited() -> None:
     assert query("out.db", "SELECT v FROM a ORDER BY id") == [("Ada",), ("Grace",), ("Alan",)]
 
 
+@pytest.mark.costly
 def test_the_functions_of_the_caller_run_in_its_process() -> None:
     Path("in.csv").write_text("id,price\n1,2.99\n2,0.00\n3,1.50\n")
     seen = []
@@ -101,6 +103,7 @@ def test_a_sample_asks_before_it_replaces_a_whole_copy(sink: str) -> None:
     assert count_rows() == 3
 
 
+@pytest.mark.costly
 def test_a_sample_counts_the_written_rows_of_all_files_and_stops_reading() -> None:
     for part in range(3):
         pq.write_table(pa.table({"n": range(part * 1000, part * 1000 + 1000)}), f"in-{part}.parquet")

@@ -7,6 +7,8 @@ import pytest
 from collect_node.plugin.faults import Fault
 from tests.node.cli.copy.conftest import read_result
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.mark.parametrize("name", ["data in root_2024.csv", "set key of the node.csv"])
 def test_a_name_that_reads_like_a_message_stays(name: str) -> None:

@@ -141,6 +141,7 @@ def test_a_followed_copy_names_them_too(postgresql_logical: str) -> None:
     assert "citext as VARCHAR (sales.users.handle)" in LOG.read_text()
 
 
+@pytest.mark.costly
 def test_what_sqlite_tolerates_is_named(request: pytest.FixtureRequest) -> None:
     statements = [
         "CREATE TABLE uses (a TEXT PRIMARY KEY, code INTEGER, data TEXT, other)",
@@ -232,6 +233,7 @@ def test_the_copy_of_a_dropped_table_is_named(kind: str, request: pytest.Fixture
     assert "warning" not in done.stderr
 
 
+@pytest.mark.costly
 def test_the_settings_of_a_table_are_explained_once(request: pytest.FixtureRequest) -> None:
     shop = create_shop("sqlite", request, ["CREATE TABLE a (id int PRIMARY KEY, at int)", "CREATE TABLE b (at int)"])
     arguments = (shop, "copy.db", "--incremental", "at")

@@ -6,12 +6,15 @@ import subprocess
 from pathlib import Path
 
 import duckdb
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from plugins.tables.names import DEFAULT_SCHEMAS, qualify_name, split_name
 from tests.node.cli.copy.conftest import COMMAND, read_error, read_result
 from tests.node.cli.copy.test_servers import create_database, run_psql
+
+pytestmark = pytest.mark.costly
 
 LONG = "l" * 60
 TABLES = [

@@ -31,6 +31,7 @@ UNUSED_PARTS = ("node.api", "node.app", "node.membership.membership", "node.serv
 UNUSED_FEATURES = re.compile(r"(collect_node|node|plugins)\b.*[._](site|migrat|structure)")
 
 pytestmark = [
+    pytest.mark.costly,
     pytest.mark.real_start,
     pytest.mark.skipif(sys.platform != "linux", reason="workers are forked only on Linux"),
 ]

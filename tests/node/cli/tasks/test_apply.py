@@ -62,12 +62,14 @@ def test_a_command_keeps_the_other_variables_of_a_shell() -> None:
     assert fill_variables(task, {}, "task.toml") == task
 
 
+@pytest.mark.costly
 @given(st.lists(st.sampled_from(["$", "{", "}", "A", ":-", "${A}"])).map("".join))
 def test_a_saved_task_is_read_as_it_was(text: str) -> None:
     saved = format_task_file({"name": text})
     assert parse_task_file("task.toml", escape_variables(saved)) == [tomllib.loads(saved)]
 
 
+@pytest.mark.costly
 def test_one_folder_serves_two_environments(
     mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -95,6 +97,7 @@ def test_one_folder_serves_two_environments(
     run_cli(capsys, "task", "apply", "tasks", "--check")
 
 
+@pytest.mark.costly
 def test_one_faulty_file_changes_nothing(mesh: RunningNode, capsys: Capture) -> None:
     write_tasks("tasks", a=YEARLY)
     run_cli(capsys, "task", "apply", "tasks")
@@ -111,6 +114,7 @@ def test_one_faulty_file_changes_nothing(mesh: RunningNode, capsys: Capture) -> 
     assert "has no task file" in run_cli(capsys, "task", "apply", "empty", code=2)[1]
 
 
+@pytest.mark.costly
 def test_a_link_between_two_tasks_can_be_reversed(mesh: RunningNode, capsys: Capture) -> None:
     write_tasks("tasks", up=YEARLY, down={"after": ["git-up"]})
     run_cli(capsys, "task", "apply", "tasks")
@@ -120,6 +124,7 @@ def test_a_link_between_two_tasks_can_be_reversed(mesh: RunningNode, capsys: Cap
     assert show_task(capsys, "git-up")["spec"]["after"] == ["git-down"]
 
 
+@pytest.mark.costly
 def test_a_plan_warns_only_of_upstream_tasks_without_a_file(mesh: RunningNode, capsys: Capture) -> None:
     write_tasks("tasks", head=YEARLY, tail={"after": ["git-head", "git-absent"]})
     printed = "".join(run_cli(capsys, "task", "apply", "tasks", "--plan"))
@@ -127,6 +132,7 @@ def test_a_plan_warns_only_of_upstream_tasks_without_a_file(mesh: RunningNode, c
     assert "git-head, which does not exist" not in printed
 
 
+@pytest.mark.costly
 def test_a_plan_fails_if_it_would_destroy_rows(mesh: RunningNode, capsys: Capture) -> None:
     (mesh.root / "git.jsonl").write_text('{"n": 1, "m": 1}\n')
     task = {"source": {"plugin": "jsonl", "path": "git.jsonl"}, "sink": {"plugin": "jsonl", "path": "git"}}

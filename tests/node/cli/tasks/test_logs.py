@@ -44,6 +44,7 @@ def test_the_log_has_retries_and_the_output_of_a_program_on_another_node(
     assert [entry["node"] for entry in errors] == ["far", "far"]
 
 
+@pytest.mark.costly
 def test_a_tenant_reads_only_its_own_logs_and_names(mesh: RunningNode, capsys: Capture) -> None:
     run_cli(capsys, "submit", write_spec(make_copy_spec(mesh, "ledger", '{"n":1}\nbroken\n')), "--wait", code=3)
     assert "1 dead letter in source" in run_cli(capsys, "logs", "ledger")[0]

@@ -15,6 +15,8 @@ from tests.node.cli.copy.conftest import read_result
 from tests.node.cli.tasks.test_names import Origin, for_kinds, node, origin, query_sqlite, store_key
 from tests.node.running import RunningNode
 
+pytestmark = pytest.mark.costly
+
 __all__ = ["node", "origin"]
 
 CURSOR = 7391846205

@@ -27,6 +27,8 @@ from tests.node.cli.tasks.test_names import (
 )
 from tests.node.running import RunningNode
 
+pytestmark = pytest.mark.costly
+
 __all__ = ["node", "origin"]
 
 CHANGED = "the mask_key HASH_KEY has changed"

@@ -10,6 +10,8 @@ from node.cli.app import run_command
 from node.cli.failures import FAILED, OK, UNREACHABLE
 from tests.node.running import RunningNode, wait_until_ready
 
+pytestmark = pytest.mark.costly
+
 Capture = pytest.CaptureFixture[str]
 
 

@@ -15,6 +15,8 @@ from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.plugins.databases import query_sqlite
 from tests.plugins.http_server import respond_with, serve_api
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.fixture(scope="module")
 def own_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:

@@ -4,8 +4,12 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.node.cli.test_commands import Capture, run_cli
 from tests.node.running import RunningNode
+
+pytestmark = pytest.mark.costly
 
 YEARLY = {"schedule": "0 0 1 1 *"}
 

@@ -18,6 +18,8 @@ from node.cli.tasks.sites import print_sites
 from tests.node.running import RunningNode
 from tests.node.sites.main.caller import SiteCaller, build_task, join_site
 
+pytestmark = pytest.mark.costly
+
 Collect = Callable[..., str]
 HOSTILE = "\x1b[2J[bold red]<img src=x onerror=alert(1)>"
 

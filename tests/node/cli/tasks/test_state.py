@@ -9,6 +9,8 @@ from node.cli.app import run_command
 from node.cli.failures import FAILED, OK, USAGE
 from tests.node.running import RunningNode
 
+pytestmark = pytest.mark.costly
+
 TASK = """name = "moved"
 mode = "incremental"
 incremental.field = "n"

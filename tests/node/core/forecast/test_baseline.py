@@ -83,6 +83,7 @@ def test_losses_and_doubles_are_found_in_real_volumes(table: Any) -> None:
     assert 0.75 <= score.inside <= 0.85
 
 
+@pytest.mark.costly
 @flights.needs_flights
 def test_the_band_holds_four_of_five_real_durations(table: Any) -> None:
     """Each daily flight is a recurring job, and its air time is the duration."""
@@ -134,6 +135,7 @@ def test_frequent_bursts_are_normal() -> None:
     assert [n for n in find_anomalies(50 * (day % 4 == 0) for day in range(300)) if n > 60] == []
 
 
+@pytest.mark.costly
 @given(st.lists(st.integers(0, 700) | st.integers(1300, 10**15), min_size=1, max_size=4))
 def test_an_unusual_value_does_not_move_what_is_expected(incident: list[int]) -> None:
     baseline = make_volume_baseline()

@@ -55,6 +55,7 @@ def test_a_run_is_compared_with_those_before(counts: JobCounts, seconds: float, 
     assert ScheduledTask().run(counts, seconds) == expected
 
 
+@pytest.mark.costly
 def test_runs_like_a_normal_run_are_normal_until_that_is_undone() -> None:
     feed = ScheduledTask()
     assert feed.run(JobCounts(400, 400))

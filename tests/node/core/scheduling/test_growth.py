@@ -75,6 +75,7 @@ def restart_node(*before: CoreHarness) -> CoreHarness:
     return desk
 
 
+@pytest.mark.costly
 def test_a_large_run_is_cancelled_retried_and_taken_over() -> None:
     first = restart_node()
     (task,) = first.submit(make_spec("many"))

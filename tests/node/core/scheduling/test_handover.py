@@ -57,6 +57,7 @@ def obey_stops(desks: list[CoreHarness], seconds: float, *, commit_seconds: floa
     return position
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("plugin", ["solo", "many"])
 @pytest.mark.parametrize("event", ["drain", "leave"])
 @pytest.mark.parametrize("commit_seconds", [0.1, 2.0])

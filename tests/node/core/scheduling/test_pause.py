@@ -83,6 +83,7 @@ class PartitionedMesh:
         return TaskReader(desk.core, at, WALL_START_MS).get_state()[1] or ""
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("victim", NAMES)
 def test_the_minority_stops_within_the_ttl_and_the_majority_continues(victim: str) -> None:
     mesh = PartitionedMesh()
@@ -145,6 +146,7 @@ def test_no_node_runs_a_job_while_all_are_cut_off() -> None:
     assert task
 
 
+@pytest.mark.costly
 def test_no_job_runs_twice_under_random_partitions() -> None:
     rng = random.Random(7)
     mesh = PartitionedMesh()

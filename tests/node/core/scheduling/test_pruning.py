@@ -49,6 +49,7 @@ def get_visible_state(desk: CoreHarness, task: str) -> tuple[object, ...]:
     )
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", [RANGE, INCREMENTAL, {}])
 def test_pruning_keeps_coverage_dead_letters_and_source_state(mode: dict[str, Any]) -> None:
     (pruned, task), (whole, _) = submit_scheduled(**mode), submit_scheduled(1000, **mode)
@@ -99,6 +100,7 @@ def test_restoring_facts_of_pruned_runs_reports_no_change() -> None:
     assert get_stored_facts(desk, task) == stored
 
 
+@pytest.mark.costly
 def test_size_and_calls_stay_flat() -> None:
     early, late = counts.measure_run_costs(40, 160, keep=8)
     assert late.calls < 1.1 * early.calls
@@ -121,6 +123,7 @@ def test_a_new_steward_knows_the_hours_of_pruned_runs() -> None:
     assert band.expected == 1000
 
 
+@pytest.mark.costly
 def test_a_letter_outlives_its_run_until_it_is_replayed() -> None:
     desk, task = submit_scheduled(**INCREMENTAL)
     for number in range(10):
@@ -138,6 +141,7 @@ def test_a_letter_outlives_its_run_until_it_is_replayed() -> None:
     assert sum(job.key.run == name for job in desk.started) == 2
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("apart", [2, 12])
 def test_both_sides_of_a_partition_keep_what_the_other_has_collected(apart: int) -> None:
     """With 12 runs the second side writes summaries too."""
@@ -178,6 +182,7 @@ def test_fewer_runs_are_kept_if_they_have_many_shards(monkeypatch: pytest.Monkey
     assert len(desk.get_reader(task).list_runs()) == 2
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("plugin", "warnings"), [("redis-list", 1), ("redis-stream", 0)])
 def test_a_run_of_a_queue_that_is_too_old_to_resume_is_reported(
     plugin: str, warnings: int, monkeypatch: pytest.MonkeyPatch

@@ -69,6 +69,7 @@ def test_a_shard_on_another_node_gets_its_new_rate() -> None:
     assert get_shard_rates(*desks) == [6.0, 6.0]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(20))
 def test_the_running_shards_together_stay_within_the_rate(seed: int) -> None:
     """Whatever ends, fails and is tried again; and the last one has all of it."""

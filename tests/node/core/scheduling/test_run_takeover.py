@@ -136,6 +136,7 @@ def test_the_start_of_a_run_that_is_prepared_again_is_recorded() -> None:
     assert fact.since == (100, True)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("victim", NAMES)
 def test_the_minority_starts_no_run_of_a_task_that_pauses(victim: str) -> None:
     """It does not know what the other side collects, so the run would start from an old cursor."""

@@ -137,6 +137,7 @@ def test_catch_up_last_runs_only_the_latest_of_many_missed_times(desk: CoreHarne
     assert job.key.run == live_task.run.name
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("rescheduled", "runs"), [(True, 1), (False, 61)])
 def test_instants_before_there_was_a_schedule_were_not_missed(desk: CoreHarness, rescheduled: bool, runs: int) -> None:
     (task,) = desk.submit(make_spec("many", name="n", schedule="0 0 1 1 *", catch_up="all"), name="n")
@@ -146,6 +147,7 @@ def test_instants_before_there_was_a_schedule_were_not_missed(desk: CoreHarness,
     assert len(collect_started_runs(desk, 60 * 15)) - 14 == runs
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("overlap", ["skip", "queue"])
 def test_a_schedule_goes_on_when_a_clock_that_was_ahead_is_right_again(desk: CoreHarness, overlap: str) -> None:
     (task,) = desk.submit(make_spec("many", name="n", **EVERY_MINUTE, overlap=overlap), name="n")

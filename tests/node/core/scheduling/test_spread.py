@@ -23,6 +23,7 @@ def end_all_jobs(desks: list[CoreHarness], seconds: float) -> None:
         advance_all(desks, 1.0)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("earlier_seconds", [None, 0.0, 10.0])
 @pytest.mark.parametrize("singly", [False, True])
 def test_slow_jobs_are_spread_whatever_ran_before(earlier_seconds: float | None, singly: bool) -> None:
@@ -55,6 +56,7 @@ def test_quick_bundles_prove_nothing_about_other_plugins() -> None:
     assert desk.core.executor.running_count == 64
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("reports_progress", [False, True])
 def test_new_nodes_take_queued_jobs_and_interrupt_none(reports_progress: bool) -> None:
     (first,) = add_nodes([], "a")
@@ -109,6 +111,7 @@ def fill_nodes(names: str, *, singly: bool = False) -> list[CoreHarness]:
     return desks
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("names", ["a", "abc"])
 @pytest.mark.parametrize("singly", [False, True])
 def test_slow_jobs_hold_up_no_unrelated_work(names: str, singly: bool) -> None:
@@ -143,6 +146,7 @@ def test_a_second_slow_server_gets_a_share_that_is_refilled_at_once() -> None:
     assert len(desk.jobs) == 64 + 16
 
 
+@pytest.mark.costly
 def test_many_slow_servers_do_not_overload_a_node() -> None:
     (desk,) = fill_nodes("a")
     for number in range(300):

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import pytest
+
 from collect_node.plugin import ShardPlan
 from node.core.history import TaskGroupHistory
 from node.core.protocol.jobs import Job
@@ -57,6 +59,7 @@ def read_cursors(desk: CoreHarness, task: str) -> dict[str, Any]:
     return {name: state.cursor for name, state in collect_stream_states(desk.get_reader(task).facts).items()}
 
 
+@pytest.mark.costly
 def test_pruning_keeps_the_state_of_each_stream() -> None:
     (pruned, task), (whole, _) = submit_scheduled(**INCREMENTAL), submit_scheduled(1000, **INCREMENTAL)
     for number in range(1, 20):

@@ -196,6 +196,7 @@ def test_a_lost_lease_is_given_again() -> None:
     assert sum(len(desk.find_jobs("shard", task)) for desk in desks) == 9
 
 
+@pytest.mark.costly
 def test_lost_reports_are_repeated() -> None:
     desks = make_mesh("a", "b", "c")
     ids = [desk.submit(make_spec("many"))[0] for desk in desks for _ in range(4)]
@@ -212,6 +213,7 @@ def test_lost_reports_are_repeated() -> None:
     assert {desk.run_state(task) for desk in desks for task in ids} == {"succeeded"}
 
 
+@pytest.mark.costly
 def test_a_paused_node_gets_nothing_and_the_others_do_its_work() -> None:
     desks = make_mesh("a", "b", "c")
     paused = desks[1]

@@ -23,6 +23,8 @@ from plugins.files.writing.sink import FileSink
 from plugins.registry import Registry
 from tests.node.execution.conftest import job
 
+pytestmark = pytest.mark.costly
+
 TABLES = [f"t{number}" for number in range(5)]
 
 

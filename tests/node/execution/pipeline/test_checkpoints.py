@@ -13,6 +13,7 @@ from tests.node.execution.pipeline.real_jobs import RealTask, use_fields
 from tests.node.execution.pipeline.test_lost_mask_keys import COPY, PAST, create_file_task, hash_emails, select_emails
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("first_key", ["", "own"], ids=["plain", "encrypted"])
 async def test_a_shard_continues_from_the_checkpoint_of_its_sink(tmp_path: Path, first_key: str) -> None:
     task = create_file_task(tmp_path, COPY)

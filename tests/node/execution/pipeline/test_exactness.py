@@ -34,7 +34,7 @@ from plugins.network.net import NetworkRules
 from plugins.registry import Registry
 from tests.waiting import HANG_TIMEOUT
 
-pytestmark = pytest.mark.core
+pytestmark = [pytest.mark.costly, pytest.mark.core]
 
 ROW_COUNT = 3000
 

@@ -49,6 +49,7 @@ def create_file_task(folder: Path, sink: dict[str, Any]) -> RealTask:
     )
 
 
+@pytest.mark.costly
 async def test_a_run_without_a_plan_continues_only_with_its_key(tmp_path: Path) -> None:
     task = create_file_task(tmp_path, COPY)
     [plan] = (await task.run_job("plan")).plans
@@ -59,6 +60,7 @@ async def test_a_run_without_a_plan_continues_only_with_its_key(tmp_path: Path) 
     assert select_emails(tmp_path) == hash_emails("first", "abc")
 
 
+@pytest.mark.costly
 async def test_the_upserts_of_an_abandoned_run_bind_the_next_one(tmp_path: Path) -> None:
     task = create_file_task(tmp_path, COPY | {"mode": "upsert", "key": ["id"]})
     for run, key, code in (("1", "first", "dead-letters"), ("2", "second", MASK_KEY_CODE)):

@@ -355,6 +355,7 @@ async def test_a_sink_that_is_ahead_waits_for_the_other_at_the_end_of_a_batch(
         bench.reports.clear()
 
 
+@pytest.mark.costly
 async def test_two_executors_of_one_shard_write_every_record_once(bench: JobHarness, store: StoreFactory) -> None:
     for seed in range(20):
         print("seed", seed)

@@ -40,6 +40,7 @@ class HeldQueries:
         monkeypatch.setattr(evaluation, "_select_items", select_late)
 
 
+@pytest.mark.costly
 async def test_the_loop_runs_while_an_expression_computes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     queries = HeldQueries(monkeypatch)
     run = asyncio.create_task(create_task(tmp_path).run_solo())

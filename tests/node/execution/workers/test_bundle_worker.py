@@ -25,6 +25,8 @@ from tests.node.execution.conftest import job
 from tests.node.execution.samples import CountSource, FileSink
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.costly
+
 TIMEOUT = 120.0
 
 

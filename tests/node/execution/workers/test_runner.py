@@ -176,6 +176,7 @@ async def test_unknown_plugins_and_damaged_specs_fail_for_good(desk: Desk, store
         assert report.code == ("plugin", "spec")[number]
 
 
+@pytest.mark.costly
 @pytest.mark.processes
 async def test_a_heavy_job_runs_in_a_worker_from_plan_to_publish(desk: Desk) -> None:
     (desk.folder / "PASS").write_text("canary-9\n")
@@ -198,6 +199,7 @@ async def test_a_heavy_job_runs_in_a_worker_from_plan_to_publish(desk: Desk) -> 
     await wait_until(lambda: desk.runner.measure_cpu_seconds() > time.process_time())
 
 
+@pytest.mark.costly
 @pytest.mark.processes
 async def test_a_killed_worker_fails_its_jobs_retryably_and_is_replaced(desk: Desk) -> None:
     job_ = job(SLOW, FILE)
@@ -238,6 +240,7 @@ async def test_a_worker_that_cannot_start_fails_the_job_retryably(desk: Desk, mo
     assert desk.runner.list_running_jobs() == ()
 
 
+@pytest.mark.costly
 @pytest.mark.processes
 async def test_a_plugin_that_never_awaits_loses_its_worker(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.execution.workers.runner.COMMIT_GRACE_SECONDS", 0.5)
@@ -249,6 +252,7 @@ async def test_a_plugin_that_never_awaits_loses_its_worker(desk: Desk, monkeypat
     assert "time limit" in report.error
 
 
+@pytest.mark.costly
 @pytest.mark.processes
 async def test_an_idle_worker_ends_and_another_is_started(desk: Desk) -> None:
     job_ = job({"plugin": "heavy", "total": 10}, FILE)
@@ -328,6 +332,7 @@ async def test_a_worker_job_drains_and_stops(desk: Desk) -> None:
     assert desk.read_written() == list(range(1, report.position + 1))
 
 
+@pytest.mark.costly
 @pytest.mark.processes
 async def test_two_workers_racing_on_one_shard_write_every_record_once(desk: Desk) -> None:
     source = {"plugin": "heavy", "total": 3000, "size": 7, "pause": 0.0001}
@@ -354,6 +359,7 @@ async def test_closing_drains_and_ends_the_workers(tmp_path: Path) -> None:
         os.kill(pid, 0)
 
 
+@pytest.mark.costly
 @pytest.mark.processes
 def test_workers_die_with_their_node(tmp_path: Path) -> None:
     script = tmp_path / "start.py"

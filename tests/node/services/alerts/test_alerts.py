@@ -107,6 +107,7 @@ def make_task(name: str, records: int, **more: Any) -> dict[str, Any]:
     }
 
 
+@pytest.mark.costly
 async def test_a_silenced_failure_is_sent_after_the_silence_and_resolved(
     client: AsyncClient, inbox: WebhookInbox
 ) -> None:
@@ -128,6 +129,7 @@ async def test_a_silenced_failure_is_sent_after_the_silence_and_resolved(
     assert (second["status"], second["groupKey"]) == ("resolved", first["groupKey"])
 
 
+@pytest.mark.costly
 async def test_the_warning_of_a_service_is_repeated_until_it_is_acknowledged(
     client: AsyncClient, inbox: WebhookInbox
 ) -> None:
@@ -144,6 +146,7 @@ async def test_the_warning_of_a_service_is_repeated_until_it_is_acknowledged(
     assert (await inbox.wait_for_message("the tape", count=sent_before + 1))["status"] == "resolved"
 
 
+@pytest.mark.costly
 async def test_rules_and_bounds_fire_until_a_run_is_marked_normal(client: AsyncClient, inbox: WebhookInbox) -> None:
     await configure_alerts(client, {"rules.few": {"metric": "records", "below": 10, "tasks": "feed"}})
     await client.submit_task(make_task("feed", 7, schedule="0 0 1 1 *", expect={"max_records": 5}))
@@ -157,6 +160,7 @@ async def test_rules_and_bounds_fire_until_a_run_is_marked_normal(client: AsyncC
     assert (await inbox.wait_for_message("too many rows", count=3))["status"] == "firing"
 
 
+@pytest.mark.costly
 async def test_a_broken_receiver_has_a_fallback_and_is_an_alert(
     client: AsyncClient, inbox: WebhookInbox, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -195,6 +199,7 @@ async def test_heartbeat_and_alertmanager_receivers_work_and_obey_secrets(
     assert await run_cli("alert test am") == 1
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("inbox")
 async def test_mail_arrives_but_no_password_travels_without_tls(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch
@@ -223,6 +228,7 @@ async def test_mail_arrives_but_no_password_travels_without_tls(
         assert await run_cli("alert test login") == 1
 
 
+@pytest.mark.costly
 async def test_a_tenant_sees_and_silences_only_its_own(node: RunningNode, client: AsyncClient) -> None:
     assert await run_cli("tenant create north") == 0
     assert await run_cli("alert send 'of the mesh'") == 0
@@ -238,6 +244,7 @@ async def test_a_tenant_sees_and_silences_only_its_own(node: RunningNode, client
     assert await run_cli(f"alert resolve {foreign.id}") == 0
 
 
+@pytest.mark.costly
 async def test_a_renamed_column_raises_an_alert(node: RunningNode, client: AsyncClient, inbox: WebhookInbox) -> None:
     (node.root / "prices.csv").write_text("id,net price\n" + "1,2\n" * 30)
     source, sink = {"plugin": "csv", "path": "prices.csv"}, {"plugin": "jsonl", "path": "prices"}
@@ -247,6 +254,7 @@ async def test_a_renamed_column_raises_an_alert(node: RunningNode, client: Async
     await inbox.wait_for_message("prices: net price is gone, cost is new")
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("client")
 async def test_the_settings_of_the_guide_are_accepted() -> None:
     lines = re.findall(r"^collect (config set .*)", (ROOT / "docs" / "alerts.md").read_text(), re.MULTILINE)
@@ -292,6 +300,7 @@ async def wait_for_plugin_alerts(client: AsyncClient, task: str, *texts: str) ->
     await wait_until(has_these_alerts, f"the alerts {texts}", 120, 0.1)
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("inbox")
 async def test_the_alert_of_a_plugin_ends_with_its_cause(client: AsyncClient) -> None:
     TROUBLES.update({"a lock": {}, "lost rows": {}, "open transactions": {"recurring": True}})
@@ -305,6 +314,7 @@ async def test_the_alert_of_a_plugin_ends_with_its_cause(client: AsyncClient) ->
     await wait_for_plugin_alerts(client, "woes")
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("inbox")
 async def test_the_alert_about_a_new_column_ends_when_it_is_accepted(node: RunningNode, client: AsyncClient) -> None:
     (node.root / "people.csv").write_text("id,email\n1,a\n")

@@ -16,6 +16,8 @@ from tests.node.services.alerts.inbox import configure_alerts, wait_for_alert
 from tests.node.services.alerts.test_alerts import run_cli
 from tests.scenarios.mesh import wait_until
 
+pytestmark = pytest.mark.costly
+
 YEARLY = "0 0 1 1 *"
 
 

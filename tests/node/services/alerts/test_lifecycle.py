@@ -103,6 +103,7 @@ ENTRIES = st.builds(
 )
 
 
+@pytest.mark.costly
 @given(ENTRIES, ENTRIES, ENTRIES)
 def test_copies_merge_in_any_order(a: AlertEntry, b: AlertEntry, c: AlertEntry) -> None:
     assert (a.merge(a), a.merge(b), a.merge(b).merge(c)) == (a, b.merge(a), a.merge(b.merge(c)))

@@ -42,6 +42,7 @@ def test_the_checkpoint_decides_whether_a_table_is_still_stopped(
     assert is_table_stopped(alert, ChangePosition(log=1, tables=tables, at=1000 + seconds_later)) is expected
 
 
+@pytest.mark.costly
 async def test_a_failed_task_is_found_in_the_archive(tmp_path: Path) -> None:
     """No steward claims a slot whose tasks are all archived."""
 
@@ -61,6 +62,7 @@ async def test_a_failed_task_is_found_in_the_archive(tmp_path: Path) -> None:
             await wait_for_alert(client, "failed")
 
 
+@pytest.mark.costly
 async def test_dead_letters_of_an_old_archived_task_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its last run succeeded, so the state of the task does not give them away."""
     monkeypatch.setattr("node.services.alerts.scan.RECENT_END_MS", 0)
@@ -93,6 +95,7 @@ async def test_dead_letters_of_an_old_archived_task_are_found(tmp_path: Path, mo
             await wait_until(is_healthy, "the alert is resolved")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("calm_runs", "alerts"), [(0, False), (3, True)])
 async def test_a_slow_run_just_after_a_restart_raises_no_alert(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, calm_runs: int, *, alerts: bool

@@ -52,6 +52,7 @@ async def wait_for_headline(client: AsyncClient, headline: str) -> None:
     await wait_until(has_headline, headline)
 
 
+@pytest.mark.costly
 async def test_the_verdict_follows_what_was_checked_and_is_the_same_everywhere(tmp_path: Path) -> None:
     with closing(sqlite3.connect(tmp_path / "shop.db")) as db:
         db.executescript("CREATE TABLE t (id INTEGER PRIMARY KEY); INSERT INTO t VALUES (1), (2)")

@@ -46,6 +46,7 @@ def test_a_fault_is_found(fault: dict[str, Any], message: str) -> None:
     assert diagnosis.remedy
 
 
+@pytest.mark.costly
 async def test_real_nodes_are_compared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     @handles
     async def ahead(_doctor: object, _: ReadClock) -> float:
@@ -64,6 +65,7 @@ async def test_real_nodes_are_compared(tmp_path: Path, monkeypatch: pytest.Monke
     assert diagnoses["ports"].state == "good"
 
 
+@pytest.mark.costly
 async def test_a_lost_root_is_explained_and_comes_back_with_its_id(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -69,6 +69,7 @@ async def run_task(node: RunningNode, **task: Any) -> Task:
         return await wait_for_task(client, (await client.submit_task(task)).id)
 
 
+@pytest.mark.costly
 async def test_the_counters_say_what_the_tasks_did(node: RunningNode, http: ClientSession) -> None:
     """Of a task with shards and dead letters, one of a single job, and one that fails."""
     (node.root / "counted.jsonl").write_text('{"n":0}\n{"n":1}\n{"n":2}\nbroken\n')
@@ -101,6 +102,7 @@ async def test_the_counters_say_what_the_tasks_did(node: RunningNode, http: Clie
     }
 
 
+@pytest.mark.costly
 def test_plugin_counters_are_exposed(tmp_path: Path) -> None:
     """The node asks itself how it is."""
 
@@ -183,6 +185,7 @@ async def test_many_tenants_share_series_that_never_decrease(tmp_path: Path) -> 
         assert await runs() == {at: 2 * value for at, value in before.items()}
 
 
+@pytest.mark.costly
 async def test_a_crowded_node_has_fewer_than_500_series_and_loses_no_count(tmp_path: Path) -> None:
     names = [f"n{number}" for number in range(30)]
 

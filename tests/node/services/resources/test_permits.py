@@ -129,6 +129,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
         yield new_node
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("plugin", "raised"), [("http", CONNECTIONS_PER_HOST + 1), ("crawl", 3)])
 async def test_tasks_wait_until_the_limit_is_raised(
     node: RunningNode, plugin: str, raised: int, monkeypatch: pytest.MonkeyPatch
@@ -165,6 +166,7 @@ async def test_tasks_wait_until_the_limit_is_raised(
         assert {(await wait_for_task(client, task)).state for task in tasks} == {"succeeded"}
 
 
+@pytest.mark.costly
 async def test_the_limit_falls_when_a_real_target_answers_503(
     node: RunningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

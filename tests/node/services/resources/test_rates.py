@@ -40,6 +40,7 @@ async def test_an_expired_token_is_not_used(monkeypatch: pytest.MonkeyPatch) -> 
     assert delays == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("setting", [True, False])
 async def test_tasks_wait_for_each_other_until_the_rate_is_raised(tmp_path: Path, setting: bool) -> None:
     requests = []

@@ -41,6 +41,7 @@ async def fetch_resource_use(client: AsyncClient) -> dict[str, ResourceUse]:
     return {use.setting: use for use in await client.request("GET", "/v1/resources", list[ResourceUse])}
 
 
+@pytest.mark.costly
 async def test_a_plugin_waits_for_the_permit_of_a_command(
     node: RunningNode, client: AsyncClient, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -84,6 +85,7 @@ async def test_the_resources_command_prints_results_and_usage_errors(
     assert message in "".join(capsys.readouterr())
 
 
+@pytest.mark.costly
 async def test_a_permit_expires(client: AsyncClient) -> None:
     await set_config(client, "concurrency.brief", {"max": 1})
     for holder in "ab":
@@ -116,6 +118,7 @@ async def test_a_tenant_reaches_only_its_own_keys(node: RunningNode, client: Asy
         node.run(plugin("own"))
 
 
+@pytest.mark.costly
 @pytest.mark.processes
 async def test_a_task_above_its_memory_fails_alone(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.services.resources.limits.MIN_WORKER_MEMORY", 0)

@@ -33,6 +33,7 @@ def build_task(name: str, sink: dict[str, Any], **more: Any) -> dict[str, Any]:
     return {"name": name, "schedule": "0 0 29 2 *", "source": {"plugin": "bench"}, "sink": sink, **more}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("plugin", SINKS)
 async def test_erasure_and_retention_are_refused(client: AsyncClient, plugin: str) -> None:
     task = build_task(plugin, {"plugin": plugin, **SINKS[plugin]}, tenant=plugin)
@@ -51,6 +52,7 @@ async def test_erasure_and_retention_are_refused(client: AsyncClient, plugin: st
         await client.erase_records("id", ["1"], task=plugin, yes=True)
 
 
+@pytest.mark.costly
 async def test_an_erasure_reports_the_sink_that_it_leaves_out(client: AsyncClient) -> None:
     sinks = [{"plugin": "jsonl", "path": "both"}, {"plugin": "delta", "path": "delta/both"}]
     await client.wait(await client.submit({"name": "both", "source": {"plugin": "bench"}, "sink": sinks}))

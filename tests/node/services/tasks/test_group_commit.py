@@ -46,6 +46,7 @@ def count_batches(answers: list[Submitted]) -> int:
     return len({answer.ids[0][:-3] for answer in answers})
 
 
+@pytest.mark.costly
 async def test_each_member_is_answered_with_its_own_task(service: TaskService) -> None:
     answers = await submit_concurrently(service, MAX_GROUP_SIZE + 3)
     assert count_batches(answers) == 2

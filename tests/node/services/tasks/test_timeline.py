@@ -1,5 +1,6 @@
 """The log of a task."""
 
+import pytest
 from msgspec.structs import replace
 
 from node.services.tasks.timeline import build_timeline
@@ -20,6 +21,7 @@ def test_changes_are_logged_without_the_options_of_plugins() -> None:
     assert texts[-1] == "submitted"
 
 
+@pytest.mark.costly
 def test_a_credential_that_was_taken_out_of_a_step_or_a_stream_is_not_logged() -> None:
     feed = ScheduledTask()
     for key in ("sesame", {"secret": "KEY"}):

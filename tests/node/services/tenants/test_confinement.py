@@ -38,6 +38,7 @@ def test_a_path_cannot_leave_its_connection(base: str) -> None:
         assert {bind_path(base, path) for path in ("?*/x", f"{base}?*/x")} == {f"{base}/?*/x"}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("url", ["{parent.link}", "x/{parent.up}/{parent.up}/private"])
 async def test_a_placeholder_cannot_leave_its_connection(owner: AsyncClient, url: str) -> None:
     paths = []
@@ -53,6 +54,7 @@ async def test_a_placeholder_cannot_leave_its_connection(owner: AsyncClient, url
     assert set(paths) == {"/shop1/list"}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("step", ["redirect", "link", "file"])
 async def test_a_server_cannot_lead_out_of_the_connection(owner: AsyncClient, step: str) -> None:
     paths = []

@@ -120,6 +120,7 @@ async def find_leaks(node: RunningNode, token: str) -> set[str]:
     return leaks
 
 
+@pytest.mark.costly
 async def test_a_new_tenant_inherits_nothing(tmp_path: Path) -> None:
     with closing(RunningNode(tmp_path)) as node:
         node.run(wait_until_ready(node.app))
@@ -154,6 +155,7 @@ async def test_a_new_tenant_inherits_nothing(tmp_path: Path) -> None:
     assert (tmp_path / "tenants/acme").is_dir()
 
 
+@pytest.mark.costly
 async def test_a_new_tenant_reaches_neither_the_tasks_nor_the_counts_of_the_former(tmp_path: Path) -> None:
     with closing(RunningNode(tmp_path)) as node:
         node.run(wait_until_ready(node.app))

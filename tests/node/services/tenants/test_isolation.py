@@ -25,6 +25,7 @@ async def run_and_get_error(client: AsyncClient, spec: dict[str, Any]) -> str | 
     return task.run.error
 
 
+@pytest.mark.costly
 async def test_tasks_use_only_the_folder_of_their_tenant(node: RunningNode, owner: AsyncClient, tmp_path: Path) -> None:
     (node.root / "private.jsonl").write_text('{"private":1}\n')
     assert await run_and_get_error(owner, make_copy_spec("private.jsonl", "private")) is None
@@ -46,6 +47,7 @@ async def test_tasks_use_only_the_folder_of_their_tenant(node: RunningNode, owne
     assert [line async for line in owner.verify_data() if line.finding and line.finding.task == own] == []
 
 
+@pytest.mark.costly
 async def test_addresses_and_secrets_must_be_granted(node: RunningNode, owner: AsyncClient) -> None:
     source = {"plugin": "http", "url": f"{node.url}/healthz", "headers": {"X-Key": {"secret": "COMMON"}}}
     spec = {"source": source, "sink": {"plugin": "discard"}}
@@ -65,6 +67,7 @@ async def test_addresses_and_secrets_must_be_granted(node: RunningNode, owner: A
         assert "may not use the secret 'COMMON'" in errors[0].reason
 
 
+@pytest.mark.costly
 async def test_a_tenant_does_not_get_the_sign_in_of_another(node: RunningNode, owner: AsyncClient) -> None:
     """The login needs no password, because only some may reach its address."""
 

@@ -20,6 +20,7 @@ from tests.scenarios import mesh
 from tests.waiting import HANG_TIMEOUT, wait_until
 
 
+@pytest.mark.costly
 async def test_too_many_tasks_are_refused_but_a_repeated_request_is_not(node: RunningNode, owner: AsyncClient) -> None:
     async with AsyncClient([node.url], await create_tenant(owner, "few", tasks=2)) as client:
         tasks = [await client.submit_task(YEARLY_TASK, key=key) for key in "aaba"]
@@ -33,6 +34,7 @@ async def test_too_many_tasks_are_refused_but_a_repeated_request_is_not(node: Ru
         await mesh.wait_until(partial(client.submit_task, YEARLY_TASK), "room for a task", every=0.3)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("quota", ["records_per_day", "bytes_per_day", "storage"])
 async def test_a_used_up_quota_holds_all_work(
     node: RunningNode, owner: AsyncClient, monkeypatch: pytest.MonkeyPatch, quota: str
@@ -69,6 +71,7 @@ async def test_a_tenant_cannot_fill_the_mesh_with_tokens_and_secrets(
             await client.create_access_token("more", role="viewer")
 
 
+@pytest.mark.costly
 async def test_two_nodes_share_the_quotas(tmp_path: Path) -> None:
     endless = {**SMALL_TASK, "source": {"plugin": "bench", "records": 10**6}, "limits": {"rate": 1}, "tenant": "t"}
     with (

@@ -64,6 +64,7 @@ def make_example_path(route: Route, **parts: str) -> str:
     return re.sub(r"\{(\w+)(?::([^}]*))?\}", lambda match: match[2] or parts.get(match[1], "x"), route.path)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("route", AUTHENTICATED_ROUTES, ids=lambda route: route.name)
 async def test_a_token_has_its_role_in_its_tenant_alone(http: ClientSession, both: TwoTenants, route: Route) -> None:
     """The request has a mistake that is found only after the token was checked, so it changes nothing."""
@@ -78,6 +79,7 @@ async def test_a_token_has_its_role_in_its_tenant_alone(http: ClientSession, bot
                 assert response.status in ((200, 400) if allowed else (403,)), (role, tenant)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("route", TENANT_ROUTES, ids=lambda route: route.name)
 async def test_no_operation_shows_or_changes_anything_of_another_tenant(
     http: ClientSession, owner: AsyncClient, both: TwoTenants, route: Route

@@ -16,6 +16,8 @@ from tests.node.services.alerts.inbox import serve_inbox
 from tests.node.services.tenants.conftest import SMALL_TASK, create_tenant, make_copy_spec
 from tests.servers import redis
 
+pytestmark = pytest.mark.costly
+
 __all__ = ["redis"]
 
 

@@ -64,6 +64,7 @@ async def test_a_node_that_refuses_a_comparison_is_unchecked(tmp_path: Path, ope
     assert finding.what.endswith("it could not be asked: node b is busy")
 
 
+@pytest.mark.costly
 async def test_sinks_and_nodes_that_were_not_checked_are_named(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

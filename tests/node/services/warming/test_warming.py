@@ -27,6 +27,7 @@ async def handle_request(request: web.Request) -> web.Response:
     return web.Response(text="", content_type="text/html")
 
 
+@pytest.mark.costly
 async def test_worker_token_robots_and_connection_are_ready_before_a_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

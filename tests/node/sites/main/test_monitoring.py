@@ -84,6 +84,7 @@ def test_many_sites_share_one_alert_that_can_be_stored() -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.costly
 async def test_one_node_reports_the_metrics_of_a_site(tmp_path: Path) -> None:
     async with Mesh(tmp_path, ("a", "b")) as mesh, mesh.nodes[0].open_client() as client:
         token = (await client.create_access_token("prometheus", role="viewer")).token

@@ -63,6 +63,7 @@ def _remove_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name, raising=False)
 
 
+@pytest.mark.costly
 async def test_fails_over_and_trusts_only_the_authority(tmp_path: Path) -> None:
     async with serve(tmp_path, echo) as good, serve(tmp_path, echo, Ed25519PrivateKey.generate()) as foreign:
         async with open_link("https://localhost:1", foreign, good) as link:

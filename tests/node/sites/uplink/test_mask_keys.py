@@ -8,6 +8,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from collect_node.plugin import SinkTraits
 from collect_node.schema.sites import AssignedSink, Assignment
 from node.calls import Call, find_handlers
@@ -100,6 +102,7 @@ class OfflineSite:
         return await self.run_job(key, "solo", run=run, plan=plan, replaces=self.mode == "full", **fields)
 
 
+@pytest.mark.costly
 async def test_a_run_continues_after_a_crash_only_with_its_key(tmp_path: Path) -> None:
     site = OfflineSite(tmp_path)
     async with site.open_buffer():

@@ -27,7 +27,7 @@ from tests.plugins.copies import CopyRunner
 from tests.plugins.databases import Session, open_session
 from tests.plugins.key_types import KEY_TYPES, SETUP
 
-pytestmark = pytest.mark.core
+pytestmark = [pytest.mark.costly, pytest.mark.core]
 
 FIRST_SEED = int(os.environ.get("SQL_SEED", "0"))
 CASES = int(os.environ.get("SQL_CASES", "0"))

@@ -109,6 +109,7 @@ def task(request: pytest.FixtureRequest, tmp_path: Path) -> IncrementalTask:
 INSERT = "INSERT INTO t VALUES"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("key", ["id int PRIMARY KEY", "id int, other char(1) DEFAULT 'x', PRIMARY KEY (other, id)"])
 async def test_late_rows_that_equal_the_cursor_are_collected_once(task: IncrementalTask, key: str) -> None:
     """Each row comes once, though no sink has a key."""
@@ -301,6 +302,7 @@ async def test_the_highest_value_among_rows_whose_key_is_null(
     assert await task.collect() == [1, 2, 3]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("task", [*SERVERS, "sqlite", "duckdb"], indirect=True)
 async def test_a_table_without_any_value(task: IncrementalTask) -> None:
     task.run("CREATE TABLE t (id int PRIMARY KEY, at date)")

@@ -75,6 +75,7 @@ async def test_a_run_continues_or_says_that_it_cannot(session: Session, tmp_path
         await read_shard(session, tmp_path, first[-1].end)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("field", ["at", "day"])
 async def test_incremental_runs_tell_equal_rows_apart(session: Session, tmp_path: Path, field: str) -> None:
     chance = random.Random(3)

@@ -30,6 +30,8 @@ from tests.plugins.databases import Session, open_session
 from tests.plugins.generated_types import generate_values
 from tests.plugins.sample_data import make_request
 
+pytestmark = pytest.mark.costly
+
 POSTGRESQL = {
     "boolean": "boolean",
     "smallint": "int16",

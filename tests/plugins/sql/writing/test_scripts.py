@@ -36,6 +36,7 @@ async def test_all_statements_run_or_the_step_fails(
         assert [row[0] for row in run("SELECT a FROM v")] == ["50%s; ? $1"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("server", [*SERVERS, "sqlite"])
 async def test_an_interrupted_statement_ends(request: pytest.FixtureRequest, tmp_path: Path, server: str) -> None:
     endless = {

@@ -193,6 +193,7 @@ def read_as(given_value: Any, stored: Any) -> Any:
     return int(stored) if type(given_value) is int else stored
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["replace", "upsert"])
 async def test_every_type_keeps_its_extreme_values(db: Loader, mode: str) -> None:
     names = {f"c{index}": word for index, word in enumerate(EVERY_TYPE)}
@@ -250,6 +251,7 @@ NATIVE_COLUMNS = {
 }  # fmt: skip
 
 
+@pytest.mark.costly
 async def test_a_copy_within_one_system_is_exact(db: Loader) -> None:
     columns = NATIVE_COLUMNS.get(db.server, NATIVE_COLUMNS["mysql"])
     definition = ", ".join(f"c{index} {kind}" for index, kind in enumerate(columns))
@@ -293,6 +295,7 @@ async def test_a_repeated_key_is_never_dropped_silently(db: Loader) -> None:
     assert db.read_columns()["id"].endswith("*")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["replace", "upsert", "append"])
 @pytest.mark.campaign("*mysql8*")
 async def test_columns_are_added_and_widened_and_other_changes_need_a_new_start(db: Loader, mode: str) -> None:
@@ -319,6 +322,7 @@ async def test_columns_are_added_and_widened_and_other_changes_need_a_new_start(
     db.run_sql("DROP INDEX mine" + " ON t" * db.server.startswith("m"))
 
 
+@pytest.mark.costly
 async def test_a_changed_key_needs_a_new_start(db: Loader) -> None:
     rows = [{"id": 1, "k": 1}, {"id": 1, "k": 2}]
     await db.load(rows[:1], build_schema(("id",), id="int32", k="int32"))
@@ -331,6 +335,7 @@ async def test_a_changed_key_needs_a_new_start(db: Loader) -> None:
     assert db.run_sql("SELECT * FROM w") == [(1,), (2,)]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["upsert", "append"])
 async def test_large_integers_are_not_rounded_when_a_fraction_arrives(db: Loader, mode: str) -> None:
     await db.load([{"id": 1, "n": 2**53 + 1}], Schema(), mode)
@@ -338,6 +343,7 @@ async def test_large_integers_are_not_rounded_when_a_fraction_arrives(db: Loader
     assert [Decimal(str(n)) for _, n in db.run_sql("SELECT id, n FROM t")] == [2**53 + 1, Decimal("0.5")]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["upsert", "replace"])
 async def test_a_shard_follows_the_changes_of_another(db: Loader, mode: str) -> None:
     """Binary integers in a column that has become a float would be stored as other numbers."""
@@ -540,6 +546,7 @@ async def test_a_new_member_of_an_enum_is_added(mariadb: str, tmp_path: Path) ->
     assert db.run_sql("SELECT e FROM t") == [("a",), ("b",), ("c",)]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["upsert", "replace", "append"])
 async def test_shards_that_change_a_table_at_once_lose_nothing(db: Loader, mode: str) -> None:
     rows = [{"id": n, "n": value, f"own{n}": n} for n, value in enumerate([1, 0.5, 2, 0.25])]

@@ -35,7 +35,7 @@ from tests.plugins.databases import Session, open_session, query_file, shared
 
 __all__ = ["shared"]
 
-pytestmark = pytest.mark.core
+pytestmark = [pytest.mark.costly, pytest.mark.core]
 
 TABLES = [f"t{number}" for number in range(7)]
 DROPS_NUMBER = {"t1": {"transform": [{"plugin": "fields", "drop": ["n"]}]}}

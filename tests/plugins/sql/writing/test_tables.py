@@ -19,7 +19,7 @@ from tests.node.execution.conftest import JobHarness, job
 from tests.node.execution.samples import CountSource, registry
 from tests.plugins.databases import ScratchDatabase, query_file
 
-pytestmark = pytest.mark.core
+pytestmark = [pytest.mark.costly, pytest.mark.core]
 
 SERVERS = ["postgresql", "mysql8", "mariadb", "sqlite"]
 MODES: dict[str, dict[str, Any]] = {

@@ -31,6 +31,7 @@ def build_csv_schema(**words: str) -> Schema:
     return Schema(tuple(fields))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("word", "value", "sql", "result_word", "result"),
     [
@@ -89,6 +90,7 @@ def test_untouched_columns_keep_their_arrow_types() -> None:
     assert batch.schema.fields[:-1] == schema.fields
 
 
+@pytest.mark.costly
 def test_texts_of_a_csv_file_have_their_inferred_types() -> None:
     schema = build_csv_schema(price="decimal(18,2)", qty="int64")
     pairs = [("2.99", "3"), ("NA", "10"), ("1.00", ""), ("1.00", "2"), ("0.125", "4"), ("1.00", "2.5"), ("1.00", "x")]
@@ -122,6 +124,7 @@ def test_the_result_for_a_row_does_not_depend_on_its_batch(records: list[Any], s
     assert list(whole.rejected) == [letter for single in singles for letter in single.rejected]
 
 
+@pytest.mark.costly
 def test_records_without_a_schema_are_compared_by_their_own_types() -> None:
     records: list[dict[str, Any]] = [{"n": 10}, {"n": 9.5}, {"n": 9}, {}, {"n": None}, {"n": "10"}]
     batch = apply_options(records, where="n > 9", compute={"twice": "n * 2"})
@@ -170,6 +173,7 @@ def test_a_mistake_stops_the_run_before_a_row_is_read(where: str, words: str) ->
     assert "_input_" not in str(refused.value)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("sql", "good", "bad"),
     [
@@ -270,6 +274,7 @@ def test_a_name_cannot_mean_both_a_field_and_a_computed_column() -> None:
         apply_options([{"total": 1, "qty": 2}], where="total > 1", compute={"total": "qty * 2"})
 
 
+@pytest.mark.costly
 def test_a_costly_expression_fails_its_own_task(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine, "MAX_CPU_SECONDS", 0.0)
     table = pa.table({"a": ["x" * 100] * 400_000})

@@ -102,6 +102,7 @@ def test_the_word_of_a_clause_may_be_a_name() -> None:
     assert FieldsOptions(where=text).expressions.conditions[0].inputs == ("a.group", "pivot", "b")
 
 
+@pytest.mark.costly
 def test_a_check_measures_computed_columns_without_expanding_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(syntax.Expression, "expand_node")
     doubling = {"a0": "x + x"} | {f"a{n}": f"a{n - 1} + a{n - 1}" for n in range(1, 12)}
@@ -146,6 +147,7 @@ def test_the_engine_is_confined_even_without_the_checks(statement: str) -> None:
         cursor.execute(statement)
 
 
+@pytest.mark.costly
 def test_duckdb_is_imported_only_for_an_expression() -> None:
     program = (
         "import sys; from plugins.transforms.fields import FieldsOptions\n"
