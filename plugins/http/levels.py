@@ -130,13 +130,14 @@ class NestedEndpoints:
         earlier = None
         count = 0
         while state is not None:
-            if state == earlier:
+            address = omit_keys(state, "read")  # the count goes on growing in a circle
+            if address == earlier:
                 raise Permanent(
-                    f"the pages form a circle: {state} was already read; check the option next", code="paging"
+                    f"the pages form a circle: {address} was already read; check the option next", code="paging"
                 )
             count += 1
             if (count + 1).bit_count() == 1:  # Brent's algorithm: replace the earlier state at doubling intervals
-                earlier = state
+                earlier = address
             page = await (self._read_page(depth, state, values) if first is None else first)
             first = None
             yield page, state
