@@ -19,6 +19,7 @@ Five small parts cover the ways in which APIs differ:
 Below them:
 
     paging      decides which page to request next
+    envelope    finds the tokens, flags and totals beside the records
     selection   leaves out records that the run did not ask for
     cached      keeps responses, and asks only whether they have changed
     echo        masks the credentials that a server repeats in its response

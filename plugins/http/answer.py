@@ -83,9 +83,13 @@ def check_selector(field: str, path: Any) -> None:
         ) from None
 
 
+def find_matching_rule(response: HttpResponse, rules: Sequence[ResponseRule]) -> ResponseRule | None:
+    return next((rule for rule in rules if rule.matches_response(response)), None)
+
+
 def classify_response(response: HttpResponse, rules: Sequence[ResponseRule], now: float) -> Literal["accept", "ignore"]:
     """Return whether the response has records or none. Raises the error that any other response means."""
-    rule = next((rule for rule in rules if rule.matches_response(response)), None)
+    rule = find_matching_rule(response, rules)
     action = _classify_without_rules(response) if rule is None else rule.action
     if action in ("accept", "ignore"):
         return action

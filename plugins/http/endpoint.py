@@ -10,13 +10,13 @@ from yarl import URL
 from collect_node.plugin import Permanent, Record, Rejected, Retryable
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.exact_json import to_text
-from plugins.http.answer import classify_response
+from plugins.http.answer import classify_response, find_matching_rule
 from plugins.http.cached import store_response
 from plugins.http.client import HttpClient
 from plugins.http.fetch import HttpRequest, HttpResponse, is_same_origin
 from plugins.http.options import Endpoint, HttpOptions
-from plugins.http.paging import PageState, Paginator, explain_incomplete_page
-from plugins.http.records import extract_items, split_items
+from plugins.http.paging import PageState, Paginator
+from plugins.http.records import extract_content, split_items
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Credentials
 from plugins.http.template import TemplateValues, render_template, render_url
@@ -24,6 +24,8 @@ from plugins.options.decoding import MASK
 
 PAST_END_STATUSES = frozenset({400, 416, 422})
 """Some APIs return these statuses, or 404, past the last page."""
+MISSING_PAGE_STATUSES = frozenset({404, 416})
+"""These statuses say that a page does not exist. Other errors may also be about a link or cursor that is not valid."""
 
 
 class ApiPage(msgspec.Struct):
@@ -63,34 +65,45 @@ class EndpointReader:
         """Read the page with this state. `values`: the values of all placeholders except the paging ones."""
         values = {**values, **self._paging.build_placeholder_values(state)}
         response = await self._client.send_request(lambda credentials: self._build_request(state, values, credentials))
-        if self._classify_page(response, later=bool(state)) == "ignore":
+        if self._classify_page(response, state) == "ignore":
+            if reason := self._explain_expected_page(response, state):
+                self._client.context.warn(
+                    f"rows may be missing: the pages ended at an ignored status {response.status}: {reason}"
+                )
             return ApiPage(size=len(response.body))
+
         self._check_readable(response)
-        items = extract_items(response, self._path, first=not state)
-        if warning := explain_incomplete_page(response, items):
+        accepted = find_matching_rule(response, self._endpoint.response_actions) is not None
+        content = extract_content(response, self._path, self._endpoint.columns, first=not state, accepted=accepted)
+        taken, following, warnings = self._paging.advance_page(state, response, content)
+        for warning in warnings:
             self._client.context.warn(warning)
-        taken, following = self._paging.advance_page(state, response, items)
-        if following is None:
-            self._paging.require_whole_answer(response, items)
-        if warning := self._paging.compare_totals(state, following, response, len(items)):
-            self._client.context.warn(warning)
+
         if following is not None and "url" in following:
             following["url"] = _strip_own_params(following["url"], response.request.url, self._endpoint.params)
-        records, rejected = split_items(taken, self._endpoint.columns, text=response.format == "csv")
+        records, rejected = split_items(content.header + taken, self._endpoint.columns, text=response.format == "csv")
         if count := response.duplicate_keys:
             self._client.context.count_changed_values("any field", DUPLICATE_KEY, count)
         await store_response(self._client.context, response)
         return ApiPage(records, rejected, following, len(response.body), len(response.not_finite))
 
-    def _classify_page(self, response: HttpResponse, *, later: bool) -> str:
-        """Return "accept" or "ignore", or raise. `later`: this is not the first page."""
+    def _classify_page(self, response: HttpResponse, state: PageState) -> str:
+        """Return "accept" or "ignore" for the page with this state, or raise."""
         try:
             return classify_response(response, self._endpoint.response_actions, self._client.context.clock())
         except Permanent as error:
-            if response.status != 404 and not (later and response.status in PAST_END_STATUSES):
+            if response.status != 404 and not (state and response.status in PAST_END_STATUSES):
                 raise
+            if reason := self._explain_expected_page(response, state):  # to ignore the status would lose rows
+                raise Permanent(f"{error}; {reason}", code=error.code) from None
             rule = f'response_actions = [{{status = {response.status}, action = "ignore"}}]'
             raise Permanent(f"{error}; if this means that there are no rows, set {rule}", code=error.code) from None
+
+    def _explain_expected_page(self, response: HttpResponse, state: PageState) -> str:
+        """Explain why a response without records is not the end of the pages; "" if it may be."""
+        rule = find_matching_rule(response, self._endpoint.response_actions)
+        is_known_end = response.status in MISSING_PAGE_STATUSES or (rule is not None and rule.when is not None)
+        return self._paging.explain_expected_page(state, refused=response.status >= 400 and not is_known_end)
 
     def _build_request(self, state: PageState, values: TemplateValues, credentials: Credentials | None) -> HttpRequest:
         endpoint = self._endpoint

@@ -7,6 +7,14 @@ The end. A page without records ends numbered pages, and so does a page that rep
 checksum), because some servers repeat it past the last page. Cursors and URLs end when there is no next one, or
 when the next one is the same again. A partial result must not look complete, so it is an error if the pages end
 although the response says that there is more: with a flag, or with a total that the records so far cannot have reached.
+`plugins.http.envelope` finds these hints. One that is not certain gives a warning instead.
+
+An ignored status ends the pages too, but its response says nothing about them. So the state keeps what the page before
+said: `"promised"` if it announced another page, and `"bare"` if its link looked more like a cursor than like a URL.
+
+Nested records. For `orders[].lines[]`, the API pages the orders. So offsets, totals and the end go by these *entries*,
+not by the records. A few APIs count the records and only group them; then the next page overlaps with this one.
+`"overlap"` describes the records and the entry that would come again, and `"unit"` is the result of the test.
 
 Sources that grow. A source may grow between two requests. A numbered page that is not full looks like the last page. If
 the next page has records anyway, new records may have filled the short page meanwhile. So the short page `n` is
@@ -18,20 +26,23 @@ read again, from the first record that was not taken:
 If the second reading brings nothing new, the pages of this source simply differ in size. `"steady"` records that, and
 short pages are not read again. `"full"` is the largest number of records in one page so far.
 
-Sources that shrink. If the API gives a total, `"total"` keeps it, and `"read"` counts the records behind a cursor. A
-total that falls between numbered pages, or that a cursor does not reach, is a warning: totals may be estimates.
+Sources that shrink. If the API gives a total, `"total"` keeps it, and `"read"` counts the entries so far. A
+total that falls between numbered pages, or that the pages do not reach, is a warning: totals may be estimates.
 """
 
+import dataclasses
 import zlib
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
 import msgspec
 from yarl import URL
 
 from collect_node.plugin import Permanent
+from plugins.http.envelope import Envelope, Hint, Kind, find_partial_list, is_url
 from plugins.http.fetch import HttpResponse
 from plugins.http.options import Endpoint
+from plugins.http.records import PageContent
 from plugins.http.selector import Selector, is_truthy
 from plugins.http.template import PAGING_PLACEHOLDERS
 
@@ -47,21 +58,32 @@ MAX_EMPTY_PROMISED = 10_000
 CHECKSUM_RECORDS = 20
 """Records at both ends of a page that are compared with the page before. All of them would cost too much."""
 
-_PAGINATION_KEYS = frozenset(
-    {"meta", "metadata", "pagination", "paging", "pageinfo", "page", "links", "info", "responsemetadata"}
-)
-_NEXT_KEYS = frozenset(
-    {"next", "nextlink", "nextpage", "nextpagelink", "nextpagetoken", "nexttoken", "nextcursor", "nexturl"}
-    | {"nextpageurl", "nextpageuri", "@odata.nextlink"}
-)
-_HAS_MORE_KEYS = frozenset({"hasmore", "hasnext", "hasnextpage", "hasmoreitems", "moreresults"})
-_TOTAL_KEYS = frozenset({"total", "totalcount", "totalresults", "totalrecords", "totalitems", "@odata.count"})
-"""Field names that APIs use for paging, in lower case and without `_` and `-`."""
-_TRUNCATED_KEYS = frozenset({"truncated", "istruncated", "wastruncated", "resultstruncated", "exceededtransferlimit"})
-"""Flags for an answer that was cut off. Some APIs also set them on each page but the last."""
-_INCOMPLETE_KEYS = frozenset({"incompleteresults", "incompletesearch", "partialresults", "timedout"})
-"""Flags for a page that lacks records, whatever pages follow."""
-_TOTAL_HEADERS = frozenset({"X-Total-Count", "X-Total", "X-WP-Total"})
+_IDENTIFIER_SUFFIXES = ("id", "key", "name", "number", "code")
+
+
+class Advance(NamedTuple):
+    """The items to take from a page, the state of the next page (None at the end), and warnings for the user."""
+
+    taken: list[Any]
+    following: PageState | None
+    warnings: list[str]
+
+
+@dataclasses.dataclass
+class _Page:
+    """A page that was read. `warnings` collects what the user must be told about it."""
+
+    state: PageState
+    response: HttpResponse
+    content: PageContent
+    envelope: Envelope
+    warnings: list[str] = dataclasses.field(default_factory=list)
+
+    def report_loss(self, message: str, *, certain: bool) -> None:
+        """Raise Permanent if rows are missing for certain. Otherwise add a warning."""
+        if certain:
+            raise Permanent(f"{self.response.request}: {message}", code="paging")
+        self.warnings.append(f"rows may be missing: {message}")
 
 
 class Paginator:
@@ -75,7 +97,7 @@ class Paginator:
             self.kind = "once"
         self._next = Selector(endpoint.next) if endpoint.next else None
         self._more = Selector(endpoint.has_more) if endpoint.has_more else None
-        self._records = endpoint.records or "@"
+        self._records = Selector(endpoint.records or "@")
 
     def build_placeholder_values(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Return the placeholders that request the page with this state."""
@@ -83,208 +105,349 @@ class Paginator:
             return {self.kind: state.get(self.kind, self._first)}
         return {"cursor": state.get("cursor")}
 
-    def advance_page(
-        self, state: PageState, response: HttpResponse, items: list[Any]
-    ) -> tuple[list[Any], PageState | None]:
-        """Return the items to take from the page that was read, and the state of the next page, or None at the end."""
-        if self.kind == "once" or (self._more is not None and not is_truthy(self._more.extract_value(response))):
-            return items, None
-        if self.kind in ("page", "offset"):
-            taken, next_state = self._advance_by_number(state, items)
-            if next_state is None:
-                self._check_last_number(state, response, len(items))
-            return taken, next_state
-        return items, self._advance_by_link(state, response, len(items))
-
-    def compare_totals(self, state: PageState, following: PageState | None, response: HttpResponse, count: int) -> str:
-        """Return a warning if the API's total shows that records were missed, or "". Notes the total in `following`.
-
-        `count`: the records of this page. A total that is not above it may only describe the page.
-        """
-        hints = _find_paging_hints(response, "", count)
-        total = next((value for path, value in hints if _is_total_count(path, value)), None)
-        earlier = state.get("total", 0 if state else total)
-        if not earlier or self.kind == "once":
-            return ""
-        lowest = min(earlier, total or earlier)
-        if self.kind in ("page", "offset"):
-            if following is not None:
-                following["total"] = total or earlier
-            if lowest == earlier:
-                return ""
-            return (
-                "the API's total fell while its pages were read, so rows may have moved to a page that was already "
-                "read; collect them again with a full run, or page by a cursor"
+    def advance_page(self, state: PageState, response: HttpResponse, content: PageContent) -> Advance:
+        """Decide what follows the page that was read. Raises Permanent if the pages end although there is more."""
+        if state.get("unit") == "records":
+            content = dataclasses.replace(content, entries=content.items)
+        page = _Page(state, response, content, Envelope(response, content, self._find_cursor_holder(response)))
+        if flag := page.envelope.find_flag(Kind.INCOMPLETE):
+            page.warnings.append(
+                f"the API says that its answer lacks rows ({flag.path} = true); ask for less at once, or run again"
             )
-        read = state.get("read", 0) + count
-        if following is not None:
-            following.update(total=lowest, read=read)
-        elif read < lowest and self._more is None:
+        if self.kind == "once":
+            return Advance(content.items, None, page.warnings)
+
+        taken = content.items
+        following = None
+        if self._more is not None and not is_truthy(self._more.extract_value(response)):
+            self._check_more_option(page, self._more)
+            if self.kind == "offset":  # the last page may overlap with the one before
+                taken = self._advance_offset(state, content)[0]
+        elif self.kind in ("page", "offset"):
+            taken, following = self._advance_by_number(page)
+        else:
+            following = self._advance_by_link(page)
+
+        if following is None:
+            _check_truncation(page)
+        elif self._is_page_promised(page):
+            following["promised"] = True
+        self._compare_totals(page, taken, following)
+        _check_nested_lists(page, is_only_page=not state and following is None)
+        return Advance(taken, following, page.warnings)
+
+    def explain_expected_page(self, state: PageState, *, refused: bool) -> str:
+        """Explain why the page with this state should exist; "" if the pages may well have ended before it.
+
+        `refused`: the server objects to the request, and does not merely lack the page.
+        """
+        if state.get("bare") and self._next is not None:
             return (
-                f"the pages ended after {read:,} rows, but the API reports {lowest:,}; ask for less at once, for "
-                "example with window. If the total is wrong, say with the option has_more when the pages end"
+                f"the value at {self._next.path!r} was requested as a URL. If it is a cursor, send it with {{cursor}}, "
+                'as in params = { cursor = "{cursor}" }'
+            )
+        remedy = "check how the pages are requested, or ask for less at once, for example with window"
+        if "read" in state and state["read"] < state["total"]:
+            return f"the API reports {state['total']:,} rows, but only {state['read']:,} were read; {remedy}"
+        if state.get("promised"):
+            return f"the page before said that there is more; {remedy}"
+
+        is_named_by_api = "url" in state or "cursor" in state
+        if refused and is_named_by_api and "read" not in state:  # for example, the cursor has expired
+            return (
+                "the page before named this one; check how the pages are requested. If the API always ends its pages "
+                "so, describe that response with when in a rule of response_actions"
             )
         return ""
 
-    def require_whole_answer(self, response: HttpResponse, items: list[Any]) -> None:
-        """Raise Permanent if the last page says that it was cut off, unless the task wants only one page."""
-        if self.kind != "once" and (flag := _find_flag(response, items, _TRUNCATED_KEYS)):
-            raise Permanent(
-                f"{response.request}: the API has truncated its answer ({flag} = true); set next, place {{page}} or "
-                '{offset}, or ask for less at once, for example with window. If this part is enough, set next = ""',
-                code="paging",
+    def _find_cursor_holder(self, response: HttpResponse) -> Any:
+        """Return the object in which the option `next` looks for its value, or None."""
+        if self._next is None or not self._next.is_plain:
+            return None
+        ancestors = self._next.find_origin(response.document).ancestors
+        return ancestors[-1] if ancestors else None
+
+    def _count_pages(self, state: PageState) -> int | None:
+        """Return the number of pages up to and including this one; None if the state does not tell."""
+        if self.kind == "page":
+            return int(state.get("page", self._first)) - min(self._first, 1) + 1
+        return None if state else 1
+
+    def _is_page_promised(self, page: _Page) -> bool:
+        """Check whether the API says that another page follows. A link is no promise: last pages may have one too."""
+        if "short" in page.state:  # an earlier page follows
+            return False
+        pages = self._count_pages(page.state)
+        if pages is not None and page.envelope.find_page_count(above=pages):
+            return True
+        return bool(page.envelope.find_flag(Kind.MORE) or self._read_more_flag(page.response))
+
+    def _compare_totals(self, page: _Page, taken: list[Any], following: PageState | None) -> None:
+        """Warn if the API's total shows that records were missed. Note the total and the count in `following`."""
+        state = page.state
+        hint = page.envelope.find_total(above=page.content.count)  # a lower total may only describe the page
+        total = None if hint is None else hint.value
+        earlier = state.get("total") if state else total
+        if not earlier:
+            return
+
+        lowest = min(earlier, total or earlier)
+        is_numbered = self.kind in ("page", "offset")
+        if is_numbered and lowest < earlier:
+            page.warnings.append(
+                "the API's total fell while its pages were read, so rows may have moved to a page that was already "
+                "read; collect them again with a full run, or page by a cursor"
             )
+        if following is not None:
+            following["total"] = (total or earlier) if is_numbered else lowest
 
-    def _advance_by_number(self, state: PageState, items: list[Any]) -> tuple[list[Any], PageState | None]:
+        # The count is unknown if the task skips the first pages, or if it resumes from a position without a count.
+        if self._first > 1 or (state and "read" not in state):
+            return
+        read = state.get("read", 0) + self._count_new_entries(page, taken, following)
+        if following is not None:
+            following["read"] = read
+            return
+
+        is_reported = bool(page.warnings)
+        if read >= lowest or is_reported:
+            return
+        shortfall = f"the pages ended after {read:,} rows, but the API reports {lowest:,}"
+        if self._more is None:
+            page.warnings.append(
+                f"{shortfall}; ask for less at once, for example with window. If the total is wrong, say with the "
+                "option has_more when the pages end"
+            )
+        elif not self._more.is_plain and taken:  # for example, it expects larger pages than the server sends
+            page.warnings.append(f"{shortfall}; correct has_more, or let it be true until a page is empty")
+
+    def _count_new_entries(self, page: _Page, taken: list[Any], following: PageState | None) -> int:
+        """Count what a page adds to the entries so far. Numbered pages may be read twice, in whole or in part."""
+        if self.kind not in ("page", "offset"):
+            return page.content.count
+        if following is not None and self.kind == "offset":
+            return int(following["offset"] - page.state.get("offset", self._first))
+        if following is None or "short" in page.state:
+            return page.content.count if taken else 0
+        return page.content.count if len(taken) == len(page.content.items) else len(taken)
+
+    def _advance_by_number(self, page: _Page) -> tuple[list[Any], PageState | None]:
         """Advance by page number or offset. The module's docstring explains the steps."""
-        count = len(items)
-        number = state.get(self.kind, self._first)
-        if not count:
+        state = page.state
+        entries = page.content.entries
+        checksum = _compute_checksum(entries)
+        if not entries or checksum == state.get("was"):
+            self._check_last_number(page)
             return [], None
-        checksum = zlib.crc32(msgspec.json.encode([count, items[:CHECKSUM_RECORDS], items[-CHECKSUM_RECORDS:]]))
-        if checksum == state.get("was"):
-            if count > 1 and number - self._first == (1 if self.kind == "page" else count):
-                raise Permanent(
-                    f"{self.kind} {number} has the same rows as the one before; check that the server knows the "
-                    f"parameter with {{{self.kind}}}",
-                    code="paging",
-                )
-            return [], None
-        if self.kind == "offset":
-            return items, {"offset": number + count, "was": checksum}
-        full = state.get("full", 0)
-        if "short" in state:
-            return [], {"page": number - 1, "seen": state["short"], "full": full}
-        taken = items[state.get("seen", 0) :]
-        if self._more is not None or state.get("steady") or count == state.get("seen"):
-            return taken, {"page": number + 1, "steady": True, "was": checksum}
-        if count < full:
-            return taken, {"page": number + 1, "short": count, "full": full, "was": checksum}
-        return taken, {"page": number + 1, "full": count, "was": checksum}
 
-    def _check_last_number(self, state: PageState, response: HttpResponse, count: int) -> None:
-        """Raise Permanent if a page is empty or repeats the one before, but says that there is more.
+        if self.kind == "offset":
+            taken, following = self._advance_offset(state, page.content)
+        elif "short" in state:
+            return [], {"page": state["page"] - 1, "seen": state["short"], "full": state.get("full", 0)}
+        else:
+            taken, following = self._advance_page_number(state, page.content)
+
+        following["was"] = checksum
+        is_below_total = state.get("read", 0) < state.get("total", 0)
+        if not page.content.items and not is_below_total:
+            following["empty"] = self._count_empty_pages(page, promised=self._more is not None)
+        return taken, following
+
+    def _advance_offset(self, state: PageState, content: PageContent) -> tuple[list[Any], PageState]:
+        offset = state.get("offset", self._first)
+        items = content.items
+        step = len(content.entries)
+        if "unit" in state:
+            return items, {"offset": offset + step, "unit": state["unit"]}
+
+        if "overlap" in state:
+            length, checksum, last_entry = state["overlap"]
+            if _compute_checksum(items[:length]) == checksum and last_entry in map(_identify_entry, content.entries):
+                return items[length:], {"offset": offset + len(items), "unit": "records"}
+            return items, {"offset": offset + step, "unit": "entries"}
+
+        following: PageState = {"offset": offset + step}
+        # Where records look alike, the next page may begin with the same ones by chance.
+        if len(items) > step and items.count(items[-1]) == 1:
+            repeated = items[step:]
+            following["overlap"] = [len(repeated), _compute_checksum(repeated), _identify_entry(content.entries[-1])]
+        return items, following
+
+    def _advance_page_number(self, state: PageState, content: PageContent) -> tuple[list[Any], PageState]:
+        number = state.get("page", self._first) + 1
+        full = state.get("full", 0)
+        taken = content.items[state.get("seen", 0) :]
+        if self._more is not None or state.get("steady") or len(content.items) == state.get("seen"):
+            return taken, {"page": number, "steady": True}
+        if content.count < full:
+            return taken, {"page": number, "short": len(content.items), "full": full}
+        return taken, {"page": number, "full": content.count}
+
+    def _check_last_number(self, page: _Page) -> None:
+        """Check a page that is empty or repeats the one before: it must not say that there is more.
 
         Many servers stop at a fixed depth, such as 10,000 records, and still report the true total.
         """
+        state = page.state
+        count = len(page.content.entries)
+        number = state.get(self.kind, self._first)
+        is_second_page = number - self._first == (1 if self.kind == "page" else count)
+        if len(page.content.items) > 1 and is_second_page:
+            raise Permanent(
+                f"{self.kind} {number} has the same rows as the one before; check that the server knows the "
+                f"parameter with {{{self.kind}}}",
+                code="paging",
+            )
+
+        passed = number - min(self._first, 1)
+        if self.kind == "offset" and self._first > 1:  # the task skips rows; most offsets count from 0
+            passed = number
         size = 1 if self.kind == "offset" or not state else state.get("full")
-        passed = state.get(self.kind, self._first) - min(self._first, 1)
-        hints = _find_paging_hints(response, "", None if size is None else passed * size)
-        claims = (f"{path} = {value}" for path, value in hints if value is True or _is_total_count(path, value))
-        hint = next(claims, None) if self._more is None else self._read_more_flag(response)
-        if hint is not None:
-            raise Permanent(
-                f"{response.request}: the page {'repeats the one before' if count else 'is empty'}, but the response "
-                f"says that there is more ({hint}); ask for less at once, for example with window, or say with the "
-                "option has_more when the pages end",
-                code="paging",
+        if self._more is not None:
+            hints = [self._read_more_flag(page.response)]
+        else:
+            hints = [page.envelope.find_flag(Kind.MORE)]
+            if size is not None:
+                hints.append(page.envelope.find_total(above=passed * size))
+            if self.kind == "page":  # some APIs count an empty result as one page
+                hints.append(page.envelope.find_page_count(above=max(passed, 1)))
+
+        if hint := _choose_hint(hints):
+            page.report_loss(
+                f"the page {'repeats the one before' if count else 'is empty'}, but the response says that there is "
+                f"more ({hint}); ask for less at once, for example with window, or say with the option has_more when "
+                "the pages end",
+                certain=hint.certain,
             )
 
-    def _advance_by_link(self, state: PageState, response: HttpResponse, count: int) -> PageState | None:
-        next_value = (self._next or Selector("link:next")).extract_value(response)
-        parent_path = self._next.path.rpartition(".")[0] if self._next is not None and self._next.is_plain else ""
-        hints = list(_find_paging_hints(response, parent_path, count))
-        if next_value is None and self._next is None:
-            next_value = next((value for _, value in hints if _is_url(value)), None)
-        flags = {value for _, value in hints if isinstance(value, bool)}
-        promised = self._more is not None or flags == {True}
-        next_state = {"cursor": next_value}
+    def _advance_by_link(self, page: _Page) -> PageState | None:
+        envelope = page.envelope
+        next_value = envelope.next_url if self._next is None else self._next.extract_value(page.response)
+        promised = self._more is not None or envelope.find_flag(Kind.MORE) is not None
+        following = {"cursor": next_value}
         if next_value and self.kind != "cursor":
-            next_state = {"url": _rebase_next_url(str(next_value), response)}
-        if not next_value or next_state.items() <= state.items():
-            if not state or (promised and (count or not next_value)):
-                self._check_no_more_pages(response, hints, first=not state)
-            return None
-        if self._more is None and False in flags:
-            return None
-        empty = 0 if count else state.get("empty", 0) + 1
-        if empty > (limit := MAX_EMPTY_PROMISED if promised else MAX_EMPTY_PAGES):
-            raise Permanent(
-                f"{response.request}: {limit:,} empty pages in a row each lead to another page; say with "
-                "the option has_more when the pages end. If an empty page is the end, "
-                f'set has_more = "length({self._records}) > `0`"',
-                code="paging",
-            )
-        return {**next_state, "empty": empty} if empty else next_state
+            following = {"url": _rebase_next_url(str(next_value), page.response)}
 
-    def _read_more_flag(self, response: HttpResponse) -> str | None:
+        if not next_value or following.items() <= page.state.items():
+            if page.content.entries or not next_value:
+                self._check_no_more_pages(page, repeats=bool(next_value))
+            return None
+        if self._more is None and envelope.is_last_page:
+            return None
+
+        if "url" in following and not _looks_like_link(str(next_value)):
+            following["bare"] = True
+        if not page.content.entries:
+            following["empty"] = self._count_empty_pages(page, promised=promised)
+        return following
+
+    def _count_empty_pages(self, page: _Page, *, promised: bool) -> int:
+        """Return the number of empty pages in a row, including this one. Raises Permanent if there are too many."""
+        empty: int = page.state.get("empty", 0) + 1
+        limit = MAX_EMPTY_PROMISED if promised else MAX_EMPTY_PAGES
+        if empty <= limit:
+            return empty
+
+        path = self._records.path
+        origin = self._records.find_origin(page.response.document)
+        if origin.members == []:  # the remedy must not end the pages at entries that have no records
+            path = origin.path
+        raise Permanent(
+            f"{page.response.request}: {limit:,} empty pages in a row each lead to another page; say with "
+            "the option has_more when the pages end. If an empty page is the end, "
+            f'set has_more = "length({path}) > `0`"',
+            code="paging",
+        )
+
+    def _read_more_flag(self, response: HttpResponse) -> Hint | None:
         """Return the option `has_more` as a hint, if it names a flag of the API. An expression is only a guess."""
         more = self._more
-        return f"{more.path} = True" if more and more.is_plain and more.extract_value(response) is True else None
+        if more is not None and more.is_plain and more.extract_value(response) is True:
+            return Hint(Kind.MORE, more.path, value=True, certain=True)
+        return None
 
-    def _check_no_more_pages(self, response: HttpResponse, hints: list[tuple[str, Any]], *, first: bool) -> None:
-        """Raise Permanent if a page names no further page, but says that there is more."""
-        claims = (f"{path} = {str(value)[:80]}" for path, value in hints if value is True or (first and value))
-        hint = next(claims, None) or self._read_more_flag(response)
+    def _check_more_option(self, page: _Page, more: Selector) -> None:
+        """Check a page at which `has_more` is false: a misspelt path would end every copy after its first page."""
+        if page.state or more.find_dead_end(page.response.document) is None:
+            return
+        envelope = page.envelope
+        hints = [envelope.find_flag(Kind.MORE), envelope.find_total(above=page.content.count)]
+        if hint := _choose_hint([*hints, envelope.find_token(), envelope.find_page_count(above=1)]):
+            page.report_loss(
+                f"the response says that there is more ({hint}), but it has no {more.path!r}; correct has_more",
+                certain=hint.certain,
+            )
+
+    def _check_no_more_pages(self, page: _Page, *, repeats: bool) -> None:
+        """Check a page that names no further page, or `repeats` its own cursor: it must not say that there is more."""
+        envelope = page.envelope
+        first = not page.state
+        token = envelope.find_token()
+        hints = [envelope.find_flag(Kind.MORE), self._read_more_flag(page.response)]
+        if first:
+            hints += [token, envelope.find_total(above=page.content.count), envelope.find_page_count(above=1)]
+        elif token is not None and token.certain and not repeats and self._is_other_token(page, token):
+            hints.append(token._replace(certain=False))
+
+        hint = _choose_hint(hints)
         if hint is None:
             return
         path = self._next.path if self._next is not None else ""
         lacking = repr(path) if first else f"new {path!r}"
         problem = f"it has no {lacking}; correct next" if path else "not where; set next, or place {page} or {offset}"
         alternative = '. If the first page is enough, set next = ""' if first else ""
-        raise Permanent(
-            f"{response.request}: the response says that there is more ({hint}), but {problem}{alternative}",
-            code="paging",
+        page.report_loss(
+            f"the response says that there is more ({hint}), but {problem}{alternative}", certain=hint.certain
+        )
+
+    def _is_other_token(self, page: _Page, token: Hint) -> bool:
+        """Check whether a later page continues in another field than `next` names, as `continue` objects may."""
+        if self._next is None or not page.content.entries or "total" in page.state:
+            return False
+        is_missing = self._next.find_dead_end(page.response.document) is not None
+        return is_missing and token.value != page.state.get("cursor")
+
+
+def _choose_hint(hints: list[Hint | None]) -> Hint | None:
+    """Return the first certain hint, or else the first uncertain one."""
+    return max(filter(None, hints), key=lambda hint: hint.certain, default=None)
+
+
+def _check_truncation(page: _Page) -> None:
+    """Check that the last page does not say that it was cut off."""
+    if flag := page.envelope.find_flag(Kind.TRUNCATED):
+        page.report_loss(
+            f"the API has truncated its answer ({flag.path} = true); set next, place {{page}} or {{offset}}, or ask "
+            'for less at once, for example with window. If this part is enough, set next = ""',
+            certain=flag.certain,
         )
 
 
-def explain_incomplete_page(response: HttpResponse, items: list[Any]) -> str:
-    """Return a warning if the response says that it lacks records; otherwise ""."""
-    flag = _find_flag(response, items, _INCOMPLETE_KEYS)
-    return flag and f"the API says that its answer lacks rows ({flag} = true); ask for less at once, or run again"
+def _check_nested_lists(page: _Page, *, is_only_page: bool) -> None:
+    """Warn if the records of an entry have further pages of their own."""
+    if len(page.content.entries) == 1 and not is_only_page:  # it may be a wrapper, whose pages the task follows
+        return
+    if hint := find_partial_list(page.content):
+        page.report_loss(
+            f"records selects nested lists, and {hint.path} says that one of them has more rows; ask for longer "
+            "lists, or request each list by itself with [source.parent]",
+            certain=False,
+        )
 
 
-def _find_flag(response: HttpResponse, items: list[Any], names: frozenset[str]) -> str:
-    """Return the path of such a flag that is true, or "". The fields of a record do not count."""
-    objects = [("", response.document)]
-    for prefix, node in objects:
-        if not isinstance(node, dict) or (items and node is items[0]):
-            continue
-        for key, value in node.items():
-            if value is True and key.lower().replace("_", "").replace("-", "") in names:
-                return f"{prefix}{key}"
-            if prefix.count(".") < 2:
-                objects.append((f"{prefix}{key}.", value))
-    return ""
+def _compute_checksum(items: list[Any]) -> int:
+    return zlib.crc32(msgspec.json.encode([len(items), items[:CHECKSUM_RECORDS], items[-CHECKSUM_RECORDS:]]))
 
 
-def _find_paging_hints(response: HttpResponse, parent_path: str, count: int | None) -> Iterator[tuple[str, Any]]:
-    """Yield what a response says about further pages, as (path, value), except totals that `count` reaches.
-
-    `parent_path`: the path of the object that has the next page. `count` None: all totals are left out.
-    """
-    for name in _TOTAL_HEADERS:
-        if count is not None and (text := response.headers.get(name, "")).isdigit() and int(text) > count:
-            yield f"header:{name}", int(text)
-    objects = [("", response.document)]
-    if parent_path:
-        objects.append((f"{parent_path}.", Selector(parent_path).search_document(response.document)))
-    for prefix, node in objects:
-        for key, value in node.items() if isinstance(node, dict) else ():
-            name = key.lower().replace("_", "").replace("-", "")
-            path = f"{prefix}{key}"
-            if name in _NEXT_KEYS and isinstance(value, dict):
-                yield f"{path}.href", value.get("href")
-            elif name in _NEXT_KEYS or _indicates_more_pages(name, value, count if path.count(".") < 2 else None):
-                yield path, value
-            elif isinstance(value, dict) and (name in _PAGINATION_KEYS or path.count(".") < 2):
-                objects.append((f"{path}.", value))
+def _identify_entry(entry: Any) -> int:
+    """Return a checksum of the fields that tell an entry from others, such as its `id`."""
+    fields = entry if isinstance(entry, dict) else {}
+    return _compute_checksum([value for key, value in fields.items() if key.lower().endswith(_IDENTIFIER_SUFFIXES)])
 
 
-def _indicates_more_pages(name: str, value: Any, count: int | None) -> bool:
-    """Check whether a value is a flag for further pages, or a total above `count`. None: ignore totals."""
-    if name in _TOTAL_KEYS:
-        return count is not None and type(value) is int and value > count
-    return name in _HAS_MORE_KEYS and isinstance(value, bool)
-
-
-def _is_total_count(path: str, value: Any) -> bool:
-    """Check whether a hint is a total. The other hints that are numbers name the next page."""
-    return type(value) is int and "next" not in path.lower()
-
-
-def _is_url(value: Any) -> bool:
-    return isinstance(value, str) and value.startswith(("http://", "https://", "/", "?"))
+def _looks_like_link(target: str) -> bool:
+    """Check whether a text is a URL, also a relative one. A cursor in Base64 may contain slashes too."""
+    return is_url(target) or "?" in target
 
 
 def _rebase_next_url(target: str, response: HttpResponse) -> str:

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 from typing import Any
 
 from collect_node.plugin import Permanent, Record, Rejected
@@ -14,17 +15,102 @@ _MESSAGE_KEYS = frozenset({"error", "errors", "message", "Message", "msg", "deta
 _STATUS_KEYS = frozenset({"code", "errorCode", "error_code", "ok", "status", "statusCode", "success", "title", "type"})
 """The keys of an object that is only a message, such as `{"code": 401, "message": "Session expired"}`."""
 _COLUMN_KEYS = frozenset({"columns", "fields", "header", "headers"})
+_POSITION_KEYS = frozenset({"page", "offset", "limit", "start", "skip"})
+"""The keys of an envelope that an API wraps in a list, as in `[{"page": 1, "rows": […]}]`."""
 
 
-def extract_items(response: HttpResponse, path: Selector, *, first: bool) -> list[Any]:
-    """Extract the items of a page. `first`: no earlier page had any.
+@dataclass(frozen=True)
+class PageContent:
+    """What the option `records` finds in a page.
 
-    Raises Permanent if there is no list where it is expected, or if the API reports an error and sends no records.
+    Attributes:
+        items: The records, rows or plain values.
+        entries: The list that the API divides into pages. For `orders[].lines[]`, the orders are the entries and
+            their lines are the items. For a plain path, both are the same.
+        header: The row with the names of the columns, if each page begins with one.
+        source: The part of the document that holds the items. Everything else is the envelope.
+        name: The key of `source`.
+        ancestors: The objects and lists on the way to `source`.
+        is_whole_document: The document itself is the only item.
+
+    """
+
+    items: list[Any]
+    entries: list[Any]
+    header: list[Any] = field(default_factory=list)
+    source: Any = None
+    name: str = ""
+    ancestors: list[Any] = field(default_factory=list)
+    is_whole_document: bool = False
+
+    @property
+    def is_nested(self) -> bool:
+        return self.entries is not self.items
+
+    @property
+    def count(self) -> int:
+        """What the page contributes to the API's total. A single entry may be a mere wrapper around the items."""
+        return max(len(self.items), 1) if len(self.entries) == 1 else len(self.entries)
+
+
+def extract_content(
+    response: HttpResponse, path: Selector, columns: list[str], *, first: bool, accepted: bool
+) -> PageContent:
+    """Extract the content of a page. `first`: no earlier page had any. `accepted`: a rule accepts the response.
+
+    Raises Permanent if there is no list where it is expected, or if the API reports an error in place of records.
     """
     document = response.document
     selected = path.search_document(document)
-    if _is_error_body(document, selected, first=first, whole=not path.path):
+    origin = path.find_origin(document)
+    if origin.keys[:1] != ["errors"]:  # unless the errors are what the task collects
+        _check_errors(response, selected, first=first, whole=not path.path, accepted=accepted)
+    items = _list_items(response, path, selected, first=first)
+
+    header = []
+    has_header = not columns or (response.format == "csv" and items[:1] == [columns])
+    if has_header and items and all(isinstance(item, list) for item in items):
+        header = items[:1]
+        items = items[1:]
+
+    ancestors = origin.ancestors
+    entries = items
+    if origin.members and not header and not isinstance(selected, dict):
+        entries = origin.members
+    if entries is not items and _is_wrapped_envelope(entries, items):
+        ancestors = [*ancestors, origin.value, entries[0]]
+        entries = items
+    elif isinstance(origin.value, dict) and origin.members is None and isinstance(selected, list):
+        ancestors = [*ancestors, origin.value]  # the path joins several of its lists
+
+    return PageContent(
+        items,
+        entries,
+        header,
+        source=origin.value,
+        name=str(origin.keys[-1]) if origin.keys else "",
+        ancestors=ancestors,
+        is_whole_document=isinstance(selected, dict) and origin.value is document,
+    )
+
+
+def _is_wrapped_envelope(entries: list[Any], items: list[Any]) -> bool:
+    if len(entries) != 1 or not isinstance(entries[0], dict) or "id" in entries[0]:
+        return False
+    is_record = bool(items) and items[0] is entries[0]
+    has_list = any(isinstance(value, list) for value in entries[0].values())
+    return has_list and not is_record and any(type(entries[0].get(key)) is int for key in _POSITION_KEYS)
+
+
+def _check_errors(response: HttpResponse, selected: Any, *, first: bool, whole: bool, accepted: bool) -> None:
+    """Raise the error that a response with a success status reports."""
+    if _is_error_body(response.document, selected, first=first, whole=whole):
         raise build_response_error(response, "wait" if RATE_LIMIT_PATTERN.search(response.excerpt) else "fail")
+
+
+def _list_items(response: HttpResponse, path: Selector, selected: Any, *, first: bool) -> list[Any]:
+    """Return the items in the value that the path has selected."""
+    document = response.document
     if isinstance(selected, list):
         return selected
     if selected is None:

@@ -21,12 +21,13 @@ ITEMS = [{"id": n, "at": f"2024-01-{n:02}"} for n in range(1, 11)]
 
 
 class FakeApi:
-    """A server on loopback that answers with `handler`. `requests` records what it got."""
+    """A server on loopback that answers with `handler`. `requests` records what it got, `warnings` the source's."""
 
     def __init__(self) -> None:
         self.requests: list[web.Request] = []
         self.handler: Handler | None = None
         self.taken = 0
+        self.warnings: list[str] = []
         self.cache: Cache = NO_CACHE
         self.pool = SessionPool(NetworkRules(allow=["127.0.0.1/32"]))
 
@@ -63,6 +64,7 @@ class FakeApi:
                 log=lambda event, **fields: None,
                 http=self.pool.get_session,
                 cache=self.cache,
+                warn=self.warnings.append,
             )
         )
         return source
