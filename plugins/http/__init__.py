@@ -20,6 +20,7 @@ Below them:
 
     paging      decides which page to request next
     envelope    finds the tokens, flags and totals beside the records
+    graphql     recognises the errors that GraphQL reports beside its data
     selection   leaves out records that the run did not ask for
     cached      keeps responses, and asks only whether they have changed
     echo        masks the credentials that a server repeats in its response

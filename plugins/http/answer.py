@@ -7,6 +7,7 @@ The rules of the task come first, then the defaults:
     408, 425, 5xx, unreadable bodies    try again, as often as the task's retry policy says
     other 4xx                           an error. Some APIs report a limit with 403; the body then says so
     200 with `success: false`           an error, if it comes without records
+    200 with `errors` of GraphQL        an error, also beside records
 """
 
 import re

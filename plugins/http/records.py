@@ -9,6 +9,7 @@ from collect_node.plugin import Permanent, Record, Rejected
 from collect_node.plurals import format_count
 from plugins.http.answer import RATE_LIMIT_PATTERN, build_response_error
 from plugins.http.fetch import HttpResponse
+from plugins.http.graphql import build_graphql_error, find_graphql_errors
 from plugins.http.selector import Selector
 
 _MESSAGE_KEYS = frozenset({"error", "errors", "message", "Message", "msg", "detail", "errorMessage", "error_message"})
@@ -104,7 +105,11 @@ def _is_wrapped_envelope(entries: list[Any], items: list[Any]) -> bool:
 
 def _check_errors(response: HttpResponse, selected: Any, *, first: bool, whole: bool, accepted: bool) -> None:
     """Raise the error that a response with a success status reports."""
-    if _is_error_body(response.document, selected, first=first, whole=whole):
+    if errors := find_graphql_errors(response):
+        # A rule accepts missing fields. It cannot make an empty page of a list that failed as a whole.
+        if not accepted or selected is None:
+            raise build_graphql_error(response, errors, has_rows=bool(selected) and not whole)
+    elif _is_error_body(response.document, selected, first=first, whole=whole):
         raise build_response_error(response, "wait" if RATE_LIMIT_PATTERN.search(response.excerpt) else "fail")
 
 
