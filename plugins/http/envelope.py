@@ -71,9 +71,10 @@ _UNRELATED_OBJECT = re.compile(
 )
 """Objects that count something other than records, or that repeat the request."""
 _BUSINESS_FIELD = re.compile(
-    r"id|uuid|guid|number|currency(code)?|subtotal|tax|customer|(order|invoice|cart|receipt)(id|no|number)?"
+    r"number|currency(code)?|subtotal|tax|customer|(order|invoice|cart|receipt)(id|no|number)?"
 )
 """Fields which show that their object is a thing such as an order, whose `total` is a price."""
+_ID_FIELD = re.compile(r"id|uuid|guid")
 _AMOUNT_FIELD = re.compile(r".*(amount|price|total|cost|sum|quantity|qty)")
 _RESULT_LISTS = frozenset({"results", "data", "records", "rows", "hits", "nodes", "edges", "entry", "entries", "value"})
 """Names for the list in an envelope. `items` is not among them, because orders have items too."""
@@ -239,7 +240,7 @@ def _walk_envelope(document: Any, content: PageContent, cursor_holder: Any) -> I
             continue
 
         is_paging = bool(_PAGING_OBJECT.fullmatch(name)) or _has_field(node, _PAGING_FIELD)
-        is_business = not is_paging and _is_business_object(node, name)
+        is_business = not is_paging and _is_business_object(node, name, content)
         if id(node) in on_path or node is document:
             place = _Place(prefix, node, 0, is_paging, is_business)
         elif _UNRELATED_OBJECT.fullmatch(name) or _is_other_collection(node, name, content.name):
@@ -259,10 +260,18 @@ def _has_field(node: Mapping[str, Any], pattern: re.Pattern[str]) -> bool:
     return any(pattern.fullmatch(_normalize_name(key)) for key in node)
 
 
-def _is_business_object(node: dict[str, Any], name: str) -> bool:
-    """Check whether an object is a thing such as an order. An envelope may have an `id` too, that of the request."""
-    has_results = any(isinstance(node.get(key), list) for key in _RESULT_LISTS)
-    return not has_results and (bool(_BUSINESS_FIELD.fullmatch(name)) or _has_field(node, _BUSINESS_FIELD))
+def _is_business_object(node: dict[str, Any], name: str, content: PageContent) -> bool:
+    """Check whether an object is a thing such as an order, and not an envelope."""
+    if any(isinstance(node.get(key), list) for key in _RESULT_LISTS):
+        return False
+    if _BUSINESS_FIELD.fullmatch(name) or _has_field(node, _BUSINESS_FIELD):
+        return True
+
+    # An envelope may have an `id` too, that of the request or of a playlist. The lines of an order have amounts.
+    holds_records = bool(content.items) and node.get(content.name) is content.source
+    if holds_records and not any(isinstance(item, dict) and _has_field(item, _AMOUNT_FIELD) for item in content.items):
+        return False
+    return _has_field(node, _ID_FIELD)
 
 
 def _is_other_collection(node: dict[str, Any], name: str, list_name: str) -> bool:

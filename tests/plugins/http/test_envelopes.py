@@ -56,6 +56,7 @@ async def collect_complaints(api: FakeApi, **options: Any) -> str:
         ({"meta": {"a": {"pagination": {"total": 121}}}}, "error", "meta.a.pagination.total"),
         ({"page": {"size": 10, "totalElements": 121}}, "error", "page.totalElements"),
         ({"id": "request-1", "total": 121, "limit": 10}, "error", "total = 121"),
+        ({"id": 7, "total": 121}, "error", "total = 121"),
         ({"isLast": False}, "error", "isLast = False"),
         ({"has_more": "true"}, "error", "has_more"),
         ({"more_results": 1}, "error", "more_results"),
@@ -136,7 +137,6 @@ async def test_a_total_in_xml_is_reported(api: FakeApi) -> None:
 @pytest.mark.parametrize(
     "beside",
     [
-        {"id": 7, "total": 250},
         {"order_number": "A7", "total": 250, "total_items": 31, "payment": {"total": 250}, "next_invoice_id": 8},
         {"total": 250.5},
         {"total": {"value": 250, "currency": "EUR"}},
@@ -168,6 +168,7 @@ async def test_a_complete_answer_warns_of_nothing(api: FakeApi, beside: Any) -> 
         ({"name": "x", "total": 250, "total_count": 9, "lines": [{}]}, "@"),
         ({"data": {"total": 250, "has_more": True}}, "data"),
         ({"order": {"total": 250, "items": ITEMS}}, "order.items"),
+        ({"id": 7, "total": 250, "items": [{"sku": "a", "quantity": 2}]}, "items"),
         ({"total": 250, "rows": [{"amount": 100}, {"amount": 150}]}, "rows"),
         ({"items": [{"total": 250, "next_cursor": "x", "has_more": True}]}, "items"),
         ({"total": 2, "orders": [{"total": 250, "lines": ITEMS}, {"total": 99, "lines": []}]}, NESTED),
