@@ -1,6 +1,7 @@
 """Who did what on two nodes, shown by one; and a rewritten entry."""
 
 import shutil
+import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -12,8 +13,9 @@ from collect_node import AsyncClient, ProblemError
 from gossip.member import MemberState
 from node.app import NodeApp
 from node.services.audit.chain import AuditChain
+from node.services.audit.heads import AuditHeads
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
-from tests.waiting import wait_until
+from tests.waiting import NEVER, wait_until
 
 TASK = {"source": {"plugin": "bench", "records": 1}, "sink": {"plugin": "discard"}}
 
@@ -69,18 +71,32 @@ async def test_the_audit_log_combines_the_entries_of_all_nodes(nodes: list[NodeA
             await client.read_audit_log(since="soon")
 
 
-async def test_a_rewritten_entry_is_found(nodes: list[NodeApp]) -> None:
+@pytest.mark.parametrize(
+    ("is_shared", "reason"),
+    [(False, "entry 1 was changed"), (True, "entry 1 or an earlier one was changed: other nodes remember another")],
+    ids=["before its head is shared", "after its head is shared"],
+)
+async def test_a_rewritten_entry_is_found(
+    nodes: list[NodeApp], monkeypatch: pytest.MonkeyPatch, reason: str, *, is_shared: bool
+) -> None:
+    if not is_shared:
+        monkeypatch.setattr("node.services.audit.service.FLUSH_DELAY", NEVER)  # the head is shared after this delay
+
     async with AsyncClient([nodes[0].url]) as client, AsyncClient([nodes[1].url]) as other:
         await client.submit_task(TASK)
         await other.submit_task(TASK)
         assert [(each.node, each.sound) for each in await client.check_audit_logs()] == [
             ("first", True), ("second", True),
         ]  # fmt: skip
+        if is_shared:
+            heads = nodes[0].host.get_shared_records(AuditHeads)
+            await wait_until(lambda: heads.get_hashes(nodes[1].me, time.time()), "the head is shared")
+
         (path,) = (nodes[1].config.node.data_dir / "audit").iterdir()
         path.write_bytes(path.read_bytes().replace(b"api.token", b"mallory"))
         checks = {each.node: each for each in await client.check_audit_logs()}
         assert (checks["first"].sound, checks["second"].sound) == (True, False)
-        assert checks["second"].reason == "entry 1 was changed"
+        assert checks["second"].reason == reason
 
 
 async def test_a_log_rewritten_while_the_node_was_down_is_detected(nodes: list[NodeApp]) -> None:

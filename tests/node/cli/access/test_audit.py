@@ -34,6 +34,9 @@ def test_audit_lists_entries_and_detects_a_changed_log(mesh: RunningNode, capsys
 def test_an_export_has_each_entry_once(mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.cli.access.audit.PAGE_SIZE", 3)
     for number in range(8):
-        run_command(["access", "revoke", f"paged-{number}"])
+        # Refused requests would not do: the log limits their rate, and other tests share the node.
+        assert run_command(["access", "create", f"paged-{number}", "--role", "viewer"]) == OK
+    capsys.readouterr()
+
     assert run_command(["access", "audit", "--on", "paged-", "--limit", "0", "-o", "jsonl"]) == OK
     assert "".join(json.loads(line)["on"][-1] for line in capsys.readouterr().out.splitlines()) == "01234567"
