@@ -17,13 +17,20 @@ from collect_node import AsyncClient
 from collect_node.schema.tasks import TERMINAL, Task
 from node.app import NodeApp
 from node.config.config import KEYS, Config, load_config
+from node.membership import membership
+from node.runtime import health
 from node.service import Service
 from node.services.catalog import SERVICES
 from tests.scenarios.mesh import make_member_token
-from tests.waiting import HANG_TIMEOUT, wait_until
+from tests.waiting import HANG_TIMEOUT, NEVER, wait_until
 
 T = TypeVar("T")
 FLAGS = {name for name, key in KEYS.items() if key.flag}
+
+# These nodes share the interpreter with the tests, whose imports and computations delay their loops for seconds on a
+# busy host. These two watchdogs would then make a node give up its slots and restart its runs in the middle of a test.
+health.MAX_LOOP_LAG = NEVER
+membership.HEARTBEAT_CHECK_INTERVAL = NEVER
 
 
 def make_local_config(

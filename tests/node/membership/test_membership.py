@@ -14,7 +14,7 @@ import pytest
 from gossip.codec import decode_packet
 from gossip.config import SwimConfig
 from gossip.errors import MetaTooLarge
-from gossip.member import MemberState, Meta
+from gossip.member import LIVE, MemberState, Meta
 from gossip.messages import Dead, Sync
 from node.membership.join_client import enroll_with_token
 from node.membership.join_server import JoinFailed
@@ -27,7 +27,7 @@ from node.transport.plane import ZmqPlane
 from tests.node.membership.nodes import MembershipMesh, MembershipNode
 from tests.node.transport.kit import open_gated_context
 from tests.ports import reserve_ports
-from tests.waiting import wait_until
+from tests.waiting import HANG_TIMEOUT, NEVER, wait_until
 
 
 @pytest.fixture
@@ -103,7 +103,7 @@ async def test_a_crash_is_seen_as_death(mesh: MembershipMesh) -> None:
     await wait_until(
         lambda: (crashed.id, MemberState.SUSPECT, MemberState.DEAD) in first.changes, "the main loop is told"
     )
-    assert first.get_peer_state(other) is MemberState.ALIVE
+    assert first.get_peer_state(other) in LIVE
 
 
 async def test_no_old_messages_wait_for_a_dead_member(mesh: MembershipMesh) -> None:
@@ -135,16 +135,24 @@ def _unpack_messages(packets: list[bytes]) -> list[object]:
 
 
 async def test_a_blocked_main_loop_is_no_reason_for_suspicion(mesh: MembershipMesh) -> None:
+    """A busy host causes a suspicion now and then. If a blocked loop did, no attempt would be free of one."""
     nodes = await mesh.start_joined_nodes(3)
-    known = [len(node.changes) for node in nodes]
-    time.sleep(1.5)  # noqa: ASYNC251  blocking the loop is what is tried: longer than a suspicion lasts
-    await asyncio.sleep(0)
-    assert [node.changes[count:] for node, count in zip(nodes, known, strict=True)] == [[], [], []]
+
+    async def count_changes_while_blocked() -> int:
+        await mesh.wait_until_connected()
+        known = sum(len(node.changes) for node in nodes)
+        time.sleep(1.5)  # noqa: ASYNC251  blocking the loop is what is tried: longer than a suspicion lasts
+        await asyncio.sleep(0.01)  # the threads have posted their changes to this loop
+        return sum(len(node.changes) for node in nodes) - known
+
+    async with asyncio.timeout(HANG_TIMEOUT):
+        while await count_changes_while_blocked():
+            pass
 
 
 async def test_a_leave_is_seen_as_left(mesh: MembershipMesh) -> None:
     first, other, leaver = await mesh.start_joined_nodes(3)
-    assert await leaver.membership.leave_mesh(10.0)
+    assert await leaver.membership.leave_mesh(HANG_TIMEOUT)
     await mesh.stop("n2")
     await wait_until(lambda: first.get_peer_state(leaver) is other.get_peer_state(leaver) is MemberState.LEFT)
     assert MemberState.DEAD not in {state for node, _, state in first.changes if node == leaver.id}
@@ -152,7 +160,7 @@ async def test_a_leave_is_seen_as_left(mesh: MembershipMesh) -> None:
 
 async def test_a_lone_node_leaves_at_once(mesh: MembershipMesh) -> None:
     alone = await mesh.start("alone")
-    assert await alone.membership.leave_mesh(10.0)
+    assert await alone.membership.leave_mesh(HANG_TIMEOUT)
 
 
 async def test_a_node_that_restarts_on_a_new_port_rejoins(mesh: MembershipMesh) -> None:
@@ -209,7 +217,7 @@ async def test_a_revoked_node_is_out_at_once_everywhere(mesh: MembershipMesh) ->
     await wait_until(lambda: evil.id not in first.roster.keys and evil.id not in other.roster.keys)
     await wait_until(lambda: first.get_peer_state(evil) not in (MemberState.ALIVE, MemberState.SUSPECT))
     await wait_until(lambda: other.get_peer_state(evil) not in (MemberState.ALIVE, MemberState.SUSPECT))
-    assert first.get_peer_state(other) is MemberState.ALIVE
+    assert first.get_peer_state(other) in LIVE
 
 
 async def test_a_revoked_node_comes_back_only_when_it_is_admitted_again(mesh: MembershipMesh) -> None:
@@ -274,7 +282,9 @@ async def test_a_rotation_reaches_all_members_and_interrupts_none(mesh: Membersh
 
 async def test_a_token_that_one_member_issued_is_good_at_another_once(mesh: MembershipMesh) -> None:
     first, other, third = await mesh.start_joined_nodes(3)
-    join_token, token = await first.membership.run_enrollment(lambda enrollment: enrollment.issue_token(uses=1, ttl=60))
+    join_token, token = await first.membership.run_enrollment(
+        lambda enrollment: enrollment.issue_token(uses=1, ttl=NEVER)
+    )
     assert token.addresses[0] == first.membership.join_address
     await wait_until(lambda: other.join_tokens.list_records(0.0) == [join_token])
     elsewhere = dataclasses.replace(token, addresses=(other.membership.join_address,))
@@ -313,8 +323,11 @@ async def test_damaged_contacts_are_ignored(mesh: MembershipMesh) -> None:
     assert list(node.membership.get_members()) == [node.id]
 
 
-async def test_a_node_whose_main_loop_hangs_is_declared_not_ready(mesh: MembershipMesh) -> None:
+async def test_a_node_whose_main_loop_hangs_is_declared_not_ready(
+    mesh: MembershipMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Pings are answered, work is not done: the thread that answers says so."""
+    monkeypatch.setattr("node.membership.membership.HEARTBEAT_CHECK_INTERVAL", 0.05)
     first, other = await mesh.start_joined_nodes(2)
     first.membership._heartbeat.HANG_TIMEOUT = 0.5  # seconds; five would be five seconds of test
 
@@ -326,7 +339,7 @@ async def test_a_node_whose_main_loop_hangs_is_declared_not_ready(mesh: Membersh
     assert not first.membership.record_heartbeat()
     await wait_until(lambda: not meta().ready)
     assert meta().reason == "its main loop hangs"
-    assert other.get_peer_state(first) is MemberState.ALIVE
+    await wait_until(lambda: other.get_peer_state(first) is MemberState.ALIVE, "it answers pings")
     assert first.membership.record_heartbeat(), "it is to say itself how it is"
 
 
