@@ -15,7 +15,7 @@ from node.api import access
 from node.app import NodeApp
 from node.membership.roster_sync import RosterSync
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
-from tests.waiting import wait_until
+from tests.waiting import HANG_TIMEOUT, wait_until
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ async def fetch_error_detail(node: NodeApp, token: str) -> str:
 
 async def wait_for_status(nodes: list[NodeApp], token: str, wanted: int = 200) -> None:
     """Wait until all of these nodes answer the token so."""
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(HANG_TIMEOUT):
         while [await fetch_status(node, token) for node in nodes] != [wanted] * len(nodes):
             await asyncio.sleep(0.01)
 
@@ -70,7 +70,7 @@ async def test_a_revoked_token_is_refused_on_all_nodes_within_a_second(
             monkeypatch.setattr(RosterSync, "_send_digests", lambda *_: None)  # no periodic comparison helps
             (revoked,) = await other.revoke_access_token("ci")
             with contextlib.suppress(ClientError):  # the node breaks the stream off
-                await asyncio.wait_for(stream.read(), 10)
+                await asyncio.wait_for(stream.read(), HANG_TIMEOUT)
             await wait_for_status(nodes, issued.token, 401)
         assert "'ci' was revoked" in await fetch_error_detail(third, issued.token)
         assert "its checksum is wrong" in await fetch_error_detail(third, issued.token[:-1])

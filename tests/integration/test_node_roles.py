@@ -9,7 +9,7 @@ from aiohttp import ClientSession
 from collect_node import AsyncClient
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.scenarios.mesh import wait_until as answered
-from tests.waiting import wait_until
+from tests.waiting import HANG_TIMEOUT, wait_until
 
 TASK = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
 
@@ -25,7 +25,7 @@ async def test_each_node_does_only_what_its_role_says(tmp_path: Path) -> None:
         async with (
             AsyncClient([api.url]) as client,
             ClientSession(headers=api.headers) as http,
-            asyncio.timeout(120),
+            asyncio.timeout(HANG_TIMEOUT),
         ):
             early = await client.submit_task(TASK)
             assert "does not have the role collect" in repr(await client.explain_task(early.id))

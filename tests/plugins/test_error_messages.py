@@ -1,5 +1,6 @@
 """The error messages of each plugin for each kind of failure: they name the problem and the remedy."""
 
+import asyncio
 import contextlib
 import os
 import random
@@ -30,6 +31,7 @@ from tests.plugins.http_server import respond_with, serve_api
 from tests.plugins.sample_data import make_request
 from tests.reference import ROOT, load_project_plugins
 from tests.scenarios.rights import mount_tmpfs, needs_mounts
+from tests.waiting import HANG_TIMEOUT
 
 __all__ = ["bucket", "postgres"]
 
@@ -249,12 +251,14 @@ async def test_an_expired_certificate_is_explained(
 ) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", str(EXPIRED))  # otherwise it would not be trusted either
     monkeypatch.setattr("plugins.mongodb.connection.CONNECT_TIMEOUT_MS", 3000)  # the handshake must fit in
-    with _serve_expired_certificate(BEGIN.get(system, ())) as host:
+    async with _serve_expired_certificate(BEGIN.get(system, ())) as host:
         await assert_error(system, plugin, host, told, tmp_path, **ENCRYPTED[system])
 
 
-@contextlib.contextmanager
-def _serve_expired_certificate(begin: Iterable[bytes | int], names: list[str | None] | None = None) -> Iterator[str]:
+@contextlib.asynccontextmanager
+async def _serve_expired_certificate(
+    begin: Iterable[bytes | int], names: list[str | None] | None = None
+) -> AsyncIterator[str]:
     """The address of a server with an expired certificate. `names` gets those that clients ask for."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(EXPIRED)
@@ -266,7 +270,7 @@ def _serve_expired_certificate(begin: Iterable[bytes | int], names: list[str | N
             while True:
                 client, _ = listener.accept()
                 with contextlib.suppress(OSError), client:
-                    client.settimeout(2)
+                    client.settimeout(HANG_TIMEOUT)
                     for part in begin:
                         client.recv(part, socket.MSG_WAITALL) if isinstance(part, int) else client.sendall(part)
                     context.wrap_socket(client, server_side=True).close()
@@ -276,11 +280,11 @@ def _serve_expired_certificate(begin: Iterable[bytes | int], names: list[str | N
         thread.start()
         yield f"localhost:{listener.getsockname()[1]}"
         listener.shutdown(socket.SHUT_RDWR)
-    thread.join()
+    await asyncio.to_thread(thread.join)  # the thread waits until this loop has closed the client
 
 
 async def test_a_port_of_another_service_is_explained(tmp_path: Path) -> None:
-    with _serve_expired_certificate([b"HTTP/1.1 400 Bad Request\r\n\r\n"]) as host:
+    async with _serve_expired_certificate([b"HTTP/1.1 400 Bad Request\r\n\r\n"]) as host:
         expected = "cannot connect to the server {host}: …; check the host and the port in the URL, and that …"
         await assert_error("mariadb", "source sql", host, expected, tmp_path)
 
@@ -299,7 +303,7 @@ class RebindingRules(NetworkRules):
 async def test_a_driver_asks_the_checked_address_for_the_name(system: str, tmp_path: Path) -> None:
     plugin, own = next(iter(SYSTEMS[system].plugins.items()))
     options, names = SYSTEMS[system].options | own | ENCRYPTED[system], list[str | None]()
-    with _serve_expired_certificate(BEGIN.get(system, ()), names) as host:
+    async with _serve_expired_certificate(BEGIN.get(system, ()), names) as host:
         options = insert_host(options, host.replace("localhost", "db.invalid"))
         assert "the certificate" in await run_until_error(plugin, options, tmp_path, RebindingRules())
     assert set(names) == {"db.invalid"}

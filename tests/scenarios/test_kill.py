@@ -86,7 +86,7 @@ async def _kill_one_and_stop_one(mesh: Mesh, task: str, rng: random.Random, seco
     print(f"{victim.name} killed, {stopped.name} stopped (with its workers: {whole})")
     stopped.send_signal(signal.SIGSTOP, workers=whole)
     await victim.kill()
-    await wait_until(victim.have_workers_ended, "the workers of the killed node end", 20)
+    await wait_until(victim.have_workers_ended, "the workers of the killed node end")
     await asyncio.sleep(seconds)
     await _wait_until_dead(survivor, [victim, stopped])
     stopped.send_signal(signal.SIGCONT, workers=whole)

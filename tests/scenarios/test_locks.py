@@ -9,6 +9,7 @@ import pytest
 from collect_node import ProblemError
 from collect_node.schema.cluster import Lock
 from tests.scenarios.mesh import Mesh, Node, wait_until
+from tests.waiting import NEVER
 
 pytestmark = [pytest.mark.core, pytest.mark.processes]
 
@@ -26,7 +27,7 @@ async def wait_for_lock(node: Node, name: str, holder: str, ttl: float = TTL) ->
     async def get() -> Lock | None:
         return await hold_lock(node, name, holder, ttl=ttl)
 
-    return await wait_until(get, f"node {node.name} gets lock {name}", 40)  # before a lock of 60 s expires
+    return await wait_until(get, f"node {node.name} gets lock {name}")
 
 
 async def wait_until_voting(*nodes: Node) -> None:
@@ -64,7 +65,7 @@ async def test_a_frozen_nodes_lock_goes_to_another_with_a_larger_token(tmp_path:
         assert renewed.token == first.token
 
         a.send_signal(signal.SIGSTOP)
-        second = await wait_for_lock(b, "import", "bob", ttl=60)
+        second = await wait_for_lock(b, "import", "bob", ttl=NEVER)
         assert second.token is not None
         assert first.token is not None
         assert second.token > first.token
@@ -117,7 +118,7 @@ async def test_without_a_majority_nobody_gets_a_lock(tmp_path: Path) -> None:
 async def test_a_small_mesh_has_locks_too(tmp_path: Path, names: tuple[str, ...]) -> None:
     async with Mesh(tmp_path, names) as mesh:
         await wait_until_voting(*mesh.nodes)
-        first = await wait_for_lock(mesh.nodes[0], "x", "alice", ttl=60)
+        first = await wait_for_lock(mesh.nodes[0], "x", "alice", ttl=NEVER)
         with pytest.raises(ProblemError) as caught:
             await hold_lock(mesh.nodes[-1], "x", "bob")
         assert get_status(caught) == 409

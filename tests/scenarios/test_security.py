@@ -14,6 +14,7 @@ import pytest
 from collect_node import ProblemError
 from collect_node.schema.cluster import Node as Seen
 from tests.scenarios.mesh import Mesh, Node, fetch_cluster, wait_until
+from tests.waiting import HANG_TIMEOUT
 
 COLLECT = Path(sys.executable).with_name("collect")
 
@@ -25,7 +26,7 @@ async def run_collect(node: Node, *words: str, code: int = 0) -> str:
     done = await asyncio.to_thread(
         subprocess.run,
         [str(COLLECT), *words, "--url", node.url],
-        capture_output=True, text=True, timeout=30, check=False,
+        capture_output=True, text=True, timeout=HANG_TIMEOUT, check=False,
     )  # fmt: skip
     assert done.returncode == code, done.stderr
     return done.stdout + done.stderr if code else done.stdout
@@ -106,7 +107,7 @@ async def test_a_revoked_node_is_out_within_a_second_and_stays_out(tmp_path: Pat
             async def is_out(node: Node = node) -> bool:
                 return await fetch_member(node, thief) is None
 
-            await wait_until(is_out, f"{node.name} no longer sees the revoked node", 10)
+            await wait_until(is_out, f"{node.name} no longer sees the revoked node")
             print(f"{node.name} shut it out {find_log_time(node, 'revoked') - began:.3f} s after it was told to")
         for node in (a, b):
 

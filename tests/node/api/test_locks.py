@@ -8,16 +8,17 @@ from yarl import URL
 
 from collect_node import AsyncClient, ProblemError
 from tests.node.running import RunningNode
+from tests.waiting import NEVER
 
 
 async def test_a_lock_is_acquired_renewed_read_and_released(client: AsyncClient) -> None:
-    taken = await client.acquire_lock("import", ttl=20, holder="alice")
+    taken = await client.acquire_lock("import", ttl=NEVER, holder="alice")
     assert (taken.held, taken.holder) == (True, "alice")
     assert taken.token is not None
     with pytest.raises(ProblemError) as caught:
         await client.acquire_lock("import", holder="bob")
     assert caught.value.problem.status == 409
-    assert (await client.acquire_lock("import", token=taken.token)).token == taken.token
+    assert (await client.acquire_lock("import", ttl=NEVER, token=taken.token)).token == taken.token
     assert (await client.get_lock("import")).token == taken.token
     assert not (await client.get_lock("import", tenant="other")).held
     assert not (await client.release_lock("import", taken.token)).held

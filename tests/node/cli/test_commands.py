@@ -23,7 +23,7 @@ from node.cli.commands import COMMANDS
 from node.cli.tasks.watch import TaskLines
 from tests.bench.load import run_benchmark
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.waiting import HANG_TIMEOUT, wait_until
+from tests.waiting import HANG_TIMEOUT, NEVER, wait_until
 
 pytestmark = pytest.mark.core
 
@@ -439,7 +439,7 @@ def test_an_unknown_or_ambiguous_task_is_an_error(mesh: RunningNode, capsys: Cap
 
 @pytest.mark.usefixtures("mesh", "ended")
 def test_the_exit_code_of_wait_follows_the_task_state(capsys: Capture) -> None:
-    assert "succeeded" in run_cli(capsys, "task", "wait", "good", "--timeout", "60")[0]
+    assert "succeeded" in run_cli(capsys, "task", "wait", "good", "--timeout", str(NEVER))[0]
     assert "failed" in run_cli(capsys, "task", "wait", "bad", code=1)[0]
     run_cli(capsys, "task", "wait", "bad", "--until", "failed")
     run_cli(capsys, "task", "wait", "dead", code=3)

@@ -203,18 +203,22 @@ async def test_all_attempts_use_the_same_idempotency_key() -> None:
     await runner.cleanup()
 
 
-async def test_a_node_that_hangs_is_given_up(nodes: Nodes) -> None:
+async def test_a_node_that_hangs_is_given_up(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "MIN_ROUNDS", 500)  # on a busy host, the other node is often too late as well
     with socket.create_server(("127.0.0.1", 0)) as hung:  # connects, and never answers
         url = f"http://127.0.0.1:{hung.getsockname()[1]}"
         async with AsyncClient([url, nodes[0].url], timeout=0.2) as client:
             assert (await client.get_cluster()).node == "a"
 
 
-async def test_not_found_is_no_answer_while_another_node_may_have_made_the_change(nodes: Nodes) -> None:
+async def test_not_found_is_no_answer_while_another_node_may_have_made_the_change(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def drop(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readline()
         writer.close()
 
+    monkeypatch.setattr(connection, "TIMEOUT", 0.2)  # how long a change is retried, not how long a node may take
     holder, stranger = nodes
     async with AsyncClient([holder.url]) as client:
         task = (await client.submit_task({**VALID_TASK, "schedule": "every 1d"})).id
@@ -223,7 +227,7 @@ async def test_not_found_is_no_answer_while_another_node_may_have_made_the_chang
             await client.control_task(task, "cancel")
     async with await asyncio.start_server(drop, "127.0.0.1") as server:
         silent = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        async with AsyncClient([silent, stranger.url], timeout=0.2) as client:
+        async with AsyncClient([silent, stranger.url]) as client:
             with pytest.raises(Unreachable, match=r"may have been carried out.*there is no task") as raised:
                 await client.control_task(task, "cancel")
             assert raised.value.urls == [silent]

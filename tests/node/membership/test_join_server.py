@@ -27,7 +27,7 @@ from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey, KeyPair, NodeKeys, generate_cluster_key
 from node.security.roster import Roster, RosterEntry
 from tests.node.transport.kit import new_keys, open_gated_context
-from tests.waiting import HANG_TIMEOUT
+from tests.waiting import HANG_TIMEOUT, NEVER
 
 
 def make_entry(keys: NodeKeys, boot: int = 1) -> RosterEntry:
@@ -143,7 +143,7 @@ def make_token(member: JoinServerHarness, secret: bytes) -> OneTimeToken:
 
 
 async def test_a_one_time_token_lets_one_node_in_and_gives_it_the_key(member: JoinServerHarness) -> None:
-    _, secret = member.join_tokens.issue_token(uses=1, ttl=60, issuer=member.keys.id, now=time.time())
+    _, secret = member.join_tokens.issue_token(uses=1, ttl=NEVER, issuer=member.keys.id, now=time.time())
     newcomer, other = new_keys(), new_keys()
     once = make_token(member, secret)
     answer, key = await join_with_token(member.context, once, pair=newcomer.pair, me=make_entry(newcomer))
@@ -160,7 +160,7 @@ async def test_a_one_time_token_lets_one_node_in_and_gives_it_the_key(member: Jo
 
 
 async def test_a_one_time_token_that_is_used_by_many_at_once_admits_one(member: JoinServerHarness) -> None:
-    _, secret = member.join_tokens.issue_token(uses=1, ttl=60, issuer=member.keys.id, now=time.time())
+    _, secret = member.join_tokens.issue_token(uses=1, ttl=NEVER, issuer=member.keys.id, now=time.time())
     crowd = [new_keys() for _ in range(8)]
     tries = (
         join_with_token(member.context, make_token(member, secret), pair=keys.pair, me=make_entry(keys))
@@ -184,7 +184,7 @@ async def test_a_revoked_node_does_not_use_up_a_token(member: JoinServerHarness)
     newcomer = new_keys()
     await member.receive_hello(newcomer)
     member.roster.revoke_node(newcomer.id)
-    join_token, secret = member.join_tokens.issue_token(uses=1, ttl=60, issuer=member.keys.id, now=time.time())
+    join_token, secret = member.join_tokens.issue_token(uses=1, ttl=NEVER, issuer=member.keys.id, now=time.time())
     with pytest.raises(JoinFailed, match="was revoked"):
         await join_with_token(member.context, make_token(member, secret), pair=newcomer.pair, me=make_entry(newcomer))
     assert member.join_tokens.list_records(0.0) == [join_token]
@@ -193,7 +193,7 @@ async def test_a_revoked_node_does_not_use_up_a_token(member: JoinServerHarness)
 async def test_after_a_rotation_only_the_new_key_is_accepted(member: JoinServerHarness) -> None:
     """At the same port, also for a client that was connected before, and again after the next rotation."""
     address = member.server.bound_address
-    _, secret = member.join_tokens.issue_token(uses=1, ttl=60, issuer=member.keys.id, now=time.time())
+    _, secret = member.join_tokens.issue_token(uses=1, ttl=NEVER, issuer=member.keys.id, now=time.time())
     old_token = make_token(member, secret)
     early = new_keys()
     with member.context.socket(zmq.DEALER, socket_class=zmq.Socket) as client:
@@ -258,7 +258,7 @@ async def wait_until_rebound(server: JoinServer) -> None:
             await asyncio.sleep(0.01)
 
 
-async def send_hello(member: JoinServerHarness, address: str, within: float = 3.0) -> JoinResult:
+async def send_hello(member: JoinServerHarness, address: str, within: float = HANG_TIMEOUT) -> JoinResult:
     keys = new_keys()
     return await join_with_key(
         member.context, address, cluster=member.cluster, pair=keys.pair, me=make_entry(keys), within=within

@@ -13,6 +13,7 @@ from node.core.protocol.messages import RpcResponse
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer, Rpc
 from tests.node.wire import FakeRpcNetwork
+from tests.waiting import HANG_TIMEOUT
 
 A, B, C = NodeId("a" * 16), NodeId("b" * 16), NodeId("c" * 16)
 
@@ -69,12 +70,12 @@ def make_caller(wire: FakeRpcNetwork | None = None) -> Rpc:
 
 @pytest.mark.parametrize("node", [A, B], ids=["itself", "another node"])
 async def test_an_answer_comes_back(node: NodeId) -> None:
-    assert await make_caller().call_node(node, Double(21), timeout=5) == 42
+    assert await make_caller().call_node(node, Double(21), timeout=HANG_TIMEOUT) == 42
 
 
 async def test_the_caller_gets_the_refusal_of_the_other_node() -> None:
     with pytest.raises(Refused) as caught:
-        await make_caller().call_node(B, Refusing(), timeout=5)
+        await make_caller().call_node(B, Refusing(), timeout=HANG_TIMEOUT)
     assert (caught.value.problem.status, caught.value.retry_after) == (503, 7.0)
 
 
@@ -83,7 +84,7 @@ async def test_the_caller_gets_the_refusal_of_the_other_node() -> None:
 )
 async def test_a_failure_of_the_other_node_is_a_refusal(node: NodeId, call: Call[None], status: int) -> None:
     with pytest.raises(Refused) as caught:
-        await make_caller().call_node(node, call, timeout=5)
+        await make_caller().call_node(node, call, timeout=HANG_TIMEOUT)
     assert caught.value.problem.status == status
     assert "Traceback" not in caught.value.problem.detail
 
@@ -94,14 +95,14 @@ async def test_a_silent_node_and_an_unreachable_node_give_no_answer() -> None:
     with pytest.raises(NoAnswer, match="did not answer"):
         await make_caller(wire).call_node(B, Double(1), timeout=0.01)
     with pytest.raises(NoAnswer, match="cannot be reached"):
-        await make_caller().call_node(C, Double(1), timeout=5)
+        await make_caller().call_node(C, Double(1), timeout=HANG_TIMEOUT)
 
 
 async def test_a_call_that_arrives_during_the_start_is_answered_after_it() -> None:
     """A node receives messages before its services are made. It answered that it did not know the operation."""
     wire = FakeRpcNetwork()
     starting = wire.nodes[B] = Rpc(B, wire.make_sender(B))
-    answer = asyncio.create_task(wire.add_node(A, {}).call_node(B, Double(2), timeout=5))
+    answer = asyncio.create_task(wire.add_node(A, {}).call_node(B, Double(2), timeout=HANG_TIMEOUT))
     await asyncio.sleep(0.01)
     starting.register_operations(HANDLERS)
     assert await answer == 4
@@ -124,8 +125,8 @@ async def test_an_answer_from_another_node_is_ignored() -> None:
 
 async def test_types_survive_the_wire_and_a_local_call_is_not_copied() -> None:
     shapes = {7: (b"\xff", Lock(name="a", tenant="b", held=False))}
-    assert await make_caller().call_node(B, Echo(shapes), timeout=5) == shapes
-    assert await make_caller().call_node(A, Echo(shapes), timeout=5) is shapes
+    assert await make_caller().call_node(B, Echo(shapes), timeout=HANG_TIMEOUT) == shapes
+    assert await make_caller().call_node(A, Echo(shapes), timeout=HANG_TIMEOUT) is shapes
 
 
 async def answer_to(name: str, arguments: dict[str, Any]) -> RpcResponse:
@@ -161,7 +162,7 @@ async def test_defaults_are_sent_and_a_malformed_answer_is_no_answer() -> None:
 
     rpc = Rpc(A, answer_wrongly)
     with pytest.raises(NoAnswer, match="malformed"):
-        await rpc.call_node(B, Echo({}), timeout=5)
+        await rpc.call_node(B, Echo({}), timeout=HANG_TIMEOUT)
 
 
 def test_a_handler_must_return_the_answer_of_its_call() -> None:

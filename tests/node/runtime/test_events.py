@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from node.runtime.events import MAX_BUFFERED_EVENTS, MAX_LISTENER_BACKLOG, EventStream, StreamEvent
+from tests.waiting import HANG_TIMEOUT
 
 
 def make_stream(count: int, tasks: int = MAX_BUFFERED_EVENTS) -> EventStream:
@@ -20,7 +21,7 @@ async def take_events(
 ) -> list[StreamEvent]:
     received: list[StreamEvent] = []
     events = stream.listen(after=after, task=task)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(HANG_TIMEOUT):
         async for event in events:
             if event is not None:
                 received.append(event)

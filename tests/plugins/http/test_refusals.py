@@ -18,6 +18,7 @@ from plugins.http.session import SessionPool
 from plugins.network.net import NetworkRules
 from plugins.options.decoding import OptionErrors, resolve_options
 from tests.plugins.http_server import BY_CURSOR, ITEMS, NOW, FakeApi, Handler, by_cursor, respond_with, serve_api
+from tests.waiting import NEVER
 
 
 @pytest.fixture
@@ -170,7 +171,7 @@ async def test_a_broken_connection_can_be_tried_again(api: FakeApi) -> None:
 
 async def test_a_slow_server_times_out(api: FakeApi) -> None:
     async def slow(_request: web.Request) -> web.Response:
-        await asyncio.sleep(30)
+        await asyncio.sleep(NEVER)
         return web.Response()
 
     api.handler = slow

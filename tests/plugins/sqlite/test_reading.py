@@ -11,6 +11,7 @@ from plugins.options.decoding import OptionErrors, decode_options
 from plugins.sql.reading import scan
 from plugins.sql.reading.source import SqlSource
 from tests.plugins.sample_data import collect_run, make_request
+from tests.waiting import HANG_TIMEOUT
 
 
 def create_database_file(folder: Path, *statements: str) -> None:
@@ -164,7 +165,7 @@ async def test_a_cancelled_query_ends(tmp_path: Path) -> None:
     await source.initialize(make_context(options, roots=FolderRoots(tmp_path)))
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(source.plan(make_request()), 0.5)
-    await asyncio.wait_for(source.shutdown(), 5)
+    await asyncio.wait_for(source.shutdown(), HANG_TIMEOUT)
 
 
 async def test_a_missing_file_is_not_made(tmp_path: Path) -> None:

@@ -471,7 +471,7 @@ async def test_a_failed_background_commit_ends_the_job(bench: JobHarness, store:
     job_run = bench.make_job_run(job({"total": 9, "size": 3, "hang_at": 6}, sink))
     running = await start_job(job_run)
     job_run.on_tick(bench.clock.now + 11)
-    await asyncio.wait_for(running, 5)
+    await asyncio.wait_for(running, HANG_TIMEOUT)
     assert (bench.reports[-1].state, bench.reports[-1].code) == ("failed", "disk-full")
 
 

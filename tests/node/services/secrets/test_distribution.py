@@ -34,7 +34,7 @@ async def wait_for_secrets(node: RunningNode, expected: dict[str, str]) -> None:
         values = {name: secrets.read_value(name) or "" for name in secrets.list_names()}
         return (values.keys() == expected.keys() and all(text in values[at] for at, text in expected.items())) or None
 
-    await wait_until(has_them, f"{node.name} has exactly {expected}", within=30)
+    await wait_until(has_them, f"{node.name} has exactly {expected}")
 
 
 async def test_changes_reach_late_and_returning_nodes(tmp_path: Path) -> None:

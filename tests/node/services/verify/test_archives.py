@@ -24,7 +24,7 @@ from state.storage.archive import ArchiveRow, CorruptData, compress_facts, decom
 from tests.node.core.harness import make_member
 from tests.node.host import archive_batch
 from tests.node.runtime.alone import LoneNode
-from tests.waiting import wait_until
+from tests.waiting import HANG_TIMEOUT, wait_until
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 
@@ -61,7 +61,7 @@ class RepairHarness:
     def damage_rows(self, change: str = "data = x'00'") -> None:
         """Change the stored rows behind the archive's back."""
         self.batches.archive.commit()
-        with sqlite3.connect(self.batches.archive.path, timeout=10) as db:
+        with sqlite3.connect(self.batches.archive.path, timeout=HANG_TIMEOUT) as db:
             db.execute(f"update archived set {change}")
         db.close()
 
