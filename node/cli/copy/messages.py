@@ -44,6 +44,8 @@ ARGUMENT_WORDING = COMMAND_WORDING | {
     "set": "add --set {setting}",
     "write-mode": "add --write-mode",
     "set-key": "set --key",
+    "name-key": "add --key {key}",
+    "state-append": "add --write-mode append",
     "add-key": "add --key",
     "drop-key": "leave out --key, or copy into a database",
     "keep-slot": "add --keep-slot",

@@ -18,6 +18,7 @@ from node.execution.stages.buffering import BufferStage
 from node.execution.stages.change_streams import MirrorStage, SharedNamesStage, TableStopsStage
 from node.execution.stages.cursor_warnings import CursorStage
 from node.execution.stages.error_documents import ErrorDocumentStage, may_replace_by_document
+from node.execution.stages.keyless_appends import KeylessAppendStage, appends_for_lack_of_key
 from node.execution.stages.limits import QuotaStage, RateLimitStage, SampleStage
 from node.execution.stages.scoping import ScopeStage
 from node.execution.stages.transforming import TransformStage
@@ -35,6 +36,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
         QuotaStage: job.policy is not None,
         ErrorDocumentStage: may_replace_by_document(facts),
         TransformStage: needs_transforms(plugins),
+        KeylessAppendStage: appends_for_lack_of_key(facts),
         SampleStage: facts.spec.limit is not None,
         ScopeStage: bool(job.target),
         BufferStage: facts.writes_to_buffer,

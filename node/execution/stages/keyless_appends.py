@@ -1,0 +1,51 @@
+"""The stage that warns if an incremental run appends to a database only because its source cannot tell a key."""
+
+from collect_node.plugin import Batch
+from collect_node.plugin.data import list_batch_fields
+from collect_node.plugin.remedies import Phrase
+from node.execution.host.facts import JobFacts
+from node.execution.pipeline.stage import Stage
+from node.spec.streams import knows_keys
+
+ID_FIELDS = ("id", "_id", "uuid")
+"""The usual names of a key, in lower case. The warning proposes the first one that the rows have."""
+
+
+def appends_for_lack_of_key(facts: JobFacts) -> bool:
+    """Check whether a sink would upsert by default, but has neither a key nor a stated mode.
+
+    `choose_stream_settings` warns of that if the source knows its keys, or has several streams.
+    """
+    job = facts.job
+    if job.since is None or not job.since.field or job.letters or facts.stream_name or facts.writes_to_buffer:
+        return False
+    if knows_keys(facts.source_class) or job.since.field.casefold() in ID_FIELDS:  # an edit does not raise an id
+        return False
+
+    for index, table in enumerate(facts.spec.sink):
+        sink = facts.get_sink_traits(index)
+        if "upsert" in sink.modes and sink.upserts_by_default and not (table.get("mode") or table.get("key")):
+            return True
+    return False
+
+
+class KeylessAppendStage(Stage):
+    """Warns in each run that has rows. It follows the transforms, because a key names the fields of the sink."""
+
+    _has_warned = False
+
+    async def apply(self, batch: Batch) -> Batch:
+        if batch.records and not self._has_warned:
+            self._has_warned = True
+            self.plugins.notices.warn(self._describe_appends(batch))
+        return batch
+
+    def _describe_appends(self, batch: Batch) -> str:
+        fields = {name.casefold(): name for name in list_batch_fields(batch)}
+        key = next((fields[name] for name in ID_FIELDS if name in fields), "COLUMN")
+        set_key = Phrase("name-key", f'set key = ["{key}"] in the sink', {"key": key})
+        set_mode = Phrase("state-append", 'set mode = "append" in the sink')
+        return (
+            f"the copy has no key, so a row that is edited in the source is stored again; to update it instead, "
+            f"{set_key} and {self.plugins.facts.suggest_rerun()}; to keep each version, {set_mode}"
+        )
