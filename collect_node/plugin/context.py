@@ -312,6 +312,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         count_changed_values: `(field, reason, count)` tells the user that values were not stored exactly, for example
             `("born", "a zero date was stored as null", 3)`.
         report_schema_change: Tells the user of a change to the destination, such as "column price was added as date".
+        report_columns: For a sink that makes a column only with its first value: `(missing, present)` names the fields
+            that still lack one, and those that have one. See `SchemaEvolution.report_columns`.
         report_writes: For a sink: takes a `WriteReport` for `collect show`. It replaces the last one for its place.
         refresh: The remedy of replacing the copy of this task or stream, for an error or a warning.
         warn: Adds a warning to the run, which `collect show` and `collect copy` print. Equal texts are shown once.
@@ -362,6 +364,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     shared: dict[Hashable, Any] | None = None
     count_changed_values: Callable[[str, str, int], None] = _ignore_notice
     report_schema_change: Callable[[str], None] = _ignore_notice
+    report_columns: Callable[[Sequence[str], Sequence[str]], None] = _ignore_notice
     report_writes: Callable[[WriteReport], None] = _ignore_notice
     refresh: Rerun = Rerun()
     warn: Callable[[str], None] = _ignore_notice

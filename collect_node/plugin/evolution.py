@@ -266,6 +266,15 @@ class SchemaEvolution:
         """Return the column for a field of an earlier batch."""
         return self._columns[self._fold_case(name)]
 
+    def report_columns(self) -> None:
+        """Tell the user of the fields that have had neither a value nor a type so far.
+
+        A sink that creates no column for them calls this after each batch with records.
+        """
+        missing = [column.name for column in self.schema.fields if column.type == types.NULL and not column.native]
+        present = [column.name for column in self.schema.fields if column.name not in missing]
+        self._context.report_columns(missing, present)
+
     def cast_table(self, batch: Batch) -> "pa.Table | None":
         """Return the `Columns` of a batch in the Arrow types of `schema`, without looking at single values.
 

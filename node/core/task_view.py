@@ -35,6 +35,7 @@ from node.core.conflict_view import explain_superseded_task, list_conflict_warni
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.forecast.prediction import estimate_remaining_seconds
 from node.core.machine import Core
+from node.core.protocol.empty_fields import describe_empty_fields, select_source_fields
 from node.core.scheduling.bound_names import describe_held_names
 from node.core.scheduling.dead_letters import hide_position, hide_record
 from node.core.scheduling.dependencies import list_awaited_tasks
@@ -302,10 +303,10 @@ class TaskReader:
             progress=progress,
             rate=None if rate is None else round(rate, 1),
             eta_s=estimate_time_left(progress, totals.read, rate) if state == "running" else None,
-            new_fields=totals.fields,
+            new_fields=select_source_fields(totals.fields),
             held_back=self._list_held_names(name, totals),
             schema_changes=list(totals.schema_changes),
-            warnings=list(totals.warnings),
+            warnings=[*totals.warnings, *describe_empty_fields(totals.fields)],
             sink_bytes_per_day=totals.writes.day_bytes if totals.writes else None,
             sink_wait=(totals.writes.wait or None) if totals.writes and state == "running" else None,
             error=error or None,

@@ -97,6 +97,7 @@ class TableStager:
         self._count += len(batch.records)
         self.write.staged[self._table] = (self._count, end)
         if batch.records:
+            self._evolution.report_columns()
             # Only an upsert needs the order within a batch, and a constant is cheaper to compress
             numbers = pa.arange(first, end) if self.write.layout else pa.repeat(first, end - first)
             table = table.append_column(VERSION, numbers)

@@ -200,6 +200,8 @@ class RowBuffer:
         table = table.rename_columns(names)
         self._check_rows(batch, table, deletes)
         self._check_lengths(batch, table, deletes)
+        if records and not is_delete:
+            evolution.report_columns()
         return table, deletes
 
     def _record_exact_types(self, batch: Batch, table: pa.Table, *, is_delete: bool) -> None:

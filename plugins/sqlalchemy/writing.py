@@ -167,6 +167,8 @@ class Writer:
         if batch.records and not typed:
             reason = "it has no value from which a column could be made"
             raise RecordsRefused([RecordError(record, reason, code="type") for record in batch.records])
+        if batch.records:
+            evolution.report_columns()
         for field, column in typed.items():
             if columns.drops_duplicate_keys(column) and (count := count_duplicate_keys(iter_json_texts(values[field]))):
                 self._context.count_changed_values(field, DUPLICATE_KEY, count)

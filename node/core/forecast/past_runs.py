@@ -11,6 +11,7 @@ from collect_node.schema.tasks import Anomaly, ForecastRange
 from node.core.forecast.baseline import Baseline, Season
 from node.core.forecast.prediction import MovingAverage
 from node.core.forecast.streams import MAX_STREAMS, SchemaTracker
+from node.core.protocol.empty_fields import select_source_fields
 from node.spec.effective import EffectiveSpec
 from node.spec.schedule import find_next_instant, load_timezone
 from node.spec.units import format_duration
@@ -232,7 +233,7 @@ def _has_seasons(spec: TaskSpec) -> bool:
 
 
 def _report_new_fields(fact: RunFact) -> Iterator[Anomaly]:
-    for stream, names in fact.totals.fields.items():
+    for stream, names in select_source_fields(fact.totals.fields).items():
         yield Anomaly("fields changed", f"{stream or 'the source'} has new fields: {', '.join(names[:10])}")
 
 

@@ -96,6 +96,7 @@ class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):
     `source`, `lost_runs`, `rows`, `transforms`: see `Bookmark`.
     `places`: digests of the address and of the running server, which both differ for a clone.
     `is_hidden`: the state may hold a masked or dropped value. `cursor`, `notes`: that state after the run.
+    `empty_fields`: see `SavedState`.
     """
 
     source: str
@@ -106,6 +107,7 @@ class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):
     is_hidden: bool = False
     cursor: Any = None
     notes: dict[str, Any] = {}
+    empty_fields: tuple[str, ...] = ()
 
 
 def hash_position(position: Any) -> int:
@@ -130,7 +132,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     stands for a record to skip.
     `passed`: for each of the `letters`, how many transforms its record has passed already.
     `letter_types`: for each of the `letters`, its `DeadLetter.types`. `letter_runs`: the run that has rejected it.
-    `known`: the fields that published runs have found, for the transforms.
+    `known`: the fields that published runs have found, for the transforms; see also `empty_fields`.
     `policy`: what the tenant may use. The node that runs the job sets it.
     `pause`: the job runs only under its slot's majority lease (`on_partition = "pause"`).
     `notes`: only for a job that plans: the source state that earlier runs have left.

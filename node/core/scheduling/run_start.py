@@ -9,6 +9,7 @@ from msgspec import json, structs
 from collect_node.plugin import Range, ShardPlan, ordering
 from collect_node.schema.spec import Limits, RangeSpec
 from node.core.forecast.past_runs import GOOD_STATES
+from node.core.protocol.empty_fields import EMPTY, FILLED
 from node.core.protocol.jobs import CONCURRENCY_HINT, PRIVATE_MESH_ID, Job, hash_position
 from node.core.protocol.streams import narrow_job
 from node.core.scheduling.bound_names import collect_bound_names
@@ -402,7 +403,7 @@ def _build_stream_job(task: LiveTask, run: LiveRun, stream_runs: RunStreams, job
 
 
 def _select_stream(fields: Fields, name: str) -> Fields:
-    return {name: fields[name]} if name in fields else {}
+    return {key: fields[key] for key in (name, name + EMPTY, name + FILLED) if key in fields}
 
 
 def _may_have_records(state: StreamState | None) -> bool:
@@ -417,7 +418,7 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
     spec = run.effective.spec
     limits = task.effective.limits
     if run.known_fields is None:
-        run.known_fields = merge.merge_seen_fields(task.facts, run.generation) if spec.transform or spec.streams else {}
+        run.known_fields = merge.merge_seen_fields(task.facts, run.generation)
     publishes = run.solo or (shard is run.step and run.phase == "publish")
     plans = shard is run.step and run.phase == "plan"
     source_state = merge.merge_source_state(task.facts, run.generation, task.desired.cursor_revision) if plans else {}

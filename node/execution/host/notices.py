@@ -1,11 +1,13 @@
 """What a job tells its user: warnings, changed values, alerts and log lines, without secrets or hidden values."""
 
 import functools
+from collections.abc import Sequence
 from typing import Any
 
 from collect_node.plugin.context import WriteReport
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.faults import NO_FAULT, TABLE_STOPPED, Fault
+from node.core.protocol.empty_fields import EMPTY, FILLED
 from node.core.protocol.jobs import JobCounts
 from node.execution.host.facts import JobFacts
 from node.execution.host.letter_masks import list_cursor_texts, mask_message
@@ -13,7 +15,7 @@ from node.execution.host.plugin_calls import AlertEnd, RaiseAlert
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.secrets import mask_record, mask_secrets, replace_surrogates
 from node.spec.masks import hides_cursor, hides_values
-from state.facts import SinkWrites, merge_drop_counts, merge_schema_changes
+from state.facts import SinkWrites, merge_drop_counts, merge_fields, merge_schema_changes
 
 MAX_NOTICE_LENGTH = 300
 """Characters."""
@@ -30,10 +32,11 @@ class JobNotices:
         self.key = job.key
         """Named in logs and locks. The members of a bundle share this object, so the key changes with each."""
         self.pending = JobCounts()
-        """The `changed` values, `schema_changes` and `warnings` that were reported since `take_notices`."""
+        """The `changed` values, `schema_changes`, `warnings` and `fields` that were reported since `take_notices`."""
         self.has_duplicate_keys = False
         """A plugin has kept only the last value of a key that a JSON object repeats."""
         self._writes: dict[object, SinkWrites] = {}
+        self._empty_fields: set[str] = set()
         self.hidden_cursors: set[str] = set()
         if job.since and job.since.field and hides_cursor(facts.task_spec, facts.stream_name):
             self.hidden_cursors.update(list_cursor_texts([job.since.value, job.cursor, job.max_cursor]))
@@ -51,6 +54,28 @@ class JobNotices:
         text = f"{self._facts.stream_name}: {text}" if self._facts.stream_name else text
         self.pending.schema_changes = merge_schema_changes(self.pending.schema_changes, (self._mask_notice(text),))
 
+    def report_columns(self, missing: Sequence[str], present: Sequence[str]) -> None:
+        """Note which fields lack a column in a sink, unless an earlier run has done so. See `empty_fields`."""
+        job = self._facts.job
+        if job.target and job.past and job.past.last_run and job.fingerprints:
+            return  # the sink remembers no fields for a target, so a fresh container would name them every night
+
+        # Another shard or an earlier attempt may have seen only nulls in a field that has a value here.
+        reads_part = job.key.kind != "solo" or job.attempt > 1 or bool(job.origin)
+        self._empty_fields.update(missing)
+        if not reads_part or (self._facts.source_class.declares_fields and not self._facts.spec.transform):
+            present = [name for name in present if name in self._empty_fields]
+        if not (missing or present):
+            return
+
+        stream = self._facts.stream_name
+        known = {*job.known.get(stream + EMPTY, ()), *job.known.get(stream + FILLED, ())}
+        if draft := (job.bookmarks or {}).get(stream):
+            known.update(draft.empty_fields)
+        for suffix, names in ((EMPTY, missing), (FILLED, present)):
+            if new := [self._mask_notice(name) for name in names if name not in known]:
+                self.pending.fields = merge_fields(self.pending.fields, {stream + suffix: new})
+
     def report_writes(self, report: WriteReport) -> None:
         since_ms = int(report.waits_since * 1000)
         self._writes[report.place] = SinkWrites(report.day_bytes, self._mask_notice(report.wait), since_ms)
@@ -66,10 +91,11 @@ class JobNotices:
         notices.changed = merge_drop_counts(notices.changed, remote.changed)
         notices.schema_changes = merge_schema_changes(notices.schema_changes, remote.schema_changes)
         notices.warnings = merge_schema_changes(notices.warnings, remote.warnings)
+        notices.fields = merge_fields(notices.fields, remote.fields)
 
     def take_notices(self) -> JobCounts | None:
         """Return the notices since the last call, if there are any."""
-        if not (self.pending.changed or self.pending.schema_changes or self.pending.warnings):
+        if not (self.pending.changed or self.pending.schema_changes or self.pending.warnings or self.pending.fields):
             return None
         notices = self.pending
         self.pending = JobCounts()

@@ -33,6 +33,7 @@ from collect_node.plugin.data import Bookmark, Checkpoint, SinkContent
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
+from node.core.protocol.empty_fields import select_source_fields
 from node.core.protocol.jobs import CONCURRENCY_HINT, Job, JobKey
 from node.execution.host.binding import NameBinder
 from node.execution.host.change_rules import build_change_context, locate_change_sink
@@ -119,7 +120,7 @@ class JobPlugins:
         self._binder: NameBinder | None = None
 
     new_fields: Fields = {}
-    """The `Transform.new_fields` of the job's shard so far."""
+    """The `JobCounts.fields` of the job's shard so far."""
     drain_job: Callable[[], None] = staticmethod(lambda: None)
     """Makes the job commit and stop. Set only for a shard with a remote sink."""
     is_run_reading: Callable[[], Awaitable[bool]] | None = None
@@ -323,7 +324,7 @@ class JobPlugins:
         context = msgspec.structs.replace(
             context,
             functions={name: folder for name, folder in context.functions.items() if name in named},
-            known_fields=job.known,
+            known_fields=select_source_fields(job.known),
             run=self.notices.key.run if job.target else job.sink_run,
             load_time=began,
             hides_values=any(plugin.describe_names(options).hides for plugin, options in later),
@@ -480,6 +481,7 @@ class JobPlugins:
             report_schema_change=self.notices.report_schema_change,
             refresh=self.facts.suggest_rerun(stream=self.facts.stream_name),
             warn=self.notices.warn,
+            report_columns=self.notices.report_columns,
             report_writes=self.notices.report_writes,
             replace_secret=lambda path, value: self.credentials.replace_secret(
                 table, path, value, self.notices.key.task

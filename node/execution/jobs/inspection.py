@@ -32,7 +32,7 @@ from node.execution.jobs.planning import RunPlanner, collects_several_streams, n
 from node.execution.jobs.saved_logs import SavedLog, read_saved_log
 from node.execution.jobs.small_runs import find_group_sink
 from node.execution.jobs.source_identity import can_keep_bookmarks, draft_bookmarks
-from node.execution.pipeline.bookmarks import SavedState, read_saved_state
+from node.execution.pipeline.bookmarks import SavedState, read_empty_fields, read_saved_state
 from node.execution.pipeline.sink_check import (
     TaskIdentity,
     decode_identity,
@@ -355,6 +355,8 @@ async def _add_bookmark(plugins: JobPlugins, stream: InspectedStream, draft: Boo
     if not (sink.content.has_records or facts.spec.expect.consumed):  # new rows would hide the loss from other jobs
         bookmarks = decode_bookmarks(sink.content.history.bookmarks)
         draft = replace(draft, lost_runs=tuple(bookmark.run for bookmark in bookmarks.values()))
+    else:
+        draft = replace(draft, empty_fields=read_empty_fields(sink.content.history))
     continues_rows = sink.content.has_records and (sink.identity or sink.keeps_rows)
     needs_columns = continues_rows and plugins.binder.hides and not (saved and saved.names.columns)
     columns = await _read_columns(plugins) if needs_columns else []

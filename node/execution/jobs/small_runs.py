@@ -30,7 +30,10 @@ from collect_node.plugin import (
     Source,
     Verifiable,
     WritesFiles,
+    types,
 )
+from collect_node.plugin.data import list_batch_fields
+from node.core.protocol.empty_fields import EMPTY
 from node.core.protocol.jobs import FixedPlan, JobCounts
 from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
@@ -38,7 +41,7 @@ from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.facts import JobFacts
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
-from node.execution.pipeline.bookmarks import add_planned_notes, build_bookmark
+from node.execution.pipeline.bookmarks import add_planned_notes, build_bookmark, get_draft
 from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.progress import ShardProgress
 from node.execution.pipeline.sink_check import (
@@ -56,6 +59,7 @@ from node.spec.effective import deletes_rows
 from node.spec.streams import has_placeholder
 from plugins.capabilities import CommitsGroups, RunCommit, require_capability
 from plugins.records.json_batches import to_json_batch
+from state.facts import merge_fields
 
 MAX_RECORDS = 5000
 MAX_BYTES = 4 << 20
@@ -265,6 +269,18 @@ class CommitQueue:
                 result.set_result(commit in stored)
 
 
+def _list_null_fields(batch: Batch) -> list[str]:
+    """List the fields of a batch with records that have neither a declared type nor a value."""
+    if not batch.records or batch.removes:
+        return []
+
+    declared = batch.schema.index_fields()
+    untyped = [name for name in list_batch_fields(batch) if name not in declared or declared[name].type == types.NULL]
+    if isinstance(batch.records, list):
+        return [name for name in untyped if all(record.get(name) is None for record in batch.records)]
+    return untyped
+
+
 class _Declined(Exception):
     """The sink has not taken a run from the job that plans it."""
 
@@ -336,6 +352,7 @@ class DeferredSinks(ShardSinks):
             await check_finished_run(FinishedRun(plugins, JobCounts(written=records)))
         except CollectError:
             return False
+        self._remember_empty_fields()
         shard = plugins.facts.build_sink_context(0)
         end = Checkpoint(to.position, records, to.max_cursor)
         return (sink.plugin.typed or stages_files(plugins.facts)) and await self._offer(
@@ -350,6 +367,16 @@ class DeferredSinks(ShardSinks):
                 build_identity=functools.partial(encode_published_identity, plugins, 0),
             )
         )
+
+    def _remember_empty_fields(self) -> None:
+        """Put the fields without a value into the bookmark, which is built before the sink can report them."""
+        plugins = self._plugins
+        if get_draft(plugins.facts.job) is None:
+            return
+
+        names = [name for batch, _ in self._held or () for name in _list_null_fields(batch)]
+        if names:
+            plugins.new_fields = merge_fields(plugins.new_fields, {plugins.facts.stream_name + EMPTY: names})
 
     async def _open_late(self) -> None:
         """Check and open the sink, and give it the batches so far. Raises PositionMoved if it has some already."""

@@ -16,6 +16,7 @@ from collect_node.plugin import Checkpoint, CollectError, SinkHistory
 from collect_node.plugin.bookmarks import decode_bookmarks
 from collect_node.plugin.data import Bookmark
 from collect_node.plugin.ordering import advance_cursor
+from node.core.protocol.empty_fields import EMPTY, select_source_fields
 from node.core.protocol.jobs import BookmarkDraft, FixedPlan, Job
 from node.execution.host.checkpoints import CheckpointCipher
 from node.execution.host.facts import JobFacts
@@ -36,6 +37,7 @@ class SavedState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         settings: The mode, the cursor field and the key that the run has used. They bind the next run as long as
             `rules`, a digest of what the user has said about them, stays the same. A replacement binds nothing.
         places: See `BookmarkDraft`.
+        empty_fields: Fields that were null in every row of a run. They have a column, or the user has been told.
 
     """
 
@@ -50,6 +52,7 @@ class SavedState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     settings: StreamPlan | None = None
     rules: str = ""
     places: tuple[str, ...] = ()
+    empty_fields: tuple[str, ...] = ()
 
     def drop_cursor(self) -> "SavedState":
         return replace(self, cursor=None, notes={}, is_lost=True)
@@ -80,12 +83,14 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None) -> Bookmark | No
         return None
     names = (job.names or BoundNames()).add(job.run_names).add(plugins.binder.found)
     plan = job.stream or StreamPlan("", cursor_field=job.since.field if job.since else "")
+    fields = merge_fields(job.known, plugins.new_fields)
     state = SavedState(
         names=select_names(names, facts.stream_name),
-        known=select_fields(merge_fields(job.known, plugins.new_fields), facts.stream_name),
+        known=select_fields(select_source_fields(fields), facts.stream_name),
         settings=StreamPlan("", mode=facts.spec.mode, cursor_field=plan.cursor_field, sinks=plan.sinks),
         rules=_hash_rules(facts),
         places=draft.places,
+        empty_fields=tuple(sorted({*draft.empty_fields, *fields.get(facts.stream_name + EMPTY, ())})),
     )
     if job.mode != "full":
         state = replace(state, cursor=draft.cursor if end is None else find_cursor(job, end), notes=draft.notes)
@@ -128,6 +133,15 @@ def read_saved_state(plugins: JobPlugins, history: SinkHistory, source: str) -> 
     if state.settings and (state.rules != _hash_rules(plugins.facts) or replaces_copy(state.settings)):
         state = replace(state if state.settings.mode == plugins.facts.spec.mode else state.drop_cursor(), settings=None)
     return replace(state, run=bookmark.run, generation=bookmark.generation)
+
+
+def read_empty_fields(history: SinkHistory) -> tuple[str, ...]:
+    """Return the `empty_fields` of all sources, because a job may read another file or query every night."""
+    names = set[str]()
+    for bookmark in decode_bookmarks(history.bookmarks).values():
+        with contextlib.suppress(msgspec.DecodeError):
+            names.update(msgspec.json.decode(bookmark.state, type=SavedState).empty_fields)
+    return tuple(sorted(names))
 
 
 def create_mask_cipher(plugins: JobPlugins) -> CheckpointCipher:

@@ -217,6 +217,7 @@ class ShardProgress:
             self._live.changed = merge_drop_counts(self._live.changed, notices.changed)
             self._live.schema_changes = merge_schema_changes(self._live.schema_changes, notices.schema_changes)
             self._live.warnings = merge_schema_changes(self._live.warnings, notices.warnings)
+            self.add_new_fields(notices.fields)
         self.counts = msgspec.structs.replace(self._live)
         self._max_cursor = self._pending_cursor
         if not stored:

@@ -143,6 +143,8 @@ class TableFitter(SinkPart):
             if not (columns or lacks_index):
                 self._refuse_coerced_values(batch, fitted.values, checks)
                 self._count_dropped_members(stored, declared, fitted)
+                if batch.records:
+                    evolution.report_columns()
                 return fitted
             if await self._try_change(plan, table, columns, may_fail=bool(attempts_left)):
                 if self.schemas.scope and table is None:
