@@ -39,9 +39,22 @@ def advance_bookmarks(text: str, run: RunSummary) -> str:
             }
         elif kept.get(new.source, new).run not in (new.after, new.run):
             raise Permanent("another call of this job has moved the cursor; run it again", code=CURSOR_MOVED)
+        new = _sum_rejected_rows(kept.get(new.source), new)
         kept = {source: old for source, old in kept.items() if not _is_overwritten(old, new)}
         kept[new.source] = new
     return msgspec.json.encode([*kept.values()]).decode() if kept else ""
+
+
+def _sum_rejected_rows(old: Bookmark | None, new: Bookmark) -> Bookmark:
+    if old is None or not old.rejected:
+        count = new.rejected
+    elif old.run == new.run:  # the run is published again
+        count = old.rejected
+    elif new.adds_rejected:
+        count = old.rejected + (new.rejected or 0)
+    else:
+        count = new.rejected
+    return msgspec.structs.replace(new, rejected=count, adds_rejected=False)
 
 
 def _is_overwritten(old: Bookmark, new: Bookmark) -> bool:

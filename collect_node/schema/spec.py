@@ -239,14 +239,15 @@ class Expectations(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         str | list[str],
         about(
             "Ids of warnings about data below the cursor, which are then no longer shown. `rewind` stands for all "
-            "warnings that the source went back, for a source whose newest rows are often deleted.",
+            "warnings that the source went back, for a source whose newest rows are often deleted. `rejected` makes "
+            "`collect copy` forget the rows that earlier calls have rejected.",
             "rewind-3fa92c",
         ),
     ] = ""
 
     def __post_init__(self) -> None:
         for name in [self.dismiss] if isinstance(self.dismiss, str) else self.dismiss:
-            if name and not re.fullmatch(r"rewind(-[0-9a-f]{6})?", name):
+            if name and not re.fullmatch(r"rewind(-[0-9a-f]{6})?|rejected", name):
                 raise ValueError(f'dismiss has {name[:64]!r}; give the id from the warning, or "rewind" for all')
 
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from collect_node.plugin import Checkpoint, Permanent, SinkHistory, Source, WritesFiles
+from collect_node.plugin.bookmarks import decode_bookmarks
 from collect_node.plugin.data import Bookmark
 from collect_node.plugin.runs import build_superseded_error
 from node.core.protocol.jobs import ACCEPT_NEW_HINT, FixedPlan, Job
@@ -21,7 +22,13 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs import planning
 from node.execution.jobs.job import build_failure_fields
 from node.execution.jobs.source_identity import may_reveal_values
-from node.execution.pipeline.bookmarks import find_cursor, hash_parts, select_names
+from node.execution.pipeline.bookmarks import (
+    describe_rejected_rows,
+    dismisses_rejected_rows,
+    find_cursor,
+    hash_parts,
+    select_names,
+)
 from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, hash_transforms, read_sink_history
 from node.spec.connections import extract_identity
 from node.spec.effective import compute_lower_bound, drop_operational_options
@@ -42,6 +49,8 @@ class PlannedTable:
     plan: FixedPlan | None
     state: TableState
     is_hidden: bool
+    rejected: int | None = None
+    """The `Bookmark.rejected` of the earlier runs."""
 
     def advance_state(self, end: Checkpoint) -> TableState:
         """Return the state after a run that has ended here."""
@@ -61,7 +70,8 @@ class PlannedTable:
         return replace(self.state, stream=stream, rows=rows, names=select_names(names, stream.plan.name) or None)
 
     def build_bookmark(self, end: Checkpoint) -> Bookmark:
-        return encode_table_state(self.plugins, self.advance_state(end), is_hidden=self.is_hidden)
+        bookmark = encode_table_state(self.plugins, self.advance_state(end), is_hidden=self.is_hidden)
+        return replace(bookmark, rejected=self.rejected)
 
 
 class TablePlanner(planning.RunPlanner):
@@ -201,7 +211,25 @@ class TablePlanner(planning.RunPlanner):
         )
         state = TableState(stream=before, template=self._template, address=self._address, listing=self._listing)
         is_hidden = await may_reveal_values(plugins, source)
-        self.tables.append(PlannedTable(plugins=plugins, plan=plan, state=state, is_hidden=is_hidden))
+        rejected = self._report_rejected_rows(plugins, stream)
+        self.tables.append(
+            PlannedTable(plugins=plugins, plan=plan, state=state, is_hidden=is_hidden, rejected=rejected)
+        )
+
+    def _report_rejected_rows(self, plugins: JobPlugins, stream: StreamPlan) -> int | None:
+        """Warn of the rows that earlier calls of a command have rejected, and count them. A mesh keeps the rows."""
+        if not plugins.facts.job.fingerprints or stream.mode == "full":
+            return None
+
+        history, _, state = self._stored[stream.name]
+        if not (state and planning.continues_stream(stream, state.stream)) or dismisses_rejected_rows(self._spec):
+            return 0
+
+        count = sum(bookmark.rejected or 0 for bookmark in decode_bookmarks(history.bookmarks).values())
+        if count:
+            rerun = plugins.facts.suggest_rerun() if plugins.facts.replayable else None
+            plugins.notices.warn(describe_rejected_rows(count, stream.name, rerun))
+        return count
 
     async def _repeat_publication(self, stream: StreamState) -> None:
         """A folder shows the files of a run after the atomic step, and a node may have died in between."""

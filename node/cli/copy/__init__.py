@@ -25,5 +25,6 @@ target_lists  the passwords and networks for the hosts of a list
 samples       `--limit`
 messages      the errors of a copy, in the terms of the command
 notes         what a copy lacks besides rows, if that is new
+rejections    the rows that earlier calls have rejected, as the sink has counted them
 report        progress bars and the summary
 """

@@ -26,6 +26,7 @@ from collect_node.platform.paths import FILE_SYSTEM_ROOT
 from collect_node.plugin import CollectError, Verifiable
 from collect_node.plugin.bookmarks import CURSOR_MOVED
 from collect_node.plugin.errors import READ_ONLY
+from collect_node.plurals import format_count
 from collect_node.schema.copy import CopyResult
 from collect_node.schema.spec import Retry, TaskSpec
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, ErrorEntry, Task
@@ -44,6 +45,7 @@ from node.cli.copy.job import (
 from node.cli.copy.messages import CopyFailed
 from node.cli.copy.notes import select_new_notes, suggest_remedies
 from node.cli.copy.private_node import ATTEMPTS, PrivateNode
+from node.cli.copy.rejections import describe_earlier_rejections, recount_rejected_rows
 from node.cli.copy.report import ProgressBars, add_run, describe_sink
 from node.cli.copy.steps import STEP_FAILED
 from node.cli.failures import UsageError
@@ -214,6 +216,9 @@ class Copier:
         for sink in self._list_sinks():
             sink.has_cursor = self._is_own(sink)
         await self._prepare_run()
+        if self._has_cursors_in_sink and not self._options.full_refresh:
+            recount_rejected_rows(self._job, self._streams, self._node.open_task())
+            self._node.keep_bookmarks(self._streams)
         self._has_begun = True
         self._job.call_mark.touch()
         self._mark_name()
@@ -442,7 +447,8 @@ class Copier:
     async def _discard_state(self) -> None:
         job = self._job
         if reader := self._node.find_task():
-            self._earlier_letters += reader.list_dead_letters()
+            if not self._options.reload:  # it reads these rows again
+                self._earlier_letters += reader.list_dead_letters()
             await self._node.close()
             remove_state(job, kept=[work.parent for work, _ in job.list_single_files()])
             self._node = PrivateNode(configure_node(job), self._registry, job.task, job.origin)
@@ -825,6 +831,13 @@ class Copier:
                 text for text in row.warnings if text == REPEATED_ROWS or (shown is not None and text not in shown)
             ]
         add_run(self.result, task, self._streams, letters, is_printed=job.spool is not None)
+        if self._has_cursors_in_sink:
+            file = str(job.letters_file) if letters else ""
+            self.result.warnings += describe_earlier_rejections(self._streams, file, is_replayable=self._is_replayable)
+        elif letters and not (task.run and task.run.records.dead):
+            self.result.warnings.append(
+                f"earlier calls have rejected {format_count(len(letters), 'row')}; see {job.letters_file}"
+            )
 
     async def _note_differences(self, task: Task) -> None:
         """Add to the result what the destinations lack besides rows. The copy does not fail because of that."""

@@ -52,7 +52,7 @@ from plugins.network.net import NetworkRules
 from plugins.registry import Registry
 from state import merge
 from state.commands import Command
-from state.facts import BoundNames, RunSummary, merge_fields
+from state.facts import BoundNames, RunSummary, merge_fields, split_shard_key
 
 if TYPE_CHECKING:
     from node.membership.membership import Membership
@@ -279,10 +279,22 @@ class PrivateNode(LocalNode):
         await self._exit_stack.aclose()
 
 
+def _count_run_letters(job: Job, stream: str, reader: TaskReader) -> int:
+    """Count the dead letters of a stream in the job's run, and in the runs that it retries."""
+    ids = set[str]()
+    for name, run in reader.facts.runs.items():
+        fact = merge.pick_run_fact(run.facts) if run.letters else None
+        if fact and (fact.origin or name) == job.sink_run:
+            ids.update(letter.id for letter in run.letters.values() if split_shard_key(letter.shard)[0] == stream)
+    return len(ids)
+
+
 def _attach_drafts(job: Job, drafts: Mapping[str, BookmarkDraft], reader: TaskReader) -> Job:
     """Let a job leave bookmarks. One that only publishes also gets what the plan and the shards have found."""
     name = job.stream.name if job.stream else ""
     run = reader.live_run
+    if job.key.kind in ("solo", "publish") and name in drafts and (letters := _count_run_letters(job, name, reader)):
+        drafts = {**drafts, name: replace(drafts[name], run_letters=letters)}
     if job.key.kind != "publish":
         return replace(job, bookmarks={**drafts})
     if run is None or name not in drafts:

@@ -186,10 +186,6 @@ def add_run(
     result.warnings += [f"{status.name or only}: {text}" for status in task.streams for text in status.warnings]
     if task.run.records.dead:
         result.warnings += describe_rejections(letters, names_tables=bool(statuses))
-    if letters and not task.run.records.dead:
-        result.warnings.append(
-            f"earlier calls have rejected {format_count(len(letters), 'row')}; see {result.dead_letters_file}"
-        )
 
 
 def describe_rejections(letters: Sequence[DeadLetterItem], *, names_tables: bool) -> list[str]:

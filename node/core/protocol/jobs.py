@@ -97,6 +97,8 @@ class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):
     `places`: digests of the address and of the running server, which both differ for a clone.
     `is_hidden`: the state may hold a masked or dropped value. `cursor`, `notes`: that state after the run.
     `empty_fields`: see `SavedState`.
+    `rejected`: the rows that are still missing because the runs up to `rejected_until` have rejected them.
+    `run_letters`: the dead letters that all attempts at the job's run have stored so far.
     """
 
     source: str
@@ -108,6 +110,9 @@ class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):
     cursor: Any = None
     notes: dict[str, Any] = {}
     empty_fields: tuple[str, ...] = ()
+    rejected: int = 0
+    rejected_until: str | None = None
+    run_letters: int = 0
 
 
 def hash_position(position: Any) -> int:

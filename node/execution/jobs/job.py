@@ -468,7 +468,7 @@ def _summarize_run(
     plugins: JobPlugins, index: int, shards: Sequence[str], counts: JobCounts, end: Checkpoint | None = None
 ) -> RunSummary:
     facts = plugins.facts
-    summary = facts.build_summary(index, shards, counts.written, build_bookmark(plugins, end))
+    summary = facts.build_summary(index, shards, counts.written, build_bookmark(plugins, end, rejected=counts.dead))
     if counts.dead and facts.sweeps_absent_rows(index):
         return msgspec.structs.replace(summary, replaces=False)
     return summary

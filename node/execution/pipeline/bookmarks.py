@@ -16,6 +16,9 @@ from collect_node.plugin import Checkpoint, CollectError, SinkHistory
 from collect_node.plugin.bookmarks import decode_bookmarks
 from collect_node.plugin.data import Bookmark
 from collect_node.plugin.ordering import advance_cursor
+from collect_node.plugin.remedies import Rerun, SetOption
+from collect_node.plurals import format_count
+from collect_node.schema.spec import TaskSpec
 from node.core.protocol.empty_fields import EMPTY, select_source_fields
 from node.core.protocol.jobs import BookmarkDraft, FixedPlan, Job
 from node.execution.host.checkpoints import CheckpointCipher
@@ -24,6 +27,9 @@ from node.execution.host.plugins import JobPlugins
 from node.spec.masks import list_mask_secrets
 from node.spec.streams import list_all_transforms, merge_stream_rules, replaces_copy
 from state.facts import BoundNames, Fields, StreamPlan, merge_fields
+
+DISMISS_REJECTED = "rejected"
+"""In `expect.dismiss`, it clears `Bookmark.rejected`."""
 
 
 class SavedState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -73,12 +79,19 @@ def add_planned_notes(job: Job, plan: FixedPlan) -> Job:
     return replace(job, bookmarks={job.stream.name if job.stream else "": replace(draft, notes=job.notes | plan.notes)})
 
 
-def build_bookmark(plugins: JobPlugins, end: Checkpoint | None) -> Bookmark | None:
-    """Build the bookmark of the job's run. `end`: that of its only shard, if this job has run it."""
-    if plugins.build_bookmark is not None:
-        return plugins.build_bookmark(end or Checkpoint())
+def build_bookmark(plugins: JobPlugins, end: Checkpoint | None, *, rejected: int = 0) -> Bookmark | None:
+    """Build the bookmark of the job's run.
+
+    `end`: that of its only shard, if this job has run it. `rejected`: the number of its dead letters.
+    """
     facts = plugins.facts
     job = facts.job
+    if plugins.build_bookmark is not None:
+        bookmark = plugins.build_bookmark(end or Checkpoint())
+        if bookmark.rejected is None:
+            return bookmark
+        return replace(bookmark, rejected=bookmark.rejected + rejected)
+
     if (draft := get_draft(job)) is None or job.past is None or not job.complete:
         return None
     names = (job.names or BoundNames()).add(job.run_names).add(plugins.binder.found)
@@ -98,7 +111,7 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None) -> Bookmark | No
             state = replace(state.drop_cursor(), sealed=cipher.encrypt([state.cursor, state.notes]))
         elif draft.is_hidden:
             state = state.drop_cursor()
-    return Bookmark(
+    bookmark = Bookmark(
         source=draft.source,
         run=job.sink_run,
         generation=job.generation,
@@ -107,6 +120,28 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None) -> Bookmark | No
         lost_runs=draft.lost_runs,
         rows=draft.rows,
         transforms=draft.transforms,
+    )
+    if job.mode == "full":  # the next run reads the rejected rows again
+        return bookmark
+
+    rejected = max(rejected, draft.run_letters)  # an attempt that was killed has not reported its count
+    if job.past.last_run == draft.rejected_until:
+        return replace(bookmark, rejected=draft.rejected + rejected)
+    return replace(bookmark, rejected=rejected, adds_rejected=bool(job.past.last_run))
+
+
+def dismisses_rejected_rows(spec: TaskSpec) -> bool:
+    dismiss = spec.expect.dismiss
+    return DISMISS_REJECTED in ([dismiss] if isinstance(dismiss, str) else dismiss)
+
+
+def describe_rejected_rows(count: int, tables: str, rerun: Rerun | None) -> str:
+    """Word the warning about `Bookmark.rejected`. `rerun`: the remedy that reads these rows again, if any does."""
+    remedy = f"to copy them, remove the cause and {rerun}; " if rerun else ""
+    place = f" of {tables}" if tables else ""
+    return (
+        f"earlier calls have rejected {format_count(count, 'row')}{place}, which the copy may lack; "
+        f"{remedy}to dismiss this, {SetOption('expect.dismiss', DISMISS_REJECTED)} once"
     )
 
 
