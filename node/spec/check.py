@@ -404,7 +404,10 @@ class SpecChecker:
             if "replace_by" in table and not problems.has_error_at(pointer):
                 plugins.check_replace_by(spec, table, source or Source, pointer, problems)
             if not problems.has_error_at(pointer):
-                plugins.check_sink(table, spec.mode, pointer, problems, placed=is_placed, source=source)
+                has_cursor = spec.incremental is not None
+                plugins.check_sink(
+                    table, spec.mode, pointer, problems, placed=is_placed, source=source, has_cursor=has_cursor
+                )
             if not problems.has_error_at(pointer):
                 check_fields(steps, table, pointer, problems)
             if spec.targets is not None and not problems.has_error_at(pointer):

@@ -170,8 +170,9 @@ class PluginChecker:
         *,
         placed: bool,
         source: type[Source] | None = None,
+        has_cursor: bool = False,
     ) -> None:
-        """Check the table of a sink. It may take its key from the `source`."""
+        """Check the table of a sink. It may take its key from the `source`. `has_cursor`: the task names one."""
         source = source or Source
         source_keys = knows_keys(source)
         upserts = source_keys and mode == "incremental" and (source.captures_changes or not source.resumes_last_run)
@@ -183,7 +184,8 @@ class PluginChecker:
         traits = self.registry.get_sink_traits(table)
         has_full_streams = mode == "incremental" and source.offers_streams and not source.captures_changes
         full = mode == "full" or (has_full_streams and "replace" in traits.modes)
-        _check_sink_keys(traits, table, pointer, problems, full=full, source_keys=source_keys)
+        would_upsert = "upsert" in traits.modes and (source_keys or (has_cursor and traits.upserts_by_default))
+        _check_sink_keys(traits, table, pointer, problems, keeps_append=full or would_upsert, source_keys=source_keys)
         appends = table.get("key") and table.get("mode", "append") == "append"
         if mode == "incremental" and appends and not problems.has_error_at(f"{pointer}/key"):
             # With a key, a run reads from the cursor inclusive, so that records with equal values are not lost.
@@ -454,13 +456,18 @@ def _report_option_problem(problem: OptionProblem, pointer: str, problems: SpecP
 
 
 def _check_sink_keys(
-    traits: SinkTraits, table: PluginTable, pointer: str, problems: SpecProblems, *, full: bool, source_keys: bool
+    traits: SinkTraits,
+    table: PluginTable,
+    pointer: str,
+    problems: SpecProblems,
+    *,
+    keeps_append: bool,
+    source_keys: bool,
 ) -> None:
     """Check `key` and `mode` of a sink.
 
-    The mode is stored unless it is append. For a full run, an explicit append is stored too, because without a mode the
-    run replaces the previous one. So it is if the sink would otherwise upsert with the key of the source.
-    `full`: at least some streams may be read in full.
+    The mode is stored unless it is append. `keeps_append`: an explicit append is stored too, because it differs from
+    no mode. A full run would then replace the previous one, and an incremental one would upsert or warn of its key.
     """
     key = table.get("key")
     modes = traits.modes
@@ -493,7 +500,7 @@ def _check_sink_keys(
             remedy=str(Phrase("add-key", 'add key = ["..."]')) + ", the fields that identify a row",
         )
     given = table.pop("mode", None)
-    if mode != "append" or (given is not None and (full or (source_keys and "upsert" in modes))):
+    if mode != "append" or (given is not None and keeps_append):
         table["mode"] = mode
 
 
