@@ -110,6 +110,18 @@ def test_an_append_stores_each_row_once(store: Store) -> None:
     assert (copy_afresh(), store.read_ids()) == (1, [1, 2])
 
 
+def test_the_store_counts_rejected_rows(store: Store) -> None:
+    write_task(store.sink, transform=[{"plugin": "fields", "types": {"mail": "int64"}}])
+    change_source("INSERT INTO items VALUES (1, 'ada'), (2, '7')")
+    results = []
+    for _ in range(3):
+        with tempfile.TemporaryDirectory() as home:
+            command = [*COMMAND, "task.toml", "--quiet"]
+            done = subprocess.run(command, env=os.environ | SECRETS | {"HOME": home}, capture_output=True, check=False)
+        results.append((done.returncode, b"earlier calls have rejected 1 row" in done.stderr))
+    assert (results, store.read_ids()) == ([(3, False), (0, True), (0, True)], [2])
+
+
 def test_a_masked_copy_continues_and_holds_back_a_new_column(store: Store) -> None:
     write_task(store.sink, transform=[{"plugin": "fields", "mask": {"mail": "hash"}, "mask_key": {"secret": "MASK"}}])
     add_rows(1, 2, 3)
