@@ -831,10 +831,11 @@ class Copier:
                 text for text in row.warnings if text == REPEATED_ROWS or (shown is not None and text not in shown)
             ]
         add_run(self.result, task, self._streams, letters, is_printed=job.spool is not None)
+        rejected_now = task.run.records.dead if task.run else 0
         if self._has_cursors_in_sink:
-            file = str(job.letters_file) if letters else ""
+            file = str(job.letters_file) if len(letters) > rejected_now else ""
             self.result.warnings += describe_earlier_rejections(self._streams, file, is_replayable=self._is_replayable)
-        elif letters and not (task.run and task.run.records.dead):
+        elif letters and not rejected_now:
             self.result.warnings.append(
                 f"earlier calls have rejected {format_count(len(letters), 'row')}; see {job.letters_file}"
             )

@@ -105,8 +105,9 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None, *, rejected: int
         places=draft.places,
         empty_fields=tuple(sorted({*draft.empty_fields, *fields.get(facts.stream_name + EMPTY, ())})),
     )
+    cursor = draft.cursor if end is None else find_cursor(job, end)
     if job.mode != "full":
-        state = replace(state, cursor=draft.cursor if end is None else find_cursor(job, end), notes=draft.notes)
+        state = replace(state, cursor=cursor, notes=draft.notes)
         if (cipher := create_mask_cipher(plugins)).encrypts:
             state = replace(state.drop_cursor(), sealed=cipher.encrypt([state.cursor, state.notes]))
         elif draft.is_hidden:
@@ -125,9 +126,12 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None, *, rejected: int
         return bookmark
 
     rejected = max(rejected, draft.run_letters)  # an attempt that was killed has not reported its count
-    if job.past.last_run == draft.rejected_until:
-        return replace(bookmark, rejected=draft.rejected + rejected)
-    return replace(bookmark, rejected=rejected, adds_rejected=bool(job.past.last_run))
+    if job.past.last_run != draft.rejected_until:
+        return replace(bookmark, rejected=rejected, adds_rejected=bool(job.past.last_run))
+
+    # An upsert reads the rows at its cursor again, so each retry would count them once more.
+    repeats_rows = job.since is not None and job.since.inclusive and job.cursor is not None and cursor == job.cursor
+    return replace(bookmark, rejected=max(draft.rejected, rejected) if repeats_rows else draft.rejected + rejected)
 
 
 def dismisses_rejected_rows(spec: TaskSpec) -> bool:

@@ -209,15 +209,15 @@ def create_strict_table(table: str = "orders") -> None:
 def test_rejected_rows_are_told_until_they_are_reloaded(copy: Any) -> None:
     command = (*ORDERS, "--write-mode", "upsert")
     create_strict_table()
-    add_orders(987654)
+    add_orders(5554443332224)
     assert select_warnings(copy(*command, code=3), REJECTED) == []
     assert select_warnings(copy(*command), REJECTED) == ["1 row, which the copy may lack"]
-    add_orders(987655, 987656)
+    add_orders(5554443332225, 5554443332226)
     assert select_warnings(copy(*command, code=3), REJECTED) == ["1 row, which the copy may lack"]
     assert select_warnings(copy(*command), REJECTED) == ["3 rows, which the copy may lack"]
-    assert b"98765" not in Path("dwh.db").read_bytes()
+    assert b"555444333222" not in Path("dwh.db").read_bytes()
 
-    query_sqlite(Path("shop.db"), "UPDATE orders SET qty = 2 WHERE qty > 987654")
+    query_sqlite(Path("shop.db"), "UPDATE orders SET qty = 2 WHERE qty > 5554443332224")
     assert select_warnings(copy(*command, "--reload", code=3), REJECTED) == []
     assert select_warnings(copy(*command), REJECTED) == ["1 row, which the copy may lack"]
     query_sqlite(Path("shop.db"), "UPDATE orders SET qty = 2")
@@ -238,6 +238,14 @@ def test_rejected_rows_of_one_of_several_tables_can_be_dismissed(copy: Any) -> N
         assert "1 row of orders" in warning
         assert "--full-refresh" in warning
     assert (copy(*command, "--set", "expect.dismiss=rejected"), copy(*command)) == ([], [])
+
+
+def test_retries_count_a_rejected_row_at_the_cursor_once() -> None:
+    create_strict_table()
+    add_orders(1)
+    query_sqlite(Path("shop.db"), "UPDATE orders SET qty = 50 WHERE id = 2")
+    counts = [select_warnings(copy_afresh(*ORDERS, "--key", "id", code=3), REJECTED) for _ in range(3)]
+    assert counts[1:] == [["1 row, which the copy may lack"]] * 2
 
 
 def test_the_sink_learns_of_rows_that_only_the_state_folder_knew() -> None:
