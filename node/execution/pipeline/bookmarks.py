@@ -16,6 +16,10 @@ from collect_node.plugin import Checkpoint, CollectError, SinkHistory
 from collect_node.plugin.bookmarks import decode_bookmarks
 from collect_node.plugin.data import Bookmark
 from collect_node.plugin.ordering import advance_cursor
+from collect_node.plugin.remedies import Rerun, SetOption
+from collect_node.plurals import format_count
+from collect_node.schema.spec import TaskSpec
+from node.core.protocol.empty_fields import EMPTY, select_source_fields
 from node.core.protocol.jobs import BookmarkDraft, FixedPlan, Job
 from node.execution.host.checkpoints import CheckpointCipher
 from node.execution.host.facts import JobFacts
@@ -23,6 +27,9 @@ from node.execution.host.plugins import JobPlugins
 from node.spec.masks import list_mask_secrets
 from node.spec.streams import list_all_transforms, merge_stream_rules, replaces_copy
 from state.facts import BoundNames, Fields, StreamPlan, merge_fields
+
+DISMISS_REJECTED = "rejected"
+"""In `expect.dismiss`, it clears `Bookmark.rejected`."""
 
 
 class SavedState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -36,6 +43,7 @@ class SavedState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         settings: The mode, the cursor field and the key that the run has used. They bind the next run as long as
             `rules`, a digest of what the user has said about them, stays the same. A replacement binds nothing.
         places: See `BookmarkDraft`.
+        empty_fields: Fields that were null in every row of a run. They have a column, or the user has been told.
 
     """
 
@@ -50,6 +58,7 @@ class SavedState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     settings: StreamPlan | None = None
     rules: str = ""
     places: tuple[str, ...] = ()
+    empty_fields: tuple[str, ...] = ()
 
     def drop_cursor(self) -> "SavedState":
         return replace(self, cursor=None, notes={}, is_lost=True)
@@ -70,30 +79,40 @@ def add_planned_notes(job: Job, plan: FixedPlan) -> Job:
     return replace(job, bookmarks={job.stream.name if job.stream else "": replace(draft, notes=job.notes | plan.notes)})
 
 
-def build_bookmark(plugins: JobPlugins, end: Checkpoint | None) -> Bookmark | None:
-    """Build the bookmark of the job's run. `end`: that of its only shard, if this job has run it."""
-    if plugins.build_bookmark is not None:
-        return plugins.build_bookmark(end or Checkpoint())
+def build_bookmark(plugins: JobPlugins, end: Checkpoint | None, *, rejected: int = 0) -> Bookmark | None:
+    """Build the bookmark of the job's run.
+
+    `end`: that of its only shard, if this job has run it. `rejected`: the number of its dead letters.
+    """
     facts = plugins.facts
     job = facts.job
+    if plugins.build_bookmark is not None:
+        bookmark = plugins.build_bookmark(end or Checkpoint())
+        if bookmark.rejected is None:
+            return bookmark
+        return replace(bookmark, rejected=bookmark.rejected + rejected)
+
     if (draft := get_draft(job)) is None or job.past is None or not job.complete:
         return None
     names = (job.names or BoundNames()).add(job.run_names).add(plugins.binder.found)
     plan = job.stream or StreamPlan("", cursor_field=job.since.field if job.since else "")
+    fields = merge_fields(job.known, plugins.new_fields)
     state = SavedState(
         names=select_names(names, facts.stream_name),
-        known=select_fields(merge_fields(job.known, plugins.new_fields), facts.stream_name),
+        known=select_fields(select_source_fields(fields), facts.stream_name),
         settings=StreamPlan("", mode=facts.spec.mode, cursor_field=plan.cursor_field, sinks=plan.sinks),
         rules=_hash_rules(facts),
         places=draft.places,
+        empty_fields=tuple(sorted({*draft.empty_fields, *fields.get(facts.stream_name + EMPTY, ())})),
     )
+    cursor = draft.cursor if end is None else find_cursor(job, end)
     if job.mode != "full":
-        state = replace(state, cursor=draft.cursor if end is None else find_cursor(job, end), notes=draft.notes)
+        state = replace(state, cursor=cursor, notes=draft.notes)
         if (cipher := create_mask_cipher(plugins)).encrypts:
             state = replace(state.drop_cursor(), sealed=cipher.encrypt([state.cursor, state.notes]))
         elif draft.is_hidden:
             state = state.drop_cursor()
-    return Bookmark(
+    bookmark = Bookmark(
         source=draft.source,
         run=job.sink_run,
         generation=job.generation,
@@ -102,6 +121,31 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None) -> Bookmark | No
         lost_runs=draft.lost_runs,
         rows=draft.rows,
         transforms=draft.transforms,
+    )
+    if job.mode == "full":  # the next run reads the rejected rows again
+        return bookmark
+
+    rejected = max(rejected, draft.run_letters)  # an attempt that was killed has not reported its count
+    if job.past.last_run != draft.rejected_until:
+        return replace(bookmark, rejected=rejected, adds_rejected=bool(job.past.last_run))
+
+    # An upsert reads the rows at its cursor again, so each retry would count them once more.
+    repeats_rows = job.since is not None and job.since.inclusive and job.cursor is not None and cursor == job.cursor
+    return replace(bookmark, rejected=max(draft.rejected, rejected) if repeats_rows else draft.rejected + rejected)
+
+
+def dismisses_rejected_rows(spec: TaskSpec) -> bool:
+    dismiss = spec.expect.dismiss
+    return DISMISS_REJECTED in ([dismiss] if isinstance(dismiss, str) else dismiss)
+
+
+def describe_rejected_rows(count: int, tables: str, rerun: Rerun | None) -> str:
+    """Word the warning about `Bookmark.rejected`. `rerun`: the remedy that reads these rows again, if any does."""
+    remedy = f"to copy them, remove the cause and {rerun}; " if rerun else ""
+    place = f" of {tables}" if tables else ""
+    return (
+        f"earlier calls have rejected {format_count(count, 'row')}{place}, which the copy may lack; "
+        f"{remedy}to dismiss this, {SetOption('expect.dismiss', DISMISS_REJECTED)} once"
     )
 
 
@@ -128,6 +172,15 @@ def read_saved_state(plugins: JobPlugins, history: SinkHistory, source: str) -> 
     if state.settings and (state.rules != _hash_rules(plugins.facts) or replaces_copy(state.settings)):
         state = replace(state if state.settings.mode == plugins.facts.spec.mode else state.drop_cursor(), settings=None)
     return replace(state, run=bookmark.run, generation=bookmark.generation)
+
+
+def read_empty_fields(history: SinkHistory) -> tuple[str, ...]:
+    """Return the `empty_fields` of all sources, because a job may read another file or query every night."""
+    names = set[str]()
+    for bookmark in decode_bookmarks(history.bookmarks).values():
+        with contextlib.suppress(msgspec.DecodeError):
+            names.update(msgspec.json.decode(bookmark.state, type=SavedState).empty_fields)
+    return tuple(sorted(names))
 
 
 def create_mask_cipher(plugins: JobPlugins) -> CheckpointCipher:
