@@ -1,6 +1,7 @@
 """Checks the rules that involve several fields of a task, or the mesh.
 
-A rule replaces bounds by their canonical form, instants in UTC. Fields with a reported error are skipped.
+A rule replaces bounds by their canonical form, instants in UTC, unless they go to an API. Fields with a reported error
+are skipped.
 """
 
 from collections.abc import Callable
@@ -9,11 +10,13 @@ from typing import Any, TypeVar
 import msgspec
 
 from collect_node.plugin import ordering
-from collect_node.schema.spec import DiffSpec, IncrementalSpec, PlacementSpec, RangeSpec, TaskSpec
+from collect_node.plugin.spelling import has_time_of_day
+from collect_node.schema.spec import DiffSpec, IncrementalSpec, PlacementSpec, PluginTable, RangeSpec, TaskSpec
 from node.spec.companions import is_companion_name
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
 from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, check_schedule, load_timezone
+from plugins.options.texts import walk_texts
 
 T = TypeVar("T")
 _DEFAULTS = {field.name: field.default for field in msgspec.structs.fields(TaskSpec)}
@@ -38,9 +41,9 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
     if spec.diff is not None:
         _check_diff(spec, spec.diff, problems)
     if spec.range is not None:
-        _check_range(spec.range, problems)
+        _check_range(spec.range, spec.source, problems)
     if spec.incremental is not None:
-        _check_incremental(spec.incremental, problems)
+        _check_incremental(spec.incremental, spec.source, problems)
     if spec.on_partition == "pause":
         _check_voters(spec, context(), problems)
     check_placement(spec.placement, "/placement", context, problems)
@@ -144,7 +147,7 @@ def require_mode_section(mode: str, problems: SpecProblems) -> None:
         problems.add("/" + mode, f'mode "{mode}" needs the table [{mode}]', remedy=f"add [{mode}] with its field")
 
 
-def _check_range(section: RangeSpec, problems: SpecProblems) -> None:
+def _check_range(section: RangeSpec, source: PluginTable, problems: SpecProblems) -> None:
     _check_bound("/range/from", section.from_, problems)
     _check_bound("/range/to", section.to, problems)
     if problems.has_error_at("/range"):
@@ -163,14 +166,20 @@ def _check_range(section: RangeSpec, problems: SpecProblems) -> None:
             "/range/step",
             problems,
         )
-    section.from_ = ordering.to_canonical(section.from_)
-    section.to = ordering.to_canonical(section.to)
+    section.from_ = _normalize_bound(section.from_, source)
+    section.to = _normalize_bound(section.to, source)
 
 
-def _check_incremental(section: IncrementalSpec, problems: SpecProblems) -> None:
+def _check_incremental(section: IncrementalSpec, source: PluginTable, problems: SpecProblems) -> None:
     if section.start is not None:
         _check_bound("/incremental/start", section.start, problems)
-        section.start = ordering.to_canonical(section.start)
+        section.start = _normalize_bound(section.start, source)
+
+
+def _normalize_bound(value: Any, source: PluginTable) -> Any:
+    """Return a bound in its canonical form. A timestamp that goes to an API as it is keeps the user's spelling."""
+    is_sent = any("{since}" in text or "{until}" in text for _, text in walk_texts(source))
+    return value if is_sent and has_time_of_day(value) else ordering.to_canonical(value)
 
 
 def _check_bound(pointer: str, value: Any, problems: SpecProblems) -> None:

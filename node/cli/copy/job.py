@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from collect_node.platform import find_unsupported
 from collect_node.platform.paths import FILE_SYSTEM_ROOT, FOLDER_WITHOUT_FILES, fold_name, to_slashes
-from collect_node.plugin import Source
+from collect_node.plugin import Source, ordering
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin.tree import matches_pattern
 from collect_node.schema.losses import Loss
@@ -429,7 +429,10 @@ def _hash_origin(task: CheckedSpec, config: Config, *, piped: bool) -> str:
         selection += [function, source.get("config")]
     place = "-" if piped else locate_endpoint(source)
     place = CALLER if source["plugin"] == CALLER else place
-    return files.hash_value([place, selection, task.spec.range, [table, names] if is_renamed else None])
+    section = task.spec.range
+    if section is not None:  # another spelling of the same times changes nothing
+        section = replace(section, from_=ordering.to_canonical(section.from_), to=ordering.to_canonical(section.to))
+    return files.hash_value([place, selection, section, [table, names] if is_renamed else None])
 
 
 def _keeps_name(table: str, destination: str, sink: Table) -> bool:

@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Sequence
 from typing import Any
 
-from collect_node.plugin import Source
+from collect_node.plugin import Source, ordering
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import BookmarkDraft
 from node.execution.host.plugins import JobPlugins
@@ -89,7 +89,8 @@ def _describe_stream(stream: JobPlugins, options: dict[str, Any], default_schema
     find = facts.registry.get_transform
     steps = [drop_operational_options(find(step["plugin"]), step) for step in facts.spec.transform]
     filters = [] if facts.stream_name else [spec.streams, *map(spec.source.get, facts.source_class.stream_filters)]
-    return [options, steps, spec.mode, field, spec.incremental and spec.incremental.start, [*filter(None, filters)]]
+    start = spec.incremental and ordering.to_canonical(spec.incremental.start)
+    return [options, steps, spec.mode, field, start, [*filter(None, filters)]]
 
 
 def _hash_account(table: dict[str, Any], source: Source, salt: str) -> str:

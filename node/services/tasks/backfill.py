@@ -6,6 +6,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import ordering
+from collect_node.plugin.spelling import spell_exactly_like
 from collect_node.schema.spec import RangeSpec
 from collect_node.schema.tasks import Coverage
 from node.core.scheduling.stream_state import apply_given_cursors, collect_stream_states
@@ -84,4 +85,6 @@ def choose_backfill_range(reader: TaskReader, low: Any, high: Any) -> RangeSpec:
             f"the scheduled runs would no longer collect all of {section.from_} to {section.to}; "
             "choose an interval that leaves no gap in or next to that range",
         )
-    return msgspec.structs.replace(section, from_=from_, to=to)
+    return msgspec.structs.replace(
+        section, from_=spell_exactly_like(from_, section.from_), to=spell_exactly_like(to, section.to)
+    )

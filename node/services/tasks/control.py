@@ -16,6 +16,7 @@ from aiohttp import web
 from msgspec import UNSET
 
 from collect_node.plugin import Source, ordering
+from collect_node.plugin.spelling import spell_exactly_like
 from collect_node.schema.cluster import MatchCount
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.losses import Loss
@@ -1070,12 +1071,15 @@ def extract_spec_identity(spec: TaskSpec, registry: Registry) -> dict[str, Any]:
     transforms = [
         drop_operational_options(registry.find_plugin("transform", table["plugin"]), table) for table in spec.transform
     ]
+    incremental = spec.incremental
+    if incremental is not None:  # another spelling of the same time changes nothing
+        incremental = msgspec.structs.replace(incremental, start=ordering.to_canonical(incremental.start))
     return {
         "the source": None if all(table.get("replace_by") for table in spec.sink) else source,  # as for another day
         "the sink": extract_sink_identities(spec, registry),
         "the transforms": transforms,
         "the mode": spec.mode,
-        "the cursor settings": spec.incremental,
+        "the cursor settings": incremental,
         "the field of the range": None if spec.range is None else spec.range.field,  # coverage refers to its values
         "`isolated`": spec.isolated,
         "`combine_streams`": spec.combine_streams,
@@ -1185,4 +1189,6 @@ def _normalize_cursor(before: Any, cursor: Any, *, is_hidden: bool) -> Any:
         raise build_refusal(
             409, "cursor", f"the cursor {cursor!r:.100} is not a value of the incremental field{example}"
         )
-    return ordering.from_sort_key(new) if new[0] == ordering.NUMBER else cursor
+    if new[0] == ordering.NUMBER:
+        return spell_exactly_like(ordering.from_sort_key(new), before)
+    return cursor
