@@ -350,7 +350,12 @@ class ReadsParents(Capability):
     shares_cursor: bool = False
 
 
+class HandlesFutureTimes(Capability):
+    """The source itself keeps a cursor value in the future from hiding later rows. See `plugins.reading.future`."""
+
+
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsGroups, AcceptsStructs, AcceptsEncodedRows,
     ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents, IdentifiesServer, KeepsScopes,
+    HandlesFutureTimes,
 )  # fmt: skip

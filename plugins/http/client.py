@@ -1,7 +1,9 @@
 """Sends the requests of one plugin instance: authenticates them and respects the rate limit."""
 
+import contextlib
 import re
 from collections.abc import Callable
+from email.utils import mktime_tz, parsedate_tz
 
 from yarl import URL
 
@@ -22,6 +24,8 @@ class HttpClient:
         self._auth = auth
         self._echoes = EchoFilter(context)
         self._session = None if auth is None else get_auth_session(auth, context)
+        self.server_time: float | None = None
+        """The server's clock at its last response, in seconds since 1970, rounded up. None if it did not tell."""
 
     async def send_request(self, build_request: Callable[[Credentials | None], HttpRequest]) -> HttpResponse:
         """Build the request with the current credentials and send it. After a 401, sign in again and retry once."""
@@ -78,4 +82,13 @@ class HttpClient:
             response = await fetch_response(session, request, self.context.secrets)
             report_status(response.status)
         self.context.metrics.count("requests")
+        self.server_time = _read_server_time(response)
         return response
+
+
+def _read_server_time(response: HttpResponse) -> float | None:
+    date = parsedate_tz(response.headers.get("Date", ""))
+    with contextlib.suppress(ValueError, OverflowError):
+        if date is not None and 1970 < date[0] < 9999:
+            return mktime_tz(date) + 1  # the header has whole seconds
+    return None

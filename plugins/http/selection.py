@@ -6,20 +6,22 @@ fixed, even across retries, because the positions record it.
 An API has no snapshot, so a record may change after its page was read. If a record on a later page changes after that,
 it would lift the cursor over the first change. So an incremental run of several pages is bounded by the time at which
 it began. If every sink has a key, newer records are collected but do not move the cursor. Otherwise they are left to
-the next run, which is only safe if their times have a zone and can be compared with the node's clock.
+the next run, which is only safe if their times have a zone and can be compared with a clock.
+
+The same goes for records whose time lies ahead of the API's clock, even in a run of one page.
 """
 
-import re
-from collections.abc import Mapping
+import functools
+import itertools
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
 from typing import Any
 
 from collect_node.plugin import Batch, CollectContext, Dropped, Record, ordering
 from collect_node.plugin.faults import CHANGED_LATER
 from collect_node.plugin.ordering import get_column
-from plugins.reading import selection
-
-_ABSOLUTE_TIME = re.compile(r".*:\d\d(\.\d+)? ?(Z|GMT|UTC|[+-]\d\d(:?\d\d)?)|[\d.]{10,}", re.IGNORECASE)
-"""A time with a zone, or a count since 1970."""
+from collect_node.plugin.spelling import spell_like
+from plugins.reading import future, selection
 
 
 class TimeFilter:
@@ -27,7 +29,7 @@ class TimeFilter:
 
     `is_open_ended`: up to now, so the highest value becomes the next cursor. `server_filters`: the requests name the
     bounds. Then records without the field are kept, because the API has selected them. `layout`: the format of the
-    field; "": not known yet, or the standard form.
+    field; "": not known yet, or the standard form. `has_future_records`: some were left out until their time comes.
     """
 
     def __init__(
@@ -45,6 +47,7 @@ class TimeFilter:
             self.field = request.range.field
             self.since, self.until = context.shard.covers or (request.range.from_, request.range.to)
         self.layout = layouts.get(self.field, layout)
+        self.has_future_records = False
         self._context = context
         self._server_filters = server_filters
         self._filter: selection.RecordFilter | None = None
@@ -65,24 +68,36 @@ class TimeFilter:
             self._highest = self._highest.include_values(values)
         batch.records, batch.dropped = self._filter.filter_records(list(batch.records))
 
-    def cap_cursor(self, batch: Batch, began: str) -> None:
-        """Keep the records that changed since the run `began` from moving the cursor. Call it after `filter_batch`."""
+    def cap_cursor(self, batch: Batch, began: str | None, now: float) -> None:
+        """Keep the records that changed since the run `began` from moving the cursor. Call it after `filter_batch`.
+
+        `began`: None if the run has only one page. Then only the records ahead of `now`, the API's clock, count.
+        """
         if self._filter is None or (since := self._context.request.since) is None:
             return
-        is_recent = ordering.build_cursor_filter(began, inclusive=True, read=self._filter.layout.read)
+        read = self._filter.layout.read
+        is_recent: Callable[[Any], bool] = functools.partial(future.is_ahead, now=now, read=read)
+        if began is not None:
+            is_recent = ordering.build_cursor_filter(began, inclusive=True, read=read)
         values = get_column(batch.records, self.field)
+
         if since.keyed:
             older = [record for record, value in zip(batch.records, values, strict=True) if not is_recent(value)]
-            if len(older) < len(values):  # prefer the API's own spelling of a time; a first run must leave a cursor
+            if len(older) < len(values):  # prefer the API's own spelling of a time
                 highest = self._filter.find_max_cursor(older)
                 highest = highest or ordering.MaxValue().include_values(get_column(older, self.field)).best
-                batch.max_cursor = highest or (began if since.value is None else "")
+                if not highest and since.value is None:  # a first run must leave a cursor
+                    highest = spell_like(began or format_timestamp(now), values[0])
+                batch.max_cursor = highest or ""
             return
-        later = [is_recent(value) and _ABSOLUTE_TIME.fullmatch(str(value)) is not None for value in values]
+
+        later = [is_recent(value) and future.has_zone(value) for value in values]
         if any(later):
             batch.records = [record for record, is_later in zip(batch.records, later, strict=True) if not is_later]
             batch.max_cursor = self._filter.find_max_cursor(batch.records)
             batch.dropped = [*batch.dropped, Dropped(CHANGED_LATER, sum(later), expected=True)]
+            left_out = itertools.compress(values, later)
+            self.has_future_records |= any(future.is_ahead(at, now + future.MAX_CLOCK_SKEW, read) for at in left_out)
 
     def _build_filter(self, records: list[Record]) -> selection.RecordFilter:
         layouts = {self.field: self.layout} if self.layout else {}
@@ -92,3 +107,7 @@ class TimeFilter:
         if self._server_filters and (keep := record_filter.keep) is not None:
             record_filter.keep = lambda value: value is None or keep(value)
         return record_filter
+
+
+def format_timestamp(seconds: float) -> str:
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

@@ -10,7 +10,6 @@ the times. `began` is the time at which an incremental run began.
 
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
-from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from yarl import URL
@@ -31,17 +30,19 @@ from collect_node.plugin import (
 from collect_node.plugin.evolution import transpose_records
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.hosts import find_addresses
-from collect_node.plugin.ordering import NUMBER, split_range, to_sort_key, unwrap_cursor
+from collect_node.plugin.ordering import INSTANT, NUMBER, split_range, to_sort_key, unwrap_cursor
+from collect_node.plugin.spelling import has_time_of_day, spell_exactly_like, spell_like
 from collect_node.plugin.types import Field
 from collect_node.plugin.values import infer_type
-from plugins.capabilities import ReadsParents
+from plugins.capabilities import HandlesFutureTimes, ReadsParents
 from plugins.http.client import HttpClient
 from plugins.http.endpoint import EndpointReader
 from plugins.http.levels import NestedEndpoints, omit_keys
 from plugins.http.options import HttpOptions, parse_origin
 from plugins.http.paging import PageState
-from plugins.http.selection import TimeFilter
+from plugins.http.selection import TimeFilter, format_timestamp
 from plugins.http.template import TemplateValues, find_placeholders, render_template
+from plugins.reading.future import MAX_UTC_OFFSET, has_zone
 from plugins.reading.selection import slice_range
 
 DONE: PageState = {"done": True}
@@ -56,7 +57,7 @@ class TimeWindow(NamedTuple):
     after: PageState
 
 
-class HttpSource(Source[HttpOptions], ReadsParents):
+class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
     """Rows of a REST API, page by page."""
 
     modes = frozenset({"full", "incremental", "range"})
@@ -108,8 +109,8 @@ class HttpSource(Source[HttpOptions], ReadsParents):
 
     async def _sample_records(self) -> list[Record]:
         """Return the first records of the source. Requests that name a time ask for the last 24 hours."""
-        now = _format_timestamp(self.context.clock())
-        yesterday = _format_timestamp(self.context.clock() - 86_400)
+        now = format_timestamp(self.context.clock())
+        yesterday = format_timestamp(self.context.clock() - 86_400)
         values = {"now": now, "since": yesterday, "until": now}
         async with contextlib.aclosing(self._levels.iter_pages({}, values)) as page_steps:
             async for step in page_steps:
@@ -121,9 +122,10 @@ class HttpSource(Source[HttpOptions], ReadsParents):
         """Plan one shard. A range run has one for each part of the range, so that finished parts are recorded."""
         if request.range is None:
             return [ShardPlan(key="0", affinity=self._host)]
-        # Without a step the bounds keep the user's spelling, because the API may not accept another.
         missing = request.ranges or [(request.range.from_, request.range.to)]
         parts = missing if request.range.step is None else slice_range(request)
+        # The bounds keep the user's spelling, because the API may not accept another.
+        parts = [_spell_bounds(part, request.range.from_) for part in parts]
         return [ShardPlan(key=f"{index:04d}", affinity=self._host, covers=part) for index, part in enumerate(parts)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
@@ -137,12 +139,15 @@ class HttpSource(Source[HttpOptions], ReadsParents):
             server_filters=not self.options.all_placeholders.isdisjoint({"since", "until"}),
             layout=rest.pop("as", ""),
         )
-        began = rest.pop("began", _format_timestamp(self.context.clock()))
+        began = rest.pop("began", format_timestamp(self.context.clock()))
         async with contextlib.aclosing(self._read_batches(selection, rest)) as batches:
             async for batch in batches:
                 is_snapshot = position is None and batch.end is DONE  # the run has only one page
-                if selection.is_open_ended and not is_snapshot:
-                    selection.cap_cursor(batch, began)
+                now = self._client.server_time or self.context.clock()
+                if position is None:  # the API's clock may be behind that of the node
+                    began = min(began, format_timestamp(now))
+                if selection.is_open_ended:
+                    selection.cap_cursor(batch, None if is_snapshot else began, now)
                     batch.end = DONE if batch.end is DONE else {**batch.end, "began": began}
                 if selection.layout and batch.end is not DONE:
                     batch.end = {**batch.end, "as": selection.layout}
@@ -151,10 +156,27 @@ class HttpSource(Source[HttpOptions], ReadsParents):
         self.shares_cursor = self._levels.has_parent_list
         if context.resume is None:
             self.highest_cursor = selection.get_highest_value()
+        self._warn_of_times(selection)
+
+    def _warn_of_times(self, selection: TimeFilter) -> None:
+        if selection.has_future_records:
+            self.context.warn(
+                f"rows with a time in the future in {selection.field!r} are left out until that time, because they "
+                "would hide the rows before it; to collect them at once, give every sink a key"
+            )
+        if selection.is_open_ended and selection.layout and self._sends_unformatted("since"):
+            self.context.warn(
+                f"the API writes {selection.field!r} in the format {selection.layout!r}, but gets {{since}} as a time "
+                "like 2024-01-31T10:00:00Z, so it may leave out rows; add the format that it expects, as in "
+                "{since:%Y-%m-%dT%H:%M:%SZ} or {since:epoch}"
+            )
+
+    def _sends_unformatted(self, placeholder: str) -> bool:
+        return any(endpoint.placeholders.get(placeholder, "") is None for endpoint in self.options.endpoints)
 
     async def _read_batches(self, selection: TimeFilter, position: PageState) -> AsyncGenerator[Batch, None]:
         """Yield the pages from `position` on. The caller sets `start` of each batch."""
-        now = _format_timestamp(self.context.clock())
+        now = format_timestamp(self.context.clock())
         for window in self._list_windows(selection, now, position):
             inner = omit_keys(position, "from", "until")
             position = {}
@@ -183,7 +205,10 @@ class HttpSource(Source[HttpOptions], ReadsParents):
         until = selection.until
         length = self.options.window
         if selection.is_open_ended and (length is not None or "until" in self.options.all_placeholders):
-            until = position.get("until", _format_now_as_cursor(since, now, self.context.clock()))
+            until = _format_now_as_cursor(since, now, self.context.clock())
+            if self._sends_unformatted("until"):
+                until = _spell_end_of_run(until, since, self.context.clock())
+            until = position.get("until", until)
         elif length is None:
             yield TimeWindow(since, until, {}, DONE)
             return
@@ -194,10 +219,6 @@ class HttpSource(Source[HttpOptions], ReadsParents):
             yield TimeWindow(low, high, {"from": low, "until": until}, after)
 
 
-def _format_timestamp(seconds: float) -> str:
-    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-
-
 def _split_window(since: Any, until: Any, length: str | float) -> list[tuple[Any, Any]]:
     if since is None:
         raise Permanent("the option window needs a time to begin at: set start in [incremental]", code="window")
@@ -206,9 +227,26 @@ def _split_window(since: Any, until: Any, length: str | float) -> list[tuple[Any
     if low is not None and high is not None and low >= high:
         return []
     try:
-        return split_range(since, until, length)
+        cuts = split_range(since, until, length)
     except ValueError as error:
         raise Permanent(f"window: {error}", code="window") from None
+    return [_spell_bounds(cut, since) for cut in cuts]
+
+
+def _spell_bounds(bounds: tuple[Any, Any], example: Any) -> tuple[Any, Any]:
+    return spell_exactly_like(bounds[0], example), spell_exactly_like(bounds[1], example)
+
+
+def _spell_end_of_run(until: Any, since: Any, clock: float) -> Any:
+    """Write the end of an incremental run like its cursor, and late enough to include the present."""
+    key = to_sort_key(since)
+    if key is None or key[0] != INSTANT:
+        return until
+    if not has_zone(since):  # the API may take it for a local time
+        clock += MAX_UTC_OFFSET
+    if not has_time_of_day(since):  # the API may leave out the last day
+        clock += 86_400
+    return spell_like(format_timestamp(clock), since)
 
 
 def _format_now_as_cursor(since: Any, now: str, clock: float) -> Any:

@@ -6,7 +6,7 @@ written during the run, and the next run collects them. `plugins.reading.boundar
 bound.
 """
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from datetime import datetime
 from typing import Any
 
@@ -16,7 +16,9 @@ from collect_node.plugin import Batch, Record, Rejected, Since, ordering
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.queries import MongoFilter, match_range_superset
 from plugins.mongodb.values import decode_documents
+from plugins.reading import future
 from plugins.reading.boundary import BoundaryRows, KeyGroup
+from plugins.reading.future import HighestValue
 
 _TEXT_TYPES = ["string", "binData"]
 """BSON types whose highest value the server cannot tell."""
@@ -27,7 +29,7 @@ class CursorWindow(msgspec.Struct, omit_defaults=True, rename={"max_time": "late
 
     `bound`: the highest one; None if the plan found no value. `below`: the bound itself belongs to another shard.
     `max_time`: times from this one on cannot become the cursor. `future_apart`: these belong to another shard. `group`:
-    collect these documents only.
+    collect these documents only. `horizon`: the cursor must not rise above this value.
     """
 
     bound: Any
@@ -35,6 +37,7 @@ class CursorWindow(msgspec.Struct, omit_defaults=True, rename={"max_time": "late
     below: bool = False
     future_apart: bool = False
     group: KeyGroup | None = None
+    horizon: Any = None
 
     def build_filter(self, since: Since) -> MongoFilter:
         """Return a filter for at least the documents of the shard."""
@@ -60,23 +63,26 @@ class WindowFilter:
             self._keep_group_documents(batch, self._window.group)
             return
         kept = list[Record]()
-        future = list[Record]()
+        distant = list[Record]()
         values = list[Any]()
         for record in batch.records:
             value = ordering.get_field(record, self._since.field)
             if self._is_future(value):
-                future.append(record)
+                distant.append(record)
                 kept += [record] * self._since.keyed
             elif not (self._is_above(value) and ordering.to_sort_key(value)):
                 kept.append(record)
                 values.append(value)
         batch.records = kept
-        if future and self._since.keyed:
+        horizon = self._window.horizon
+        if self._since.keyed and (distant or horizon is not None):
             best = ordering.MaxValue().include_values(values).best
+            if horizon is not None and ordering.build_cursor_filter(horizon)(best):
+                best = horizon
             batch.max_cursor = "" if best is None else best
         elif not self._window.future_apart:
             reason = f"the time in {self._since.field!r} lies in the future; give every sink a key to collect it"
-            batch.rejected = [*batch.rejected, *(Rejected(record, reason, "no-cursor") for record in future)]
+            batch.rejected = [*batch.rejected, *(Rejected(record, reason, "no-cursor") for record in distant)]
 
     def _keep_group_documents(self, batch: Batch, group: KeyGroup) -> None:
         assert self._has_key is not None
@@ -90,16 +96,37 @@ class WindowFilter:
         batch.max_cursor = "" if group.value is None else None
 
 
-async def find_highest_value(collection: Collection, user_filter: MongoFilter, since: Since, max_time: str) -> Any:
-    """Return the highest value of the field from `since.value` on, or None if there is none."""
+async def find_highest_value(
+    collection: Collection, user_filter: MongoFilter, since: Since, max_time: str, clock: Callable[[], float]
+) -> HighestValue:
+    """Find the highest value of the field from `since.value` on. `clock`: that of the node."""
+    began = clock()
+    highest, server_time = await _find_maximum(collection, user_filter, since, max_time)
+    now = clock()
+    if server_time is not None:  # the search may have seen documents that were written while it ran
+        now = server_time + (now - began)
+
+    present = highest
+    if future.is_ahead(highest, now):
+        present, _ = await _find_maximum(collection, user_filter, since, future.find_present_limit(highest, now))
+    return HighestValue(highest, present, now)
+
+
+async def _find_maximum(
+    collection: Collection, user_filter: MongoFilter, since: Since, max_time: str
+) -> tuple[Any, float | None]:
+    """Return the highest value below `max_time`, and the server's clock when the search began. None: no document."""
     field = since.field
     unusable = {"$nor": [{field: {"$gte": datetime.fromisoformat(max_time)}}, {field: float("inf")}]}
     candidates = [user_filter, match_range_superset(field, since.value), unusable]
-    by_type = {"$group": {"_id": {"$type": f"${field}"}, "value": {"$max": f"${field}"}}}
+    by_type = {"$group": {"_id": {"$type": f"${field}"}, "value": {"$max": f"${field}"}, "now": {"$max": "$$NOW"}}}
     maxima: dict[str, Any] = {}
+    server_time = None
     steps: list[MongoFilter] = [{"$match": {"$and": candidates}}, by_type]
     async for page in _decode_batches(await collection.aggregate_raw_batches(steps)):
         maxima |= {row["_id"]: row["value"] for row in page}
+        for row in page:
+            server_time = datetime.fromisoformat(row["now"]).timestamp()
     is_new = ordering.build_cursor_filter(since.value, inclusive=True)
     is_future = ordering.build_cursor_filter(max_time, inclusive=True)
     tracker = ordering.MaxValue().include_values(
@@ -110,7 +137,7 @@ async def find_highest_value(collection: Collection, user_filter: MongoFilter, s
         async for page in _decode_batches(collection.find_raw_batches(texts, {field: 1})):
             values = ordering.get_column(page, field)
             tracker = tracker.include_values(value for value in values if is_new(value) and not is_future(value))
-    return tracker.to_cursor(text=ordering.is_text_cursor(since.value) or maxima.keys() == {"objectId"})
+    return tracker.to_cursor(text=ordering.is_text_cursor(since.value) or maxima.keys() == {"objectId"}), server_time
 
 
 async def find_boundary_documents(

@@ -36,6 +36,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin.remedies import THE_URL
+from plugins.capabilities import HandlesFutureTimes
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
 from plugins.mongodb.incremental import CursorWindow, WindowFilter, find_boundary_documents, find_highest_value
 from plugins.mongodb.queries import MongoFilter, match_id_range, match_range_superset
@@ -52,6 +53,7 @@ from plugins.mongodb.values import (
 )
 from plugins.options.kinds import LOGIN
 from plugins.reading.boundary import BoundaryRows, BoundaryState, find_future_limit, plan_boundary
+from plugins.reading.future import HighestValue
 from plugins.reading.selection import build_record_filter, check_field_exists, slice_range
 from plugins.reading.snapshots import ShardSnapshot, SnapshotOption, assign_snapshot, read_shard, wants_snapshot
 
@@ -87,7 +89,7 @@ class MongoSourceOptions(MongoOptions, kw_only=True):
             yield report_ignored("stream", "without collection, because each table is named after its collection")
 
 
-class MongoSource(Source[MongoSourceOptions]):
+class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes):
     """Documents of a MongoDB collection, or of all collections of a database."""
 
     modes = frozenset({"full", "incremental", "range"})
@@ -176,11 +178,15 @@ class MongoSource(Source[MongoSourceOptions]):
     ) -> Sequence[CursorWindow | None]:
         """Return the window of the ordinary shards, followed by one for each group at the boundary."""
         max_time = find_future_limit(self.context.clock())
-        window = CursorWindow(await self._find_upper_bound(collection, since, max_time), max_time)
-        if since.keyed:
-            return [window]
         last = msgspec.convert(request.source_state.get(collection.name, ()), BoundaryState)
-        documents = BoundaryRows(since, window.bound, last)
+        highest = await self._find_highest_value(collection, since, max_time, BoundaryState() if since.keyed else last)
+        top = highest.value
+        is_new = top is not None and ordering.build_cursor_filter(since.value)(ordering.unwrap_cursor(top))
+        window = CursorWindow(top if is_new else since.value, max_time)
+        if since.keyed:
+            return [msgspec.structs.replace(window, horizon=highest.find_cursor_limit(since))]
+
+        documents = BoundaryRows(since, window.bound, last, highest.find_overlap_start(since))
         await find_boundary_documents(collection, self._user_filter, since.field, documents, max_time)
         boundary = plan_boundary(since, documents, last)
         if boundary.state != last:
@@ -192,14 +198,21 @@ class MongoSource(Source[MongoSourceOptions]):
         )
         return [ordinary, *(msgspec.structs.replace(window, group=group) for group in boundary.groups)]
 
-    async def _find_upper_bound(self, collection: Collection, since: Since, max_time: str) -> Any:
-        """Return the highest value of the field, but at least the cursor. Sets `highest_cursor`."""
-        highest = await find_highest_value(collection, self._user_filter, since, max_time)
-        self.highest_cursor = highest
-        if highest is None and since.value is not None:
-            self.highest_cursor = await find_highest_value(collection, self._user_filter, Since(since.field), max_time)
-        is_new = highest is not None and ordering.build_cursor_filter(since.value)(ordering.unwrap_cursor(highest))
-        return highest if is_new else since.value
+    async def _find_highest_value(
+        self, collection: Collection, since: Since, max_time: str, last: BoundaryState
+    ) -> HighestValue:
+        """Search from the cursor on, and among all documents only if there are none. Sets `highest_cursor`."""
+        search = functools.partial(
+            find_highest_value, collection, self._user_filter, max_time=max_time, clock=self.context.clock
+        )
+        start = since.value
+        if start is not None and last.low is not None and ordering.build_cursor_filter(last.low)(start):
+            start = last.low  # the present value may lie in the overlap, below the cursor
+        highest = await search(Since(since.field, start))
+        if start is not None and highest.present is None:
+            highest = await search(Since(since.field))
+        self.highest_cursor = highest.report_to_node(since)
+        return highest
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         with translate_mongo_errors(self.options):

@@ -832,7 +832,10 @@ class MysqlReader(DigestingReader[Mysql]):
             return PLACEHOLDER, base64.b64decode(value)
         if column.key_type.startswith(("float", "double")) and isinstance(value, float):
             return PLACEHOLDER, _round_to_stored_double(value, column.key_type)
-        return PLACEHOLDER, value.removesuffix("Z") if column.kind in TIME_KINDS else value
+        return PLACEHOLDER, _format_utc_time(value) if column.kind in TIME_KINDS else value
+
+    def select_clock(self) -> str:
+        return "CAST(UNIX_TIMESTAMP(SYSDATE(6)) AS CHAR)"
 
     def build_sort_key(self, column: Column) -> SortKey:
         """Use the numbers of ENUM and SET values as positions, because the server sorts by them."""

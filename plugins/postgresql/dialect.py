@@ -668,6 +668,9 @@ class PostgresqlReader(DigestingReader[Postgresql]):
         digest = f"encode(sha224(textsend(ROW({ALIAS}.*)::text)), 'hex')"
         return Column(name="", quoted=digest, select=digest, kind="text", key_type='"pg_catalog"."text"')
 
+    def select_clock(self) -> str:
+        return "extract(epoch FROM clock_timestamp())::text"
+
     async def find_open_transactions(self, sources: Sequence[str]) -> Sequence[OpenTransaction]:
         """Read the locks, which all users see. The start of another user's transaction needs pg_read_all_stats."""
         try:

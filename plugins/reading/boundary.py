@@ -10,6 +10,9 @@ If there are too many rows to note their keys, only their number is noted. The n
 With `lag`, the boundary widens from one value to the *overlap*: all values up to `lag` below the upper bound. A row of
 the overlap is noted by its key together with its cursor value, so each new version of it is collected. If there are too
 many, the next run compares a checksum, because a row that leaves the overlap would hide a late one in a count.
+
+If the upper bound lies ahead of the source's clock, new rows will appear below it. The overlap then reaches down to the
+present value, until the clock has passed the cursor; see `plugins.reading.future`.
 """
 
 import base64
@@ -26,6 +29,7 @@ from collect_node.plugin import Permanent, Position, Since, ordering
 from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.values import to_json_value
 from collect_node.plurals import format_count
+from plugins.reading.future import has_zone
 
 MAX_KEYS = 100_000
 """The most keys that a plan reads for one cursor value."""
@@ -35,9 +39,9 @@ MAX_DIGESTS = 50_000
 """The most digests in `Keys`. They take 400 kB in the plan of the run."""
 DIGEST_BYTES = 6
 """With `MAX_DIGESTS` digests, one new key in five billion is mistaken for a noted one."""
-MAX_AHEAD = timedelta(days=2)
-"""A cursor is never further in the future than this. Otherwise a single date like 9999-12-31 would end an incremental
-task. Local times without a zone are up to 14 hours ahead.
+MAX_AHEAD = timedelta(days=8)
+"""A cursor is never further in the future than this. Otherwise a single date like 9999-12-31 would give an incremental
+task an overlap for ever.
 """
 
 Keys = list[tuple[Position, Position]] | str
@@ -69,6 +73,7 @@ class KeyGroup(msgspec.Struct, omit_defaults=True):
 
     `keys`: None stands for all rows with that value. `without`: keys to leave out. `low`: the group is an overlap,
     with all values from this one to `value`. `above_cursor`: only its rows above the cursor, or only the others.
+    `below`: leave out the rows from this value on.
     """
 
     value: Any
@@ -76,6 +81,7 @@ class KeyGroup(msgspec.Struct, omit_defaults=True):
     without: Keys = ""
     low: Any = None
     above_cursor: bool | None = None
+    below: Any = None
 
     @property
     def first_value(self) -> Any:
@@ -85,6 +91,8 @@ class KeyGroup(msgspec.Struct, omit_defaults=True):
         """Return a test for the cursor values of the group, however they are spelled."""
         at_least = ordering.build_cursor_filter(self.first_value, inclusive=True)
         too_high = ordering.build_cursor_filter(self.value)
+        if self.below is not None:
+            too_high = ordering.build_cursor_filter(self.below, inclusive=True)
         is_new = ordering.build_cursor_filter(since.value, inclusive=since.inclusive)
         return lambda value: at_least(value) and not too_high(value) and self.above_cursor in (None, is_new(value))
 
@@ -121,9 +129,10 @@ class BoundaryRows:
     """The rows at the cursor, at the upper bound, and without a usable value. `last_state`: that of the previous run.
 
     Overlaps may share rows, so one scan must find both. Otherwise a row could be noted without being collected.
+    `overlap_start`: the overlap reaches at least down to this value, even without `lag`.
     """
 
-    def __init__(self, since: Since, bound: Any, last_state: BoundaryState) -> None:
+    def __init__(self, since: Since, bound: Any, last_state: BoundaryState, overlap_start: Any = None) -> None:
         if since.lag and ordering.is_text_cursor(bound):
             raise Permanent(
                 f"lag needs times or numbers, but {since.field!r} holds text such as {bound!r}; "
@@ -134,6 +143,8 @@ class BoundaryRows:
         if last_state.low is not None and ordering.build_cursor_filter(since.value, inclusive=True)(last_state.value):
             self.cursor_group = KeyGroup(last_state.value, None, low=last_state.low, above_cursor=False)
         self.bound_group = KeyGroup(bound, None, low=ordering.move_back(bound, since.lag) if since.lag else None)
+        if overlap_start is not None and _is_below(overlap_start, self.bound_group.first_value):
+            self.bound_group.low = overlap_start
         self.at_cursor = KeyList()
         self.at_bound = KeyList()
         self.null_cursor = KeyList()
@@ -141,7 +152,22 @@ class BoundaryRows:
         ends += [(self.bound_group, self.at_bound)] * (bound is not None)
         self.groups = [group for group, _ in ends]
         self.has_overlap = any(group.low is not None for group in self.groups)
+
+        self.above_present = KeyList()
+        self._future_group = None
+        if not since.lag and has_zone(self.bound_group.low):
+            self._future_group = KeyGroup(bound, None, low=ordering.move_back(self.bound_group.low, -1e-6))
+            ends.append((self._future_group, self.above_present))
         self._tests = [(group.build_value_filter(since), group, keys) for group, keys in ends]
+
+    def narrow_overlap(self) -> None:
+        """Leave the rows at the present value out of an overlap that is too large to note.
+
+        A bulk load gives all its rows one timestamp. The rows that follow it are above that.
+        """
+        if self._future_group is not None and self.at_bound.count > min(MAX_KEYS, MAX_DIGESTS):
+            self.bound_group = self._future_group
+            self.at_bound = self.above_present
 
     def add_row(self, key: Position, value: Any) -> None:
         """Note a row with a usable value, if it is at the boundary."""
@@ -176,8 +202,8 @@ class BoundaryPlan(NamedTuple):
         if self.overflowed:
             return (
                 f"{source}: late rows may be missing from the copy. More than {MAX_DIGESTS:,} rows had a {field!r} "
-                "within lag of the cursor, which is too many to remember, and these rows have changed. Shorten lag or "
-                f"give every sink a key, then {Rerun()}"
+                "within lag of the cursor or in the future, which is too many to remember, and these rows have "
+                f"changed. Shorten lag or give every sink a key, then {Rerun()}"
             )
         return (
             f"{source}: {format_count(self.unidentified, 'new row')} may be missing from the copy. "
@@ -194,6 +220,7 @@ def find_future_limit(now: float) -> str:
 
 def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -> BoundaryPlan:
     """Decide which rows a run collects by key. `last_state`: that of the previous run."""
+    rows.narrow_overlap()
     bound = rows.bound_group.value
     low = rows.bound_group.low
     keys = (rows.at_bound.compact_keys(), rows.null_cursor.compact_keys())
@@ -212,7 +239,10 @@ def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -
             saved_keys = state.ties if ordering.to_sort_key(bound) == cursor and not rows.has_overlap else None
             groups += _group_new_rows(rows.cursor_group, rows.at_cursor, collected, saved_keys)
     if rows.has_overlap and groups and groups[0].keys is None:  # it may collect rows that this plan has not seen
-        state.ties = None
+        if state.ties is not None and _can_split_overlap(groups[0], low):
+            groups = [replace(groups[0], below=low), replace(groups[0], low=low, keys=state.ties)]
+        else:
+            state.ties = None
     if state.ties and ordering.build_cursor_filter(since.value, inclusive=since.inclusive)(bound):
         groups.insert(0, KeyGroup(bound, state.ties, low=low, above_cursor=None if low is None else True))
     if state.null_cursor:
@@ -220,6 +250,15 @@ def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -
         unidentified += _count_unidentified_rows(rows.null_cursor, collected, last_state.null_cursor_count)
         groups += _group_new_rows(KeyGroup(None, None), rows.null_cursor, collected, state.null_cursor)
     return BoundaryPlan(state, groups, unidentified, overflowed)
+
+
+def _can_split_overlap(group: KeyGroup, low: Any) -> bool:
+    """Check whether the new overlap begins at `low` within the last one. Only the rows from there on must be noted."""
+    return group.low is not None and _is_below(group.low, low) and not _is_below(group.value, low)
+
+
+def _is_below(value: Any, limit: Any) -> bool:
+    return ordering.build_cursor_filter(value)(limit)
 
 
 def _group_new_rows(group: KeyGroup, rows: KeyList, collected: Keys, all_keys: Keys | None) -> list[KeyGroup]:

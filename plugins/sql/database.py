@@ -701,6 +701,10 @@ class DatabaseReader(DatabaseRole[D_co]):
     def build_row_digest(self, columns: Iterable[Column]) -> Column:
         """Return a text column that is computed from all values of a row. It stands in for a missing key."""
 
+    def select_clock(self) -> str:
+        """Return SQL for the server's clock in seconds since 1970, as text. It is NULL if there is no server."""
+        return "NULL"
+
     async def find_open_transactions(self, sources: Sequence[str]) -> Sequence[OpenTransaction]:  # noqa: ARG002 -- for others
         """List the open transactions that the server shows. `sources`: the SQL after FROM of some relations."""
         return ()

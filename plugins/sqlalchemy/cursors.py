@@ -17,7 +17,9 @@ from collect_node.plugin import Batch, Permanent, Position, Record, Rejected, Sc
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.values import convert_value, to_json_value
 from plugins.options.decoding import find_nearest_name
+from plugins.reading import future
 from plugins.reading.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
+from plugins.reading.future import HighestValue
 from plugins.sqlalchemy.columns import build_loader, dump_value, select_records
 
 _TIME_KINDS = ("date", "datetime", "timestamp")
@@ -57,15 +59,29 @@ class TableCursor:
         self._column = table.c[since.field]
         self._type = self._fields[since.field].type
 
-    def plan_window(self, max_time: str, last: BoundaryState) -> tuple[Position, BoundaryPlan]:
+    def find_highest_value(self, max_time: str, clock: Callable[[], float]) -> HighestValue:
+        """Find the highest usable value. `clock`: that of the node, because few dialects tell their own with a zone."""
+        top = present = self._select_maximum(~self._select_unusable(max_time))
+        now = clock()
+        if future.is_ahead(top, now):
+            present = self._select_maximum(self._column <= self._bind_value(future.find_present_limit(top, now)))
+        return HighestValue(top, present, now)
+
+    def _select_maximum(self, condition: sa.ColumnElement[bool]) -> Any:
+        maximum = self._db.scalar(sa.select(sa.func.max(self._column)).where(condition))
+        return to_json_value(build_loader(self._type)(maximum))
+
+    def plan_window(self, highest: HighestValue, max_time: str, last: BoundaryState) -> tuple[Position, BoundaryPlan]:
         """Return the end of the shard, and its boundary. `last`: the state of the previous run."""
-        top = self._db.scalar(sa.select(sa.func.max(self._column)).where(~self._select_unusable(max_time)))
-        top = to_json_value(build_loader(self._type)(top))
+        top = highest.value
         since = self._since
         if since.keyed:
-            return msgspec.to_builtins(_Window(top, max_time)), BoundaryPlan(BoundaryState(), [])
-        bound = ordering.pick_higher(top, since.value) if since.lag or top is None else top
-        rows = BoundaryRows(since, bound, last)
+            cursor = highest.find_cursor_limit(since) or top
+            return msgspec.to_builtins(_Window(cursor, max_time)), BoundaryPlan(BoundaryState(), [])
+
+        stays_at_cursor = since.lag or top is None or highest.has_cursor_ahead(since)
+        bound = ordering.pick_higher(top, since.value) if stays_at_cursor else top
+        rows = BoundaryRows(since, bound, last, highest.find_overlap_start(since))
         identify = self._build_identifier()
         ranges = (self._select_range(group.first_value, group.value) for group in rows.groups)
         names = {since.field, *(self._schema.key or self._fields)}

@@ -17,7 +17,7 @@ from collect_node.plugin import (
     Stream,
     about,
 )
-from plugins.capabilities import ListsColumns
+from plugins.capabilities import HandlesFutureTimes, ListsColumns
 from plugins.reading.boundary import BoundaryPlan, BoundaryState, find_future_limit
 from plugins.reading.snapshots import hash_columns, require_planned_columns
 from plugins.sqlalchemy.connection import DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
@@ -35,7 +35,7 @@ class SqlAlchemySourceOptions(SqlAlchemyOptions, kw_only=True):
     )
 
 
-class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns):
+class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns, HandlesFutureTimes):
     """Tables and views of other SQL databases, through SQLAlchemy."""
 
     declares_fields = True
@@ -91,10 +91,12 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns):
 
         def plan_window(db: "sa.Connection") -> tuple[Any, BoundaryPlan]:
             self._db.set_row_security(db)
-            return table.open_cursor(since).plan_window(max_time, last)
+            cursor = table.open_cursor(since)
+            highest = cursor.find_highest_value(max_time, self.context.clock)
+            self.highest_cursor = highest.report_to_node(since)
+            return cursor.plan_window(highest, max_time, last)
 
         end, boundary = await self._db.run(plan_window)
-        self.highest_cursor = end["cursor"]
         if boundary.state != last:
             self.source_state[name] = msgspec.to_builtins(boundary.state)
         if loss := boundary.describe_loss(name, since.field):

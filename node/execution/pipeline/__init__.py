@@ -14,6 +14,7 @@
     transform_thread   computes expressions outside the event loop
     stored_rows        reads back what a sink holds
     progress           counts records and reports the progress of a shard
+    future_times       keeps a time in the future from becoming the cursor, or warns of it
     change_transforms  the transforms of each table of a change stream
     traced_transforms  tells which record each result was made of, and which key a row has after the transforms
 

@@ -20,6 +20,7 @@ from node.execution.host.plugin_host import Cadence
 from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.host.records import list_cursor_values, list_first_records
 from node.execution.pipeline.bookmarks import hash_parts
+from node.execution.pipeline.future_times import select_present_values
 from node.execution.pipeline.sink_check import explain_lost_commits
 from node.execution.pipeline.sinks import is_same_position
 from node.problems import Refused
@@ -171,7 +172,9 @@ class ShardProgress:
         """Include the batch in the highest value of the incremental field."""
         if (field := self._field) is not None:
             values = list_cursor_values(batch.records, field) if batch.max_cursor is None else [batch.max_cursor]
-            self._pending_cursor = self._pending_cursor.include_values(values)
+            highest = self._pending_cursor.include_values(values)
+            present = select_present_values(self._plugins, batch, highest.best)
+            self._pending_cursor = highest if present is None else self._pending_cursor.include_values(present)
             if not self.first_fields and batch.records and self.pending_cursor is None:
                 self.first_fields = [*list_batch_fields(batch)]
 

@@ -6,14 +6,15 @@ table that the run had already read.
 """
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectContext, CollectRequest, Permanent, ShardPlan, Since, ordering
-from plugins.reading import boundary
+from collect_node.plugin import CollectContext, CollectRequest, Permanent, ShardPlan, ordering
+from plugins.reading import boundary, future
 from plugins.reading.boundary import BoundaryRows, KeyGroup, KeyList
+from plugins.reading.future import HighestValue
 from plugins.sql.database import TIME_KINDS, Column, Database, SqlCondition, join_and, join_or
 from plugins.sql.reading.keyset import Keyset
 from plugins.sql.reading.relation import Relation
@@ -29,30 +30,78 @@ from plugins.sql.reading.row_filter import (
 from plugins.sql.reading.scan import KeysetScan
 
 
-async def find_max_value(db: Database, relation: Relation, request: CollectRequest, since: Since, max_time: str) -> Any:
-    """Return the highest usable value of the cursor field, or None. Times from `max_time` on are not usable."""
+async def find_max_value(
+    db: Database, relation: Relation, request: CollectRequest, max_time: str, clock: Callable[[], float]
+) -> HighestValue:
+    """Find the highest usable value of the cursor field. Times from `max_time` on are not usable.
+
+    `clock`: that of the node. It stands in for the source's clock unless a server compares the values.
+    """
+    since = request.since
+    assert since is not None
     column = relation.get_column(since.field)
     if is_natively_ordered(column):
-        return (await find_native_maxima(db, [(relation, column)], max_time))[0]
+        return (await find_native_maxima(db, [(relation, column)], max_time, clock))[0]
+
     row_filter = _make_filter(request, max_time, None)
     tracker = ordering.MaxValue()
+    present = None
     async for rows in KeysetScan(db, relation.select_column(column), relation.order).read_column(column):
-        tracker = tracker.include_values(value for value, _ in rows if row_filter.should_collect_row(value) is not None)
-    return tracker.to_cursor(text=ordering.is_text_cursor(since.value))
+        values = [value for value, _ in rows if row_filter.should_collect_row(value) is not None]
+        tracker = tracker.include_values(values)
+        if future.is_ahead(tracker.best, clock()):
+            present = ordering.pick_higher(present, future.find_present_value(values, clock()))
+        else:
+            present = tracker.best
+
+    highest = tracker.to_cursor(text=ordering.is_text_cursor(since.value))
+    now = clock()
+    return HighestValue(highest, present if future.is_ahead(highest, now) else highest, now)
 
 
-async def find_native_maxima(db: Database, cursors: Sequence[tuple[Relation, Column]], max_time: str) -> list[Any]:
-    """Do what `find_max_value` does for many tables in one statement. The database must order their columns."""
-    selects = []
-    values = list[Any]()
+async def find_native_maxima(
+    db: Database, cursors: Sequence[tuple[Relation, Column]], max_time: str, clock: Callable[[], float]
+) -> list[HighestValue]:
+    """Do what `find_max_value` does for many tables in one statement. The database must order their columns.
+
+    Only a table with a time in the future needs a statement of its own.
+    """
+    searches = []
     for relation, column in cursors:
         usable = build_comparison(db, column, "<", max_time) if column.kind in TIME_KINDS else where_not_null(column)
+        searches.append((relation, column, usable))
+    maxima, server_time = await _select_maxima(db, searches, max_time)
+    now = clock() if server_time is None else server_time
+
+    results = []
+    for (relation, column), highest in zip(cursors, maxima, strict=True):
+        present = highest
+        if future.is_ahead(highest, now):
+            is_present = build_comparison(db, column, "<=", future.find_present_limit(highest, now))
+            [present], _ = await _select_maxima(db, [(relation, column, is_present)], max_time)
+        results.append(HighestValue(highest, present, now))
+    return results
+
+
+async def _select_maxima(
+    db: Database, searches: Sequence[tuple[Relation, Column, SqlCondition]], max_time: str
+) -> tuple[list[Any], float | None]:
+    """Return the highest value of each column that meets its condition, and the server's clock if there is one."""
+    selects = []
+    values = list[Any]()
+    for relation, column, where in searches:
         order = Keyset(db, [db.reader.build_sort_key(column)]).build_order_by(reverse=True)
-        selects.append(f"(SELECT {column.select} FROM {relation.source} WHERE {usable.text} ORDER BY {order} LIMIT 1)")  # noqa: S608 -- quoted
-        values += usable.values
+        selects.append(f"(SELECT {column.select} FROM {relation.source} WHERE {where.text} ORDER BY {order} LIMIT 1)")  # noqa: S608 -- quoted
+        values += where.values
+    statement = f"SELECT {', '.join(selects)}, {db.reader.select_clock()}"
     async with db.transaction(read_only=True):
-        [row] = (await db.fetch_page(f"SELECT {', '.join(selects)}", values, (), sys.maxsize)).rows
-    return [_decode_maximum(*cursor, value, max_time) for cursor, value in zip(cursors, row, strict=True)]
+        [[*row, now]] = (await db.fetch_page(statement, values, (), sys.maxsize)).rows
+
+    maxima = [
+        _decode_maximum(relation, column, value, max_time)
+        for (relation, column, _), value in zip(searches, row, strict=True)
+    ]
+    return maxima, None if now is None else float(now)
 
 
 def _decode_maximum(relation: Relation, column: Column, value: Any, max_time: str) -> Any:

@@ -8,6 +8,7 @@ import msgspec
 
 from collect_node.plugin import CollectRequest, PluginContext, Schema, ShardPlan, Since, ordering
 from plugins.reading.boundary import BoundaryState
+from plugins.reading.future import EARLIEST_CURSOR, HighestValue
 from plugins.sql.database import Database
 from plugins.sql.reading.horizon import OpenWriters, PendingBound
 from plugins.sql.reading.probing import probe_fields, sample_fields
@@ -16,7 +17,7 @@ from plugins.sql.reading.shards import UpperBound, plan_incremental_shards
 
 PENDING_BOUND_KEY = ""
 """The key of the source state that holds a `PendingBound`. The other keys are names of tables."""
-MIN_CURSORS: dict[int | None, Any] = {ordering.NUMBER: 0, ordering.INSTANT: "1970-01-01T00:00:00Z"}
+MIN_CURSORS: dict[int | None, Any] = {ordering.NUMBER: 0, ordering.INSTANT: EARLIEST_CURSOR}
 """Cursors below any value that an open transaction may write."""
 PROBED_FIELDS_KEY = "fields of {}"
 """The key of the source state that holds what `probe_fields` has found in a table."""
@@ -48,12 +49,20 @@ class IncrementalPlanner:
             self.source_state[key] = msgspec.to_builtins(probed)
         return probed
 
-    def keep_overlap(self, highest: Any) -> Any:
+    def keep_overlap(self, highest: HighestValue) -> Any:
         """Return the value up to which the run reads. An overlap stays at the cursor if the newest rows are gone."""
-        return ordering.pick_higher(highest, self.since.value) if self.since.lag and highest is not None else highest
+        if highest.has_cursor_ahead(self.since) or (self.since.lag and highest.value is not None):
+            return ordering.pick_higher(highest.value, self.since.value)
+        return highest.value
+
+    def find_settled_value(self, highest: HighestValue) -> Any:
+        """Return the value below which later runs do not look. An open transaction must not commit rows below it."""
+        if highest.is_ahead or highest.has_cursor_ahead(self.since):
+            return highest.present or EARLIEST_CURSOR
+        return self.keep_overlap(highest)
 
     async def choose_bound(
-        self, sources: Sequence[str], highest: Any, max_time: str, writers: OpenWriters
+        self, sources: Sequence[str], highest: HighestValue, max_time: str, writers: OpenWriters
     ) -> UpperBound:
         """Fix the upper bound. `highest`: the highest cursor value in `sources`, the SQL after FROM of each table."""
         since = self.since
@@ -65,11 +74,13 @@ class IncrementalPlanner:
                 f'{reason}; set incremental.lag to the duration of your longest transaction, such as "5m"'
             )
         pending = msgspec.convert(self.request.source_state.get(PENDING_BOUND_KEY), PendingBound | None)
-        horizon = await writers.find_horizon(sources, top, pending)
+        settled = self.find_settled_value(highest)
+        horizon = await writers.find_horizon(sources, settled, pending)
         if (still_pending := horizon and horizon.pending) != pending:
             self.source_state[PENDING_BOUND_KEY] = msgspec.to_builtins(still_pending)
         if horizon is None:
-            return UpperBound(top, max_time)
+            return UpperBound(top, max_time, highest.find_cursor_limit(since), highest.find_overlap_start(since))
+
         safe = ordering.pick_higher(since.value, horizon.value)
         if since.keyed:  # rows may come again, so collect them all and hold back only the cursor
             safe = MIN_CURSORS.get(ordering.get_domain(top)) if safe is None else safe
@@ -81,7 +92,7 @@ class IncrementalPlanner:
                 f"{list(horizon.processes)}), because these may still commit rows with a lower {since.field!r}",
                 recurring=True,
             )
-        return UpperBound(safe, max_time)
+        return UpperBound(safe, max_time, overlap_start=ordering.move_back(horizon.value, since.lag), is_held=True)
 
     async def plan_shards(self, table: Relation, bound: UpperBound, *, splits: bool = True) -> list[ShardPlan]:
         """Return the shards of one table. `splits`: cut many rows into ranges of the key."""

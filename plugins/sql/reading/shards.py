@@ -19,7 +19,7 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectContext, CollectRequest, Permanent, Position, ShardPlan
+from collect_node.plugin import CollectContext, CollectRequest, Permanent, Position, ShardPlan, ordering
 from plugins.files.reading.source import MAX_SHARDS
 from plugins.reading.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
 from plugins.reading.selection import slice_range
@@ -50,11 +50,22 @@ MIN_INTEGER_KEY = -(2**63)
 
 
 class UpperBound(NamedTuple):
-    """Where an incremental run ends. `value`: the highest cursor value to collect, if any. Others: see `ShardSpan`."""
+    """Where an incremental run ends. `value`: the highest cursor value to collect, if any.
+
+    `overlap_start`: see `BoundaryRows`. `is_held`: open transactions may still commit rows into the last overlap, so
+    that overlap stays, apart from its rows below `overlap_start`. Others: see `ShardSpan`.
+    """
 
     value: Any
     max_time: str
     horizon: Any = None
+    overlap_start: Any = None
+    is_held: bool = False
+
+    def find_overlap_start(self, last_state: BoundaryState) -> Any:
+        if not self.is_held:
+            return self.overlap_start
+        return None if last_state.low is None else ordering.pick_higher(last_state.low, self.overlap_start)
 
 
 async def has_irregular_key(db: Database, relation: Relation) -> bool:
@@ -110,10 +121,10 @@ async def plan_incremental_shards(
     column = relation.get_column(since.field)
     boundary = BoundaryPlan(BoundaryState(), [])
     if not since.keyed:
-        rows = BoundaryRows(since, bound.value, last_state)
+        rows = BoundaryRows(since, bound.value, last_state, bound.find_overlap_start(last_state))
         await find_boundary_rows(db, relation, request, rows, bound.max_time)
         if relation.keyless:
-            for part in (rows.at_cursor, rows.at_bound, rows.null_cursor):
+            for part in (rows.at_cursor, rows.at_bound, rows.above_present, rows.null_cursor):
                 part.keys = [*map(_build_numbering(), part.keys)]
         boundary = plan_boundary(since, rows, last_state)
     span = ShardSpan(

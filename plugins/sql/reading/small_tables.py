@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Retryable, ShardPlan, ordering
 from plugins.capabilities import SmallStream
 from plugins.reading.boundary import find_future_limit
+from plugins.reading.future import HighestValue
 from plugins.reading.snapshots import ShardSnapshot, SnapshotLost, assign_snapshot, wants_snapshot
 from plugins.sql.database import Database, TableSchema, split_tables
 from plugins.sql.reading.batches import BatchReader
@@ -178,9 +179,9 @@ class SmallTableReader:
         bounds = {}
         with self.db.avoid_lock_waits():
             highest = await self._find_highest_cursors(tables, planners, max_time)
-            await writers.wait([planner.keep_overlap(highest[name]) for name, planner in planners.items()])
+            await writers.wait([planner.find_settled_value(highest[name]) for name, planner in planners.items()])
             for name, planner in planners.items():
-                tables[name].highest_cursor = highest[name]
+                tables[name].highest_cursor = highest[name].report_to_node(planner.since)
                 bounds[name] = await planner.choose_bound(
                     [tables[name].relation.source], highest[name], max_time, writers
                 )
@@ -193,7 +194,8 @@ class SmallTableReader:
 
     async def _find_highest_cursors(
         self, tables: Mapping[str, _Table], planners: Mapping[str, IncrementalPlanner], max_time: str
-    ) -> dict[str, Any]:
+    ) -> dict[str, HighestValue]:
+        clock = self.plugin.clock
         highest = {}
         native = {}
         for name, planner in planners.items():
@@ -201,9 +203,9 @@ class SmallTableReader:
             if is_natively_ordered(column := relation.get_column(planner.since.field)):
                 native[name] = (relation, column)
             else:
-                highest[name] = await find_max_value(self.db, relation, planner.request, planner.since, max_time)
+                highest[name] = await find_max_value(self.db, relation, planner.request, max_time, clock)
         if native:
-            highest |= zip(native, await find_native_maxima(self.db, [*native.values()], max_time), strict=True)
+            highest |= zip(native, await find_native_maxima(self.db, [*native.values()], max_time, clock), strict=True)
         return highest
 
     async def _read_group(self, tables: Mapping[str, _Table]) -> dict[str, SmallStream]:

@@ -39,6 +39,7 @@ from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin.remedies import Phrase
 from plugins.capabilities import (
+    HandlesFutureTimes,
     IdentifiesServer,
     ListsColumns,
     OmitsTables,
@@ -48,6 +49,7 @@ from plugins.capabilities import (
     SmallStream,
 )
 from plugins.reading.boundary import find_future_limit
+from plugins.reading.future import HighestValue
 from plugins.reading.row_security import HIDDEN_ROWS
 from plugins.reading.snapshots import SnapshotOption, hash_columns, read_shard, require_planned_columns, wants_snapshot
 from plugins.sql.catalog import read_selected_definitions
@@ -138,6 +140,7 @@ class SqlSource(
     OmitsTables,
     ListsColumns,
     IdentifiesServer,
+    HandlesFutureTimes,
 ):
     """Tables, views and queries of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB."""
 
@@ -365,12 +368,17 @@ class SqlSource(
         for table in relations:
             paged = not is_natively_ordered(table.get_column(planner.since.field))  # the search then pages by the key
             adapted = table.adapt_order(irregular=paged and await has_irregular_key(db, table), index_order=True)
-            values.append(await find_max_value(db, adapted, planner.request, planner.since, max_time))
-        self.highest_cursor = functools.reduce(ordering.pick_higher, values)
+            values.append(await find_max_value(db, adapted, planner.request, max_time, self.context.clock))
+        highest = HighestValue(
+            functools.reduce(ordering.pick_higher, (found.value for found in values)),
+            functools.reduce(ordering.pick_higher, (found.present for found in values)),
+            max(found.now for found in values),
+        )
+        self.highest_cursor = highest.report_to_node(planner.since)
         sources = [table.source for table in relations]
         writers = OpenWriters(db, sources)
-        await writers.wait([planner.keep_overlap(self.highest_cursor)])
-        return await planner.choose_bound(sources, self.highest_cursor, max_time, writers)
+        await writers.wait([planner.find_settled_value(highest)])
+        return await planner.choose_bound(sources, highest, max_time, writers)
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         flags = context.shard.key.partition("-")[0]

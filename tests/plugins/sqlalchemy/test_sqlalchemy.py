@@ -33,6 +33,7 @@ from collect_node.plugin import (
     Since,
     SinkContext,
     build_schema,
+    ordering,
 )
 from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.copies import ALL_ROWS, CopyContext, Repair, RowSelection
@@ -324,6 +325,32 @@ async def test_each_row_is_collected_once_without_a_key_in_the_sink(
         state = from_json(to_json(state | source.source_state))
         await source.shutdown()
         assert sorted(collected) == [row["id"] for row in db.read_table()]
+
+
+@pytest.mark.parametrize("keyed", [True, False])
+async def test_a_row_from_the_future_hides_nothing(db: Database, keyed: bool) -> None:
+    """The column has no zone, so the row is further ahead than any local time. The clock passes it."""
+    db.execute("CREATE TABLE t (id int PRIMARY KEY, seen timestamp)")
+    now = dt.datetime(2024, 1, 1, tzinfo=dt.UTC)
+    db.execute("INSERT INTO t VALUES (0, ?)", dt.datetime(2024, 1, 2))
+    state: dict[str, Any] = {}
+    cursor = None
+    collected = list[int]()
+    for run in range(1, 6):
+        db.execute("INSERT INTO t VALUES (?, ?)", run, now.replace(tzinfo=None))
+        since = Since("seen", cursor, inclusive=keyed, keyed=keyed)
+        request = CollectRequest(task="a", run=str(run), mode="incremental", since=since, source_state=state)
+        source = SqlAlchemySource()
+        context = make_context(SqlAlchemySource.Options(url=URL, table="t"), roots=db.roots)
+        await source.initialize(msgspec.structs.replace(context, clock=now.timestamp))
+        [shard] = await source.plan(request)
+        async for batch in source.collect(CollectContext(request=request, shard=shard)):
+            collected += [row["id"] for row in batch.records]
+            cursor = ordering.advance_cursor(cursor, [batch.max_cursor])
+        state |= source.source_state
+        await source.shutdown()
+        assert sorted(set(collected) if keyed else collected) == list(range(run + 1))
+        now += dt.timedelta(hours=4 if run < 3 else 30)
 
 
 async def test_another_driver_stores_every_type(tmp_path: Path) -> None:

@@ -1,7 +1,10 @@
 """Incremental runs one after the other, as a node starts them."""
 
+import random
 import sqlite3
+import time
 from collections.abc import Callable, Iterable
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +30,8 @@ class IncrementalTask:
 
     grouped = False
     may_leave_group = False
+    lag = 0.0
+    hours_passed = 0
 
     def __init__(self, folder: Path, options: Any, run: Callable[..., None], *, keyed: bool = False) -> None:
         self._folder, self.options = folder, options
@@ -35,16 +40,19 @@ class IncrementalTask:
         self.notes: dict[str, Any] = {}
         self.alerts: list[str] = []
 
+    def read_clock(self) -> float:
+        return time.time() + 3600 * self.hours_passed
+
     async def _record_alert(self, text: str, **_: object) -> None:
         self.alerts.append(text)
 
     async def collect(self, *between: str) -> list[int]:
         """The ids that the next run collects. `between`: statements after its plan."""
-        since = Since("at", self.cursor, inclusive=self.keyed or self.cursor is None, keyed=self.keyed)
+        since = Since("at", self.cursor, inclusive=self.keyed or self.cursor is None, keyed=self.keyed, lag=self.lag)
         request = make_request(mode="incremental", since=since, source_state=self.notes)
         source = SqlSource()
         context = make_context(self.options, roots=FolderRoots(self._folder))
-        await source.initialize(replace(context, alert=self._record_alert))
+        await source.initialize(replace(context, alert=self._record_alert, clock=self.read_clock))
         try:
             if self.grouped and self.options.table == "t" and not between:
                 batches = await self._read_in_group(source, request)
@@ -279,6 +287,76 @@ async def test_null_and_future_values_do_not_move_the_cursor(task: IncrementalTa
     assert task.cursor == "2024-01-07"
     task.run("UPDATE t SET at = '2024-01-07' WHERE id = 4")
     assert await task.collect() == ([2, 4, 5, 6, 7] if keyed else [4])
+
+
+@pytest.mark.parametrize("task", ["sqlite", "duckdb"], indirect=True)
+@pytest.mark.parametrize(("key", "lag"), [("PRIMARY KEY", 0), ("PRIMARY KEY", 600), ("", 0)])
+async def test_rows_ahead_of_the_clock_are_appended_once(task: IncrementalTask, key: str, lag: float) -> None:
+    """Rows come in the present or up to 60 hours ahead, while the clock advances. Some are deleted again."""
+    task.lag = lag
+    task.run(f"CREATE TABLE t (id int {key}, at timestamptz)")
+    rng = random.Random(key + str(lag))
+    for run in range(15):
+        now = datetime.fromtimestamp(task.read_clock(), UTC)
+        ids = list(range(10 * run, 10 * run + rng.randrange(4)))
+        for number in ids:
+            task.run(f"{INSERT} ({number}, '{now + timedelta(hours=rng.choice([0, 0, 0, 1, 20, 60]))}')")
+        assert await task.collect() == ids
+        if rng.random() < 0.3:
+            task.run("DELETE FROM t WHERE at = (SELECT max( at ) FROM t)")
+        task.hours_passed += rng.choice([0, 2, 40])
+    assert not task.alerts
+
+
+@pytest.mark.parametrize("task", [*SERVERS, "sqlite"], indirect=True)
+async def test_a_future_row_does_not_limit_the_rows_of_a_run(
+    task: IncrementalTask, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each run finds more new rows below the cursor than it can note."""
+    monkeypatch.setattr(boundary, "MAX_KEYS", 5)
+    now = datetime.now(UTC).replace(tzinfo=None)
+    task.run("CREATE TABLE t (id int PRIMARY KEY, at timestamp(6))", f"{INSERT} (0, '{now + timedelta(hours=30)}')")
+    assert await task.collect() == [0]
+    for first in (10, 20, 30):
+        ids = list(range(first, first + 10))
+        task.run(*(f"{INSERT} ({number}, '{now - timedelta(minutes=900 - number)}')" for number in ids))
+        assert await task.collect() == ids
+    assert await task.collect() == []
+    assert not task.alerts
+
+
+@pytest.mark.parametrize("task", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("key", ["PRIMARY KEY", ""])
+async def test_a_future_row_beside_a_bulk_load(
+    task: IncrementalTask, monkeypatch: pytest.MonkeyPatch, key: str
+) -> None:
+    monkeypatch.setattr(boundary, "MAX_KEYS", 5)
+    task.run(f"CREATE TABLE t (id int {key}, at timestamptz)", f"{INSERT} (0, now() + interval '5 hours')")
+    for first in (10, 20):
+        task.run(f"INSERT INTO t SELECT generate_series({first}, {first + 9}), now()")
+        assert [number for number in await task.collect() if number] == list(range(first, first + 10))
+        assert await task.collect() == []
+        task.run(f"{INSERT} (-{first}, now())")
+        assert await task.collect() == [-first]
+    assert not task.alerts
+
+
+@pytest.mark.parametrize("task", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("keyed", [True, False])
+async def test_the_clock_of_the_server_decides_what_is_ahead(task: IncrementalTask, keyed: bool) -> None:
+    """A transaction that is open meanwhile commits a row below the present one."""
+    task.keyed = keyed
+    task.hours_passed = 30
+    task.run("CREATE TABLE t (id int PRIMARY KEY, at timestamptz)", f"{INSERT} (1, now() + interval '5 hours')")
+    assert await task.collect() == [1]
+    with connect_session(task.options.url) as slow:
+        slow.run("BEGIN")
+        slow.run(f"{INSERT} (2, now())")
+        task.run(f"{INSERT} (3, now())")
+        collected = await task.collect()
+        slow.run("COMMIT")
+    collected += await task.collect()
+    assert (set(collected) == {1, 2, 3}) if keyed else (collected == [3, 2])
 
 
 @pytest.mark.parametrize("task", ["postgresql"], indirect=True)

@@ -1,0 +1,51 @@
+"""Keeps a time in the future from silently hiding later rows, for sources that do not see to that themselves.
+
+Their clock is unknown, so that of the node stands in for it. See `plugins.reading.future`.
+"""
+
+from typing import Any
+
+from collect_node.plugin import Batch, Columns, ordering
+from collect_node.plugin.spelling import spell_like
+from collect_node.plugin.values import to_json_value
+from node.execution.host.plugins import JobPlugins
+from plugins.capabilities import HandlesFutureTimes
+from plugins.reading import future
+
+
+def select_present_values(plugins: JobPlugins, batch: Batch, highest: Any) -> list[Any] | None:
+    """Return the values of a batch that may move the cursor, or None if all may. `highest`: the highest value so far.
+
+    Without sink keys, a cursor that stayed back would store the rows above it again. So it moves, and the run warns.
+    """
+    now = plugins.process_host.clock()
+    if not future.is_ahead(highest, now) or issubclass(plugins.facts.source_class, HandlesFutureTimes):
+        return None
+    since = plugins.build_request().since
+    assert since is not None
+    values = _list_values(batch, since.field)
+    has_zones = any(map(future.has_zone, values))
+    if batch.max_cursor is not None and not has_zones and not future.is_ahead(highest, now + future.MAX_UTC_OFFSET):
+        return None  # a source reports local times in another layout as if they were in UTC
+
+    if not since.keyed:
+        if has_zones and future.is_ahead(highest, now + future.MAX_CLOCK_SKEW):
+            plugins.notices.warn(
+                f"a row has a time in the future in {since.field!r}, which becomes the cursor, so later runs can miss "
+                "the rows up to that time; to prevent that, give every sink a key"
+            )
+        return None
+
+    present = []
+    if batch.max_cursor is None:  # otherwise the values are in a layout that only the source can read
+        present = [value for value in values if not future.is_ahead(value, now)]
+    if since.value is None:  # a first run must leave a cursor
+        present.append(spell_like(future.EARLIEST_CURSOR, highest))
+    return present
+
+
+def _list_values(batch: Batch, field: str) -> list[Any]:
+    records = batch.records
+    if isinstance(records, Columns) and field in records.table.column_names:
+        records = Columns(records.table.select([field])).to_json_records()
+    return [to_json_value(value) for value in ordering.get_column(records, field)]
