@@ -370,9 +370,9 @@ class SqlSource(
             adapted = table.adapt_order(irregular=paged and await has_irregular_key(db, table), index_order=True)
             values.append(await find_max_value(db, adapted, planner.request, max_time, self.context.clock))
         highest = HighestValue(
-            functools.reduce(ordering.pick_higher, (found.value for found in values)),
-            functools.reduce(ordering.pick_higher, (found.present for found in values)),
-            max(found.now for found in values),
+            functools.reduce(ordering.pick_higher, (maximum.value for maximum in values)),
+            functools.reduce(ordering.pick_higher, (maximum.present for maximum in values)),
+            max(maximum.now for maximum in values),
         )
         self.highest_cursor = highest.report_to_node(planner.since)
         sources = [table.source for table in relations]

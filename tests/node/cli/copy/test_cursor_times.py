@@ -145,7 +145,7 @@ def create_source(system: str, request: pytest.FixtureRequest) -> tuple[list[str
     if system in ("mariadb", "mysql8"):
         db = ScratchDatabase(request.getfixturevalue(system))
         db.run("CREATE TABLE t (id int PRIMARY KEY, at timestamp(6) NULL)")
-        source = [db.url, "--set", "incremental.lag=1s"]  # MySQL warns without it
+        source = [db.url, "--set", "incremental.start=2020-01-01"]  # or a first run warns of late commits
         return source, lambda number, at: db.run(f"INSERT INTO t VALUES ({number}, FROM_UNIXTIME({at.timestamp()}))")
 
     db = ScratchDatabase(request.getfixturevalue("postgresql"))
