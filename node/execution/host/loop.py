@@ -200,7 +200,8 @@ class JobLoop(Generic[T]):
     async def join(self) -> None:
         """Wait until no job is queued or running."""
         while self._tasks:
-            await asyncio.gather(*self._tasks, return_exceptions=True)
+            # Do not use `gather`: it does not yield if all lanes are done, and their callbacks must run to remove them.
+            await asyncio.wait(self._tasks)
 
     def cancel(self) -> None:
         """Cancel all running jobs and drop the queue."""
