@@ -53,12 +53,11 @@ def list_tar_members(key: Hashable, open_archive: OpenArchive) -> list[Member]:
 class _Header(tarfile.TarInfo):
     """Limits the extended headers, which tarfile reads into memory whatever their size."""
 
-    @classmethod
-    def frombuf(cls, buf: bytes | bytearray, encoding: str, errors: str) -> Self:
-        header = super().frombuf(buf, encoding, errors)
-        if header.size < 0 or (header.type in b"xXgLK" and header.size > BLOCK_BYTES):
-            raise tarfile.ReadError(f"a header declares {header.size:,} bytes")
-        return header
+    def _proc_member(self, archive: tarfile.TarFile) -> Self:
+        """The hook that tarfile offers to subclasses. Do not override `frombuf`: recent versions bypass it."""
+        if self.size < 0 or (self.type in b"xXgLK" and self.size > BLOCK_BYTES):
+            raise tarfile.ReadError(f"a header declares {self.size:,} bytes")
+        return super()._proc_member(archive)  # type: ignore[misc, no-any-return]  # the stubs lack it
 
     @classmethod
     def fromtarfile(cls, archive: tarfile.TarFile) -> Self:
