@@ -185,12 +185,21 @@ class FieldConverter(msgspec.Struct, frozen=True):
             elif kind == "json":
                 value = parse_unique_json(value)
             elif self.selector.format:
-                moment = dt.datetime.strptime(value, self.selector.format)  # noqa: DTZ007 -- the format may have a zone
-                if kind != "time" and not re.search("%[YyGcx]", self.selector.format):
-                    raise ValueError("its format has no year")
+                moment = _parse_moment(value, self.selector.format, needs_year=kind != "time")
                 value = {"date": str(moment.date()), "time": str(moment.time())}.get(kind, moment.isoformat())
         converted = convert_value(value, self.item)
         return value if kind == "json" else converted
+
+
+def _parse_moment(text: str, layout: str, *, needs_year: bool) -> dt.datetime:
+    """Parse a date or time by a format of `strptime`. Raises ValueError."""
+    if not re.search("%[YyGcx]", layout):
+        if needs_year:
+            raise ValueError("its format has no year")
+        # A day without a year is deprecated since Python 3.13. In a leap year, every day exists.
+        text = f"2000 {text}"
+        layout = f"%Y {layout}"
+    return dt.datetime.strptime(text, layout)  # noqa: DTZ007 -- the format may have a zone
 
 
 def _normalize_number(text: str, separator: str, *, is_whole: bool) -> str:
