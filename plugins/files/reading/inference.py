@@ -21,8 +21,9 @@ SPARE_DIGITS = 4
 
 _INTEGER = rf"-?(?:0|[1-9]\d{{0,{FLOAT_DIGITS - 1}}})"
 _DATE = r"[1-9]\d{3}-\d\d-\d\d"
-_TIME = r"(?:[01]\d|2[0-3]):[0-5]\d:[0-5]\d(?:\.\d{1,6})?"
-_INSTANT = rf"{_DATE}[T ](?:{_TIME}|\d\d:\d\d)"
+_MINUTE = r"(?:[01]\d|2[0-3]):[0-5]\d"
+_TIME = rf"{_MINUTE}:[0-5]\d(?:\.\d{{1,6}})?"
+_INSTANT = rf"{_DATE}[T ](?:{_TIME}|{_MINUTE})"
 _PATTERNS = {
     kind: re.compile(pattern, re.ASCII)
     for kind, pattern in {

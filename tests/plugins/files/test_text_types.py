@@ -59,6 +59,7 @@ def describe_types(schema: Schema) -> dict[str, str]:
         ("Y|N", "text"), ("2024-01-31", "date"), ("2024-02-30", "text"), ("01/02/2024", "text"), ("10:00:00", "time"),
         ("2024-01-31|2024-01-31 10:00", "datetime"), ("2024-01-31T10:00:00.5Z|2024-01-31 10:00:00+02", "timestamp"),
         ("2024-01-31T10:00:00Z|2024-01-31T10:00:00", "text"), ("2024-01-31T10:00:00.1234567Z", "text"),
+        ("2024-01-31 24:00", "text"),
     ],
 )  # fmt: skip
 async def test_inference_is_conservative(tmp_path: Path, texts: str, expected: str) -> None:
