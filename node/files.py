@@ -12,7 +12,7 @@ import re
 import shutil
 from pathlib import Path
 
-from collect_node.platform.files import get_permissions, is_own_file, lock_file, open_descriptor
+from collect_node.platform.files import get_permissions, is_own_file, lock_file, open_descriptor, path_exists
 from state.storage.durable import replace_file
 
 FORMAT = 5
@@ -70,7 +70,7 @@ class DataDirectory:
         except CannotStart:
             os.close(self._fd)
             raise
-        self.is_new = not (path / FORMAT_FILE).exists()
+        self.is_new = not path_exists(path / FORMAT_FILE)
 
     def record_version(self, version: str, *, upgraded: bool = True) -> None:
         """Record the format and version that now write this directory, so that an older version can refuse it.
@@ -80,7 +80,7 @@ class DataDirectory:
         number = FORMAT if upgraded else self.format
         text = f"format = {number}\nversion = {version}\n"
         path = self.path / FORMAT_FILE
-        if not path.exists() or path.read_text() != text:
+        if not path_exists(path) or path.read_text() != text:
             replace_file(path, text.encode())
         self.format = number
 
@@ -113,7 +113,7 @@ def require_usable_directory(path: Path) -> None:
     Does not check whether another process uses it.
     """
     try:
-        nearest = next(folder for folder in (path, *path.parents) if folder.is_symlink() or folder.exists())
+        nearest = next(folder for folder in (path, *path.parents) if folder.is_symlink() or path_exists(folder))
         if not nearest.is_dir():
             raise _build_data_dir_error(path, "it is not a folder" if nearest == path else f"{nearest} is not a folder")
         if not os.access(nearest, os.W_OK | os.X_OK):
@@ -132,7 +132,7 @@ def _build_data_dir_error(path: Path, why: str) -> CannotStart:
 def require_directory_format(folder: Path) -> int:
     """Return the directory's format. Raises CannotStart unless this version can read it."""
     path = folder / FORMAT_FILE
-    if not path.exists():
+    if not path_exists(path):
         return OLDEST_FORMAT
     match = _FORMAT.fullmatch(path.read_text(errors="replace"))
     if match is None:

@@ -28,6 +28,23 @@ REPLACE_TIMEOUT = 5.0
 _NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb", "ceph", "9p", "fuse", "virtiofs", "lustre", "gfs", "gpfs")
 
 
+def path_exists(path: Path) -> bool:
+    """Check whether a file or folder exists. Raises OSError if that is unknown, such as without permission.
+
+    Since Python 3.14, `Path.exists` returns False after any error. Use this function if a missing file means that
+    something starts anew, or if the caller reports the error.
+    """
+    try:
+        path.stat()
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+            raise
+        return False
+    except ValueError:  # the path contains NUL
+        return False
+    return True
+
+
 def open_descriptor(path: str | Path, flags: int, mode: int = 0o600) -> int:
     """Open a file as `os.open` does. Its bytes are not translated, and it can be renamed or deleted while open."""
     if sys.platform == "win32":

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from collect_node.platform.files import path_exists
 from node.security.join_tokens import OneTimeToken, parse_token
 from node.security.keys import (
     CLUSTER_KEY_FILE,
@@ -116,7 +117,7 @@ async def _decide_keyless_startup(
 ) -> StartDecision | RefuseDecision:
     if options.seeds:
         return RefuseDecision(f"--seed {options.seeds[0]} names a mesh, but this node has no key for it. {REMEDY}")
-    if (data_dir / ROSTER_FILE).exists():
+    if path_exists(data_dir / ROSTER_FILE):
         return RefuseDecision(
             f"{data_dir} belongs to a mesh, but its {CLUSTER_KEY_FILE} is missing. No new mesh was started. {REMEDY} "
             "To start a new mesh, use another --data-dir."

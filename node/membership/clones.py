@@ -20,6 +20,7 @@ from pathlib import Path
 
 import zmq
 
+from collect_node.platform.files import path_exists
 from collect_node.plugin.hosts import is_loopback
 from node.address import get_host, list_local_addresses
 from node.clock import read_boottime
@@ -132,7 +133,7 @@ def describe_clone(data_dir: Path, original: str, address: str) -> str:
 
 
 def load_addresses(path: Path) -> list[str]:
-    return path.read_text(errors="replace").split() if path.exists() else []
+    return path.read_text(errors="replace").split() if path_exists(path) else []
 
 
 def save_addresses(path: Path, addresses: Iterable[str]) -> None:

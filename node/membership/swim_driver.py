@@ -15,6 +15,7 @@ from typing import Any, assert_never
 
 import msgspec
 
+from collect_node.platform.files import path_exists
 from collect_node.plugin.hosts import is_loopback
 from gossip.config import SwimConfig
 from gossip.effects import Changed, Conflict, Contact, Event, Forget, Lagged, Left, Readmit, Received, Send, Tick
@@ -473,7 +474,7 @@ class SwimDriver:
 
 def load_contacts(path: Path) -> list[tuple[NodeId, str]]:
     """Return the members known before the restart. If the file is damaged, warn and return none: seeds remain."""
-    if not path.exists():
+    if not path_exists(path):
         return []
     try:
         return msgspec.msgpack.decode(path.read_bytes(), type=list[tuple[NodeId, str]])

@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from collect_node.platform.files import replace_path, sync_folder
+from collect_node.platform.files import path_exists, replace_path, sync_folder
 from node.logs import get_logger
 from node.security.keys import CLUSTER_KEY_FILE, NODE_KEY_FILE
 from node.security.roster import ROSTER_FILE, Roster
@@ -53,7 +53,7 @@ def list_uses(data_dir: Path) -> list[str]:
 
 
 def _has_content(path: Path) -> bool:
-    return any(map(_has_content, path.iterdir())) if path.is_dir() else path.exists()
+    return any(map(_has_content, path.iterdir())) if path.is_dir() else path_exists(path)
 
 
 @contextlib.contextmanager
@@ -72,7 +72,7 @@ def set_mesh_aside(data_dir: Path) -> Iterator[None]:
 
 def _move_files(names: Iterable[str], source: Path, target: Path) -> None:
     for name in names:
-        if (source / name).exists():
+        if path_exists(source / name):
             replace_path(source / name, target / name)
             sync_folder(source)
     sync_folder(target)

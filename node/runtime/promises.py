@@ -19,7 +19,7 @@ from pathlib import Path
 
 import msgspec
 
-from collect_node.platform.files import CAN_REPLACE_OPEN_FILES, open_descriptor, sync_data, write_at
+from collect_node.platform.files import CAN_REPLACE_OPEN_FILES, open_descriptor, path_exists, sync_data, write_at
 from node.files import CannotStart
 from state.storage.durable import replace_file
 
@@ -43,7 +43,7 @@ class LeaseFile:
         """Raise CannotStart, OSError; what `load` raises counts as damage."""
         self.path = path
         self._snapshot_size = 0
-        data = path.read_bytes() if path.exists() else b""
+        data = path.read_bytes() if path_exists(path) else b""
         end = _load_records(path, data, load) if data else 0
         self._fd = open_descriptor(path, os.O_RDWR | os.O_CREAT)
         if end == 0:

@@ -10,6 +10,7 @@ from array import array
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from collect_node.platform.files import path_exists
 from node.logs import get_logger
 from state.envelope import BadEnvelope, Writer
 from state.replay import EnvelopeId, LogGap, LogReplayer
@@ -37,7 +38,7 @@ class Storage:
         self._cipher = cipher
         self.folder.mkdir(parents=True, exist_ok=True)
         path = data / "archive.sqlite"
-        if not (salvage or path.exists()) and list_log_files(self.folder):
+        if not (salvage or path_exists(path)) and list_log_files(self.folder):
             raise UnreadableStorage(f"{path} is missing; the log alone is not all that this node had. {REMEDY}")
         if salvage and (dropped := salvage_archive(path)) != []:
             log.error(

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 
+from collect_node.platform.files import path_exists
 from node.config.config import Config, EncryptionConfig
 from node.files import CannotStart
 from state.storage.cipher import Cipher, Undecryptable, is_encrypted
@@ -54,7 +55,7 @@ class DataKeys:
 
     def _read_key_file(self, config: EncryptionConfig) -> tuple[_KeyFile, bool]:
         """Return the keys, and whether the operator's key is new."""
-        if not self._path.exists():
+        if not path_exists(self._path):
             return _KeyFile(), True
         data = self._path.read_bytes()
         try:

@@ -9,7 +9,7 @@ from pathlib import Path
 import zmq
 from zmq.utils import z85
 
-from collect_node.platform.files import get_permissions
+from collect_node.platform.files import get_permissions, path_exists
 from gossip.identity import Boot, NodeId, derive_node_id
 from gossip.member import MAX_BOOT
 from state.storage.durable import replace_file
@@ -155,7 +155,7 @@ def read_cluster_key(path: Path) -> ClusterKey:
 def load_cluster_key(data_dir: Path) -> ClusterKey | None:
     """Return the cluster key in this data directory. None if the directory belongs to no mesh."""
     path = data_dir / CLUSTER_KEY_FILE
-    if not path.exists():
+    if not path_exists(path):
         return None
     _require_private_file(path)
     return read_cluster_key(path)
@@ -168,7 +168,7 @@ def store_cluster_key(data_dir: Path, key: ClusterKey) -> None:
 def load_node_keys(data_dir: Path) -> NodeKeys:
     """Return the node key in this data directory, which is made on first use. Raises BadKey."""
     path = data_dir / NODE_KEY_FILE
-    if not path.exists():
+    if not path_exists(path):
         public, secret = zmq.curve_keypair()
         replace_file(path, secret + b"\n")
         return NodeKeys(KeyPair(public, secret), derive_node_id(public))
@@ -205,7 +205,7 @@ def increment_boot(data_dir: Path, above: int = 0) -> Boot:
 def peek_next_boot(data_dir: Path, above: int = 0) -> Boot:
     """Return the next boot without saving it, as the start may still be refused. Raises BadKey."""
     path = data_dir / BOOT_FILE
-    last = path.read_bytes().strip() if path.exists() else b"0"
+    last = path.read_bytes().strip() if path_exists(path) else b"0"
     if not last.isdigit() or len(last) > 10 or int(last) >= MAX_BOOT:
         raise BadKey(
             f"{path} holds no boot counter: write the node's last boot from `collect cluster` into it, or 1 for a new "

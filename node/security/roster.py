@@ -20,6 +20,7 @@ from pathlib import Path
 
 import msgspec
 
+from collect_node.platform.files import path_exists
 from gossip.identity import NodeId, derive_node_id
 from node.address import BadAddress, split_address
 from node.security.keys import KEY_LENGTH
@@ -144,7 +145,7 @@ class Roster:
     @classmethod
     def load(cls, path: Path) -> "Roster":
         """Read the roster at `path`; it is empty if there is no file. Raises BadRoster, which names the file."""
-        if not path.exists():
+        if not path_exists(path):
             return cls(path=path)
         try:
             return cls(decode_roster(path.read_bytes()), path=path)

@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Generic, Protocol, Self, TypeVar
 
 import msgspec
 
+from collect_node.platform.files import path_exists
 from node.security.roster import BadRoster
 from state.storage.durable import replace_file
 
@@ -68,7 +69,7 @@ class SharedRecords(Generic[R]):
     def load(cls, path: Path, now: float) -> Self:
         """Read the records at `path`; there are none if there is no file. Raises BadRoster for a damaged file."""
         store = cls(path)
-        if path.exists():
+        if path_exists(path):
             try:
                 _, records = msgspec.msgpack.decode(path.read_bytes(), type=tuple[int, msgspec.Raw])
                 store.merge_encoded_records(records, now)

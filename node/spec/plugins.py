@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from collect_node.platform.files import path_exists
 from collect_node.plugin import Plugin, SinkTraits, Source
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, check_hosts
 from collect_node.plugin.remedies import Phrase
@@ -559,8 +560,8 @@ def find_unwritable_part(folder: str, relative: str) -> str | None:
     """Return the part of a sink's path that this node cannot write to, or None."""
     path = Path(folder, relative)
     try:
-        while not path.exists() and path != Path(folder):
+        while not path_exists(path) and path != Path(folder):
             path = path.parent
     except OSError:  # the full path is longer than the system allows
         return relative
-    return None if os.access(path, os.W_OK) or not path.exists() else str(path.relative_to(folder))
+    return None if os.access(path, os.W_OK) or not path_exists(path) else str(path.relative_to(folder))

@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from collect_node.platform.files import path_exists
 from collect_node.platform.processes import is_suspended
 from collect_node.plugin import Permanent
 
@@ -118,9 +119,9 @@ class SharedFile:
                 self._close_instance()
                 raise Permanent(f"{Path(name).name} is a link, or lies behind one; use the file itself", code="path")
         options = "TYPE duckdb" if writes else "TYPE duckdb, READ_ONLY"
-        if writes and not self.path.exists():
+        if writes and not path_exists(self.path):
             self._create_file()
-            options += "" if self.path.exists() else f", STORAGE_VERSION '{STORAGE_VERSION}'"
+            options += "" if path_exists(self.path) else f", STORAGE_VERSION '{STORAGE_VERSION}'"
         try:
             db.execute(f"ATTACH {quote_text(str(self.path))} AS {self._quoted} ({options}); USE {self._quoted}")
         except duckdb.Error as error:
@@ -137,7 +138,8 @@ class SharedFile:
         import duckdb
 
         self.path.parent.mkdir(parents=True, exist_ok=True)
-        if not Path(f"{self.path}.wal").exists():  # the log of a deleted file; DuckDB removes it if it creates the file
+        # The log of a deleted file: DuckDB removes it if it creates the file.
+        if not path_exists(Path(f"{self.path}.wal")):
             with tempfile.TemporaryDirectory(prefix=".collect-", dir=self.path.parent) as folder:
                 new = Path(folder, "new.duckdb")
                 duckdb.connect(new, config={**_CONFIG, "storage_compatibility_version": STORAGE_VERSION}).close()

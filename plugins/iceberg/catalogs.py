@@ -15,6 +15,7 @@ from pyiceberg.serializers import FromInputFile
 from pyiceberg.table import update
 from pyiceberg.table.metadata import TableMetadata, TableMetadataUtil
 
+from collect_node.platform.files import path_exists
 from collect_node.platform.loops import run_standard_loop
 from collect_node.plugin import Permanent, PluginContext, Retryable
 from plugins.http.fetch import HttpResponse
@@ -181,7 +182,7 @@ class SqlCatalog(Catalog):
 
     async def _read_location(self) -> str:
         path = self._context.options.parsed_url.path
-        if path and not self._context.roots.resolve(path).exists():
+        if path and not path_exists(self._context.roots.resolve(path)):
             return ""
         async with await self._connect() as db:
             return await self._select_location(db) if await db.catalog.describe_table(None, "iceberg_tables") else ""

@@ -11,6 +11,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from collect_node.platform.files import path_exists
 from state.snapshot import BadSnapshot, decode_snapshot
 from state.storage.archive import (
     ROW_COLUMNS,
@@ -169,7 +170,7 @@ def has_stored_state(folder: Path, archive: Path) -> bool:
     sizes = Log(folder).get_file_sizes().values()
     if any(size > EMPTY_FILE_BYTES for size in sizes) or find_missing_files(folder, HEADER_SIZE):
         return True
-    if not archive.exists():
+    if not path_exists(archive):
         return False
     try:
         with closing(sqlite3.connect(f"{archive.absolute().as_uri()}?mode=ro", uri=True)) as db:
@@ -191,7 +192,7 @@ def salvage_archive(path: Path) -> list[int] | None:
     None if the file is no longer a readable archive; then a new one begins. The old file is kept as
     `NAME.damaged`. Raises OSError, with the file unchanged.
     """
-    if not path.exists():
+    if not path_exists(path):
         return []
     backup_path = path.with_name(f"{path.name}.damaged")
     try:
@@ -201,7 +202,7 @@ def salvage_archive(path: Path) -> list[int] | None:
     except (sqlite3.DatabaseError, UnicodeDecodeError):
         for suffix in ("", "-wal", "-shm"):
             part = path.with_name(path.name + suffix)
-            if part.exists():
+            if path_exists(part):
                 part.rename(backup_path.with_name(backup_path.name + suffix))
         return None
 

@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 import xxhash
 
-from collect_node.platform.files import open_descriptor, read_at, sync_data, sync_file, sync_folder
+from collect_node.platform.files import open_descriptor, path_exists, read_at, sync_data, sync_file, sync_folder
 from state.storage.cipher import PLAIN, Cipher, Undecryptable
 from state.storage.durable import replace_file
 from state.storage.log_files import find_missing_files, list_log_files, shrink_manifest, write_manifest
@@ -425,7 +425,7 @@ class Log:
     def quarantine_file(self, number: int) -> None:
         """Rename a file to `*.damaged`. Call it when no record in it is needed any more. Raises OSError."""
         path = self._file_path(number)
-        if number == self._number or not path.exists():
+        if number == self._number or not path_exists(path):
             return
         shrink_manifest(self.folder, [other for other, _ in list_log_files(self.folder) if other != number])
         path.rename(path.with_suffix(".damaged"))

@@ -22,7 +22,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.platform.files import get_permissions
+from collect_node.platform.files import get_permissions, path_exists
 from collect_node.platform.paths import find_case_twin, require_no_case_twin
 from collect_node.plugin import Permanent, Retryable
 from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo
@@ -181,7 +181,7 @@ class Secrets:
         assert self.folder is not None
         if find_case_twin(self.folder / name):
             return False
-        existed = (self.folder / name).exists()
+        existed = path_exists(self.folder / name)
         for path in (self.folder / name, self.folder / (name + HOSTS_FILE)):
             path.unlink(missing_ok=True)
         return existed

@@ -23,7 +23,7 @@ from pathlib import Path
 
 import msgspec
 
-from collect_node.platform.files import open_descriptor, sync_file
+from collect_node.platform.files import open_descriptor, path_exists, sync_file
 from collect_node.schema.access import AuditEntry
 from node.services.audit.heads import DAY, KEPT_DAYS
 from state.storage.durable import replace_file
@@ -101,7 +101,7 @@ class AuditChain:
         """Delete the entries of a tenant before an instant, and return their number. Raises OSError."""
         count = 0
         for path in self._list_files():
-            lines = _read_lines(path) if path.exists() else []  # `append` removes old files
+            lines = _read_lines(path) if path_exists(path) else []  # `append` removes old files
             kept = [_make_stub(line) if _is_entry_expired(line, tenant, before) else line for line in lines]
             old = sum(map(_is_stub, lines))
             new = sum(map(_is_stub, kept))
@@ -210,7 +210,7 @@ def _truncate_torn_line(path: Path) -> None:
 
 def _replace_first_lines(path: Path, lines: list[bytes]) -> None:
     """Replace the first lines of the file. Its remaining lines and modification time are kept."""
-    if path.exists():
+    if path_exists(path):
         state = path.stat()
         replace_file(path, b"\n".join([*lines, *_read_lines(path)[len(lines) :], b""]))
         os.utime(path, ns=(state.st_atime_ns, state.st_mtime_ns))

@@ -8,6 +8,7 @@ survives restarts.
 import asyncio
 from pathlib import Path
 
+from collect_node.platform.files import path_exists
 from collect_node.schema.cluster import DrainProgress, Node
 from gossip.identity import NodeId
 from gossip.member import LIVE, MemberState
@@ -46,7 +47,7 @@ class DrainControl:
 
     @property
     def requested(self) -> bool:
-        return self._path.exists()
+        return path_exists(self._path)
 
     def set_draining(self, *, draining: bool) -> None:
         """Start or cancel the drain. The order is saved to disk first.

@@ -17,6 +17,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
+from collect_node.platform.files import path_exists
 from collect_node.platform.paths import find_case_twin
 from collect_node.plugin import Retryable
 from collect_node.schema.access import SecretChange
@@ -353,17 +354,17 @@ class SecretDistribution:
     async def _catch_up(self, version: SecretVersion) -> None:
         name = version.name
         path = self._folder / version.name
-        exists = path.exists() and not find_case_twin(path)
+        exists = path_exists(path) and not find_case_twin(path)
         if name not in self._receipts and exists and path.stat().st_mtime * 1000 > version.at_ms:
             self._save_receipt(_Receipt(version))  # the operator has written the file since
         elif not version.belongs_on(self._host.config.node.name):
-            if path.exists():
+            if path_exists(path):
                 self._apply_change(name, version, None)
             else:
                 self._save_receipt(_Receipt(version))
         elif (value := await self._fetch_value(version)) is not None:
             self._apply_change(name, version, value)
-        elif path.exists() and not self._is_applied(version):
+        elif path_exists(path) and not self._is_applied(version):
             self._apply_change(name, None, None)
 
     async def _fetch_value(self, version: SecretVersion) -> SecretValue | None:

@@ -16,6 +16,7 @@ import contextlib
 from pathlib import Path
 from typing import Any
 
+from collect_node.platform.files import path_exists
 from collect_node.plurals import abbreviate_names
 from node.clock import read_wall_ms
 from node.config.setting import TENANT_EPOCHS, TENANTS
@@ -93,9 +94,9 @@ def _retire_folder(folder: Path, epoch: int) -> None:
     """Move a folder to `.deleted/NAME-EPOCH`, once for all nodes that share the root. Raises OSError."""
     target = folder.parent / DELETED_FOLDER / f"{folder.name}-{epoch}"
     marker = target.with_name(f".{target.name}")  # outlasts the target, which the user may delete
-    if marker.exists():
+    if path_exists(marker):
         return
-    if not target.exists():
+    if not path_exists(target):
         _move_folder(folder, target)
     with contextlib.suppress(OSError):  # the next start tries again
         marker.touch()
@@ -109,5 +110,5 @@ def _move_folder(folder: Path, target: Path) -> None:
         target.parent.mkdir(exist_ok=True)
         folder.rename(target)
     except OSError:
-        if folder.exists() and not target.exists():
+        if path_exists(folder) and not path_exists(target):
             raise

@@ -27,7 +27,7 @@ from typing import Any, Literal, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.platform.files import configure_sqlite
+from collect_node.platform.files import configure_sqlite, path_exists
 from node.execution.host.facts import UsedKey
 from node.problems import build_refusal
 from node.sites.protocol.buffer_calls import AppendBuffer, BufferedShard, OpenBuffer, ShardState
@@ -175,7 +175,7 @@ class Buffer:
 
     def __init__(self, folder: Path, cipher: Cipher) -> None:
         self._cipher = cipher
-        if not (path := folder / KEY_FILE).exists():
+        if not path_exists(path := folder / KEY_FILE):
             replace_file(path, cipher.encrypt(secrets.token_bytes(32)))
         self._seal = Cipher([cipher.decrypt(path.read_bytes())])
         (folder / BUFFER_FILE).touch(0o600)

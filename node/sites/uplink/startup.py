@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from collect_node.platform.files import path_exists
 from collect_node.schema.access import TenantPolicy
 from node.config.config import KEYS, Address, Config
 from node.files import CannotStart
@@ -12,7 +13,7 @@ from node.spec.tenant_grants import list_upstream_grants
 
 
 def is_site(config: Config) -> bool:
-    return bool(config.upstream.token) or (config.node.data_dir / STATE_FILE).exists()
+    return bool(config.upstream.token) or path_exists(config.node.data_dir / STATE_FILE)
 
 
 def build_policy(config: Config) -> TenantPolicy | None:

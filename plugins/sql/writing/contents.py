@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 
+from collect_node.platform.files import path_exists
 from collect_node.plugin import PluginContext
 from collect_node.plugin.data import MAX_VERIFIED_ROWS, SinkContent
 from plugins.capabilities import InspectedTable
@@ -22,7 +23,7 @@ async def inspect_tables(
 ) -> dict[str, InspectedTable]:
     """Do what `SqlSink.read_content` does, for the tables that are missing, empty, or as the task has left them."""
     schema = context.options.schema
-    if (path := context.options.parsed_url.path) and not context.roots.resolve(path).exists():
+    if (path := context.options.parsed_url.path) and not path_exists(context.roots.resolve(path)):
         return dict.fromkeys(names, InspectedTable(SinkContent()))
     async with await connect_sink_reader(context, allow_hidden_rows=True) as db, db.transaction(read_only=True):
         place = await locate_state(db, schema)

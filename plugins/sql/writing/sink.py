@@ -18,6 +18,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from collect_node.platform.files import path_exists
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -221,7 +222,7 @@ class SqlSink(
 
     @property
     def _lacks_file(self) -> bool:
-        return bool(path := self.options.parsed_url.path) and not self.context.roots.resolve(path).exists()
+        return bool(path := self.options.parsed_url.path) and not path_exists(self.context.roots.resolve(path))
 
     @property
     def needs_commit(self) -> bool:
