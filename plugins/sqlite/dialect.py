@@ -246,7 +246,7 @@ class Sqlite(Database):
             return operation(self._connection)
 
     def _open_file(self) -> None:
-        with self._translate_errors():
+        with self._translate_errors(), contextlib.ExitStack() as on_error:
             if self._writes:
                 self.file.parent.mkdir(parents=True, exist_ok=True)
             mode = "rwc" if self._writes else "ro"
@@ -257,9 +257,9 @@ class Sqlite(Database):
                 isolation_level=None,
                 check_same_thread=False,
             )
+            on_error.callback(db.close)
             # SQLite takes no descriptor, and follows links. So ask it which file it has opened.
             if Path(db.execute("PRAGMA database_list").fetchone()[2]) != self.file:
-                db.close()
                 raise Permanent(f"{self.label}: became a link while it was opened; use the file itself", code="path")
             configure_sqlite(db)
             db.set_progress_handler(lambda: time.monotonic() > self._deadline, PROGRESS_STEPS)
@@ -269,6 +269,7 @@ class Sqlite(Database):
                 db.create_function("collect_digest", -1, _digest_values, deterministic=True)
             db.set_authorizer(_authorize_writer if self._writes else _authorize_reader)
             self._connection = db
+            on_error.pop_all()
 
     def _close_file(self) -> None:
         with self._mutex:

@@ -131,18 +131,21 @@ class Archive:
         self._lock = threading.Lock()
         try:
             path.touch(mode=0o600)  # before SQLite opens it: its other files get the same mode
-            self._reader = self._connect()
-            self._writer = self._connect()
-            self._init_schema()
-            for slot, tenant, states in self._reader.execute("select slot, tenant, states from archived"):
-                self._add_counts(slot, tenant, _states_decoder.decode(states), 1)
+            with contextlib.ExitStack() as on_error:
+                self._reader = self._connect(on_error)
+                self._writer = self._connect(on_error)
+                self._init_schema()
+                for slot, tenant, states in self._reader.execute("select slot, tenant, states from archived"):
+                    self._add_counts(slot, tenant, _states_decoder.decode(states), 1)
+                on_error.pop_all()
         except sqlite3.OperationalError as error:
             raise UnreadableStorage(f"{path}: {error}") from None
         except (sqlite3.DatabaseError, msgspec.DecodeError, UnicodeDecodeError, TypeError) as error:
             raise UnreadableStorage(f"{path} is damaged ({error}); {REMEDY}") from None
 
-    def _connect(self) -> sqlite3.Connection:
+    def _connect(self, on_error: contextlib.ExitStack) -> sqlite3.Connection:
         connection = sqlite3.connect(self.path, check_same_thread=False, isolation_level=None)
+        on_error.callback(connection.close)
         connection.text_factory = decode_lossy_text
         connection.execute("pragma journal_mode=wal")
         connection.execute("pragma synchronous=full")

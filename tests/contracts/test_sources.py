@@ -1,4 +1,5 @@
 import bz2
+import contextlib
 import csv
 import gzip
 import io
@@ -129,7 +130,7 @@ async def test_the_jsonl_source_meets_the_contract(tmp_path: Path, name: str, su
 )
 async def test_the_sqlite_source_meets_the_contract(tmp_path: Path, name: str, options: dict[str, Any]) -> None:
     wanted = {**REQUESTS}
-    with sqlite3.connect(tmp_path / "rows.db") as db:
+    with contextlib.closing(sqlite3.connect(tmp_path / "rows.db")) as db, db:
         if options.get("key") == "number":
             db.execute("CREATE TABLE rows (id TEXT, at TEXT, text TEXT, number INTEGER)")
             db.executemany("INSERT INTO rows VALUES (:id, :at, :text, :id)", ROWS)

@@ -1,5 +1,6 @@
 """What the plugin tests have in common: data to collect, and readers of what sinks have stored."""
 
+import contextlib
 import csv
 import functools
 import json
@@ -104,7 +105,7 @@ def restore_types(records: list[Record]) -> list[Record]:
 
 
 def read_sqlite_table(file: Path, table: str) -> list[Record]:
-    with sqlite3.connect(file) as db:
+    with contextlib.closing(sqlite3.connect(file)) as db, db:
         db.row_factory = sqlite3.Row
         rows = (
             [dict(row) for row in db.execute('SELECT * FROM "' + table.replace('"', '""') + '"')]

@@ -1,5 +1,6 @@
 """A number that no float holds arrives with all its digits, whatever the sink."""
 
+import contextlib
 import sqlite3
 from decimal import Decimal
 from pathlib import Path
@@ -46,7 +47,7 @@ async def write_records(kind: type[Any], folder: Path | None = None, step: int =
 
 async def test_sqlite_keeps_all_digits(tmp_path: Path) -> None:
     await write_records(SqlSink, tmp_path, -1, path="x.db", table="prices")
-    with sqlite3.connect(tmp_path / "x.db") as db:
+    with contextlib.closing(sqlite3.connect(tmp_path / "x.db")) as db, db:
         stored = db.execute("SELECT * FROM prices ORDER BY id").fetchall()
     assert stored == [(1, f"{0.5:.20f}", None), (2, DIGITS, f"[{DIGITS}]")]
 

@@ -26,7 +26,7 @@ def make_spec_line(number: int) -> str:
 
 def list_archived(node: Node) -> set[tuple[int, str]]:
     """(slot, batch) of all rows of the node's archive."""
-    with sqlite3.connect(f"file:{node.data / 'archive.sqlite'}?mode=ro", uri=True) as db:
+    with contextlib.closing(sqlite3.connect(f"file:{node.data / 'archive.sqlite'}?mode=ro", uri=True)) as db, db:
         return set(db.execute("select slot, batch from archived"))
 
 

@@ -180,16 +180,20 @@ class Buffer:
         self._seal = Cipher([cipher.decrypt(path.read_bytes())])
         (folder / BUFFER_FILE).touch(0o600)
         self._db = sqlite3.connect(folder / BUFFER_FILE)
-        self._db.executescript(f"PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL; {_TABLES}")
-        self._db.executescript("PRAGMA synchronous = FULL; PRAGMA journal_size_limit = 4194304")
-        configure_sqlite(self._db)
         self._uncommitted: dict[tuple[LogKey, str], tuple[str, int]] = {}
         """(log, shard) -> the id of the entry that it is writing, and its bytes so far."""
-        self.logs = {
-            (task, stream): self._decode(value, Log)
-            for task, stream, value in self._db.execute("SELECT task, stream, value FROM logs")
-        }
-        """Read them in any thread. A change replaces the log."""
+        try:
+            self._db.executescript(f"PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL; {_TABLES}")
+            self._db.executescript("PRAGMA synchronous = FULL; PRAGMA journal_size_limit = 4194304")
+            configure_sqlite(self._db)
+            self.logs = {
+                (task, stream): self._decode(value, Log)
+                for task, stream, value in self._db.execute("SELECT task, stream, value FROM logs")
+            }
+            """Read them in any thread. A change replaces the log."""
+        except BaseException:
+            self.close()
+            raise
 
     def close(self) -> None:
         self._db.close()

@@ -44,6 +44,7 @@ def plain():
     row["id"] = 1
     yield [row, collections.namedtuple("Row", "id")(2)]
     yield db.execute("SELECT 3 AS id UNION SELECT 4")
+    db.close()
 
 def listed(**arguments):
     return [{"id": id} for id in range(5)]

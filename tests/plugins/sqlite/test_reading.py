@@ -1,4 +1,5 @@
 import asyncio
+import contextlib
 import sqlite3
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ from tests.plugins.sample_data import collect_run, make_request
 
 
 def create_database_file(folder: Path, *statements: str) -> None:
-    with sqlite3.connect(folder / "x.db") as db:
+    with contextlib.closing(sqlite3.connect(folder / "x.db")) as db, db:
         for statement in statements:
             db.execute(statement)
     db.close()

@@ -151,7 +151,7 @@ async def test_a_run_that_was_published_may_be_published_again_after_a_later_one
 async def test_data_and_position_are_one_transaction(tmp_path: Path) -> None:
     with_rules = "CREATE TABLE rows (id INTEGER CHECK (id < 5))"
     (tmp_path / "out").mkdir()
-    with sqlite3.connect(tmp_path / "out" / "x.db") as db:
+    with contextlib.closing(sqlite3.connect(tmp_path / "out" / "x.db")) as db, db:
         db.execute(with_rules)
     db.close()
     upsert: dict[str, Any] = {"mode": "upsert", "key": ("id",)}
@@ -174,7 +174,7 @@ async def test_data_and_position_are_one_transaction(tmp_path: Path) -> None:
 async def test_replace_is_invisible_until_published_and_keeps_indexes(tmp_path: Path) -> None:
     await commit_rows(await open_sink(tmp_path), [{"id": 0, "old": 1}])
     await publish_run(tmp_path, R1)
-    with sqlite3.connect(tmp_path / "out" / "x.db") as db:
+    with contextlib.closing(sqlite3.connect(tmp_path / "out" / "x.db")) as db, db:
         db.execute("CREATE INDEX mine ON rows (id)")
     db.close()
     await commit_rows(await open_sink(tmp_path, R2, mode="replace"), ROWS)
@@ -183,7 +183,7 @@ async def test_replace_is_invisible_until_published_and_keeps_indexes(tmp_path: 
     await publish_run(tmp_path, R2, replaces=True)
     await publish_run(tmp_path, R1)
     assert read_stored(tmp_path) == [{"old": None, **row} | {"old": None} for row in ROWS]
-    with sqlite3.connect(tmp_path / "out" / "x.db") as db:
+    with contextlib.closing(sqlite3.connect(tmp_path / "out" / "x.db")) as db, db:
         names = {name for (name,) in db.execute("SELECT name FROM sqlite_master WHERE name NOT LIKE 'sqlite_%'")}
     db.close()
     assert names == {

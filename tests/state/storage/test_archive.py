@@ -1,6 +1,8 @@
 """What the archive stores, deletes and counts."""
 
+import contextlib
 import sqlite3
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -8,6 +10,8 @@ import pytest
 from state.snapshot import StoredFact
 from state.storage.archive import Archive, ArchiveRow, compress_facts, decompress_facts, merge_rows
 from state.storage.log import UnreadableStorage
+
+OpenArchive = Callable[[], Archive]
 
 
 def make_row(
@@ -19,33 +23,40 @@ def make_row(
     )
 
 
-def reopen_archive(archive: Archive) -> Archive:
-    archive.close()
-    return Archive(archive.path)
+@pytest.fixture
+def open_archive(tmp_path: Path) -> Iterator[OpenArchive]:
+    """Opens the archive. Each further call closes it first, as a restart does."""
+    with contextlib.ExitStack() as opened:
+
+        def reopen() -> Archive:
+            opened.close()
+            return opened.enter_context(contextlib.closing(Archive(tmp_path / "a.sqlite")))
+
+        yield reopen
 
 
-def test_staged_rows_are_readable_at_once_and_durable_after_the_commit(tmp_path: Path) -> None:
-    archive = Archive(tmp_path / "a.sqlite")
+def test_staged_rows_are_readable_at_once_and_durable_after_the_commit(open_archive: OpenArchive) -> None:
+    archive = open_archive()
     archive.stage_row(3, make_row("one"))
     archive.stage_snapshot(3, b"base")
     assert archive.has_staged_writes
     assert archive.get(3, "one") == make_row("one")
     assert archive.list_batch_names(3) == ["one"]
-    archive = reopen_archive(archive)  # a crash before the commit
+    archive = open_archive()  # a crash before the commit
     assert archive.get(3, "one") is None
     archive.stage_row(3, make_row("one"))
     archive.stage_snapshot(3, b"base")
     archive.commit()
     assert not archive.has_staged_writes
-    archive = reopen_archive(archive)
+    archive = open_archive()
     assert archive.get(3, "one") == make_row("one")
     assert list(archive.iter_snapshots()) == [b"base"]
     assert [(o.batch, o.data) for o in archive.list_row_headers(3)] == [("one", b"")]
     assert archive.list_batch_names(4) == []
 
 
-def test_replaced_tasks_are_counted_once(tmp_path: Path) -> None:
-    archive = Archive(tmp_path / "a.sqlite")
+def test_replaced_tasks_are_counted_once(open_archive: OpenArchive) -> None:
+    archive = open_archive()
     archive.stage_row(3, make_row("one"))
     archive.commit()
     archive.stage_row(3, make_row("one", states={"succeeded": 1, "failed": 1}))
@@ -53,11 +64,11 @@ def test_replaced_tasks_are_counted_once(tmp_path: Path) -> None:
     expected = {("t", "succeeded"): 1, ("t", "failed"): 6}
     assert dict(archive.counts[3]) == expected
     archive.commit()
-    assert dict(reopen_archive(archive).counts[3]) == expected
+    assert dict(open_archive().counts[3]) == expected
 
 
-def test_expired_rows_are_deleted_and_named_tasks_stay(tmp_path: Path) -> None:
-    archive = Archive(tmp_path / "a.sqlite")
+def test_expired_rows_are_deleted_and_named_tasks_stay(open_archive: OpenArchive) -> None:
+    archive = open_archive()
     for archived in (
         make_row("old", ended_ms=5),
         make_row("kept", ended_ms=5, lasting=True),
@@ -70,8 +81,8 @@ def test_expired_rows_are_deleted_and_named_tasks_stay(tmp_path: Path) -> None:
     assert archive.list_batch_names(3) == ["kept", "new"]
 
 
-def test_a_full_disk_loses_nothing_that_is_staged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    archive = Archive(tmp_path / "a.sqlite")
+def test_a_full_disk_loses_nothing_that_is_staged(open_archive: OpenArchive) -> None:
+    archive = open_archive()
     archive.stage_row(3, make_row("one"))
     archive._writer.execute("pragma max_page_count=1")
     archive._writer.execute("pragma cache_size=1")
@@ -82,7 +93,7 @@ def test_a_full_disk_loses_nothing_that_is_staged(tmp_path: Path, monkeypatch: p
     assert archive.get(3, "one") == make_row("one")
     archive._writer.execute("pragma max_page_count=100000")
     archive.commit()
-    assert reopen_archive(archive).list_batch_names(3) == ["large", "one"]
+    assert open_archive().list_batch_names(3) == ["large", "one"]
 
 
 def test_two_copies_of_a_row_are_merged_fact_by_fact() -> None:
@@ -107,14 +118,14 @@ def test_an_archive_that_cannot_be_read_is_refused(tmp_path: Path, harm: str) ->
     if harm == "garbage":
         path.write_bytes(b"no database at all" * 100)
     else:
-        with sqlite3.connect(path) as db:
+        with contextlib.closing(sqlite3.connect(path)) as db, db:
             db.execute("pragma user_version=99")
     with pytest.raises(UnreadableStorage, match=r"a\.sqlite"):
         Archive(path)
 
 
-def test_a_write_into_damaged_pages_names_the_remedy(tmp_path: Path) -> None:
-    archive = Archive(tmp_path / "a.sqlite")
+def test_a_write_into_damaged_pages_names_the_remedy(open_archive: OpenArchive) -> None:
+    archive = open_archive()
     archive.stage_row(3, make_row("one"))
     archive.commit()
     archive._writer.close()

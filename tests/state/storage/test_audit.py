@@ -1,7 +1,9 @@
 """An audit of the archive finds every changed bit, and nothing else."""
 
+import contextlib
 import random
 import sqlite3
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -15,7 +17,7 @@ START = (-1, "")
 
 
 @pytest.fixture
-def archive(tmp_path: Path) -> Archive:
+def archive(tmp_path: Path) -> Iterator[Archive]:
     """Slots 3 and 4 with a base each and five batches each; open, as in a node that runs."""
     opened = Archive(tmp_path / "a.sqlite")
     for slot in (3, 4):
@@ -23,13 +25,13 @@ def archive(tmp_path: Path) -> Archive:
         for number in range(5):
             opened.stage_row(slot, make_row(f"b{number}", lasting=number == 1))
     opened.commit()
-    return opened
+    yield opened
+    opened.close()
 
 
 def execute_sql(archive: Archive, statement: str) -> None:
-    with sqlite3.connect(archive.path) as db:
+    with contextlib.closing(sqlite3.connect(archive.path)) as db, db:
         db.execute(statement)
-    db.close()
 
 
 def test_an_intact_archive_is_read_to_its_end(archive: Archive) -> None:

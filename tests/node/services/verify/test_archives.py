@@ -1,6 +1,7 @@
 """Damaged rows of the archive are fetched from other replicas, and older copies never replace newer facts."""
 
 import asyncio
+import contextlib
 import sqlite3
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -61,7 +62,7 @@ class RepairHarness:
     def damage_rows(self, change: str = "data = x'00'") -> None:
         """Change the stored rows behind the archive's back."""
         self.batches.archive.commit()
-        with sqlite3.connect(self.batches.archive.path, timeout=10) as db:
+        with contextlib.closing(sqlite3.connect(self.batches.archive.path, timeout=10)) as db, db:
             db.execute(f"update archived set {change}")
         db.close()
 

@@ -1,5 +1,6 @@
 """Incremental runs one after the other, as a node starts them."""
 
+import contextlib
 import sqlite3
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -98,7 +99,7 @@ def task(request: pytest.FixtureRequest, tmp_path: Path) -> IncrementalTask:
         return IncrementalTask(tmp_path, SqlSource.Options(url=base.url, table="t"), base.run)
 
     def run(*statements: str) -> None:
-        with sqlite3.connect(tmp_path / "x.db") as db:
+        with contextlib.closing(sqlite3.connect(tmp_path / "x.db")) as db, db:
             for statement in statements:
                 db.execute(statement)
         db.close()
