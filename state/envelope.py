@@ -8,6 +8,7 @@ from typing import NewType, TypeVar
 
 import msgspec
 
+from collect_node.plugin.nesting import check_packed_depth
 from gossip.identity import Boot, NodeId
 from gossip.member import MAX_BOOT
 
@@ -80,6 +81,7 @@ def encode_envelope(envelope: Envelope) -> bytes:
 def decode_envelope(data: bytes) -> Envelope:
     """Decode an envelope. Raises BadEnvelope if the bytes are malformed, too large or of another version."""
     try:
+        check_packed_depth(data)
         envelope = _decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise BadEnvelope(f"not an envelope: {error}") from None

@@ -26,6 +26,7 @@ import msgspec
 import xxhash
 
 from collect_node.plugin.faults import Fault
+from collect_node.plugin.nesting import check_packed_depth
 from sharding.ownership import NonNegativeInt, Token
 from state.envelope import Writer
 
@@ -664,6 +665,7 @@ def decode_fact(key: str, value: bytes, check: FactValidator = skip_validation) 
     """
     if (decoder := _decoders.get(key[:1])) is None:
         raise ValueError(f"fact of unknown kind: {key[:40]!r}")
+    check_packed_depth(value)
     fact = decoder.decode(value)
     check(fact)
     return fact
@@ -718,4 +720,5 @@ def assemble_fragments(
         )
     except zlib.error as error:
         raise ValueError(f"damaged pieces: {error}") from None
+    check_packed_depth(data)
     return msgspec.msgpack.decode(data, type=kind)

@@ -11,6 +11,8 @@ and no longer holds it: its retention has ended.
 
 import msgspec
 
+from collect_node.plugin.nesting import check_packed_depth
+
 VERSION = 1
 
 MUTABLE_KINDS = frozenset("rpqe")
@@ -63,6 +65,7 @@ def encode_snapshot(snapshot: Snapshot) -> bytes:
 def decode_snapshot(data: bytes) -> Snapshot:
     """Decode a snapshot. Raises BadSnapshot."""
     try:
+        check_packed_depth(data)
         snapshot = _decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise BadSnapshot(f"not a snapshot: {error}") from None

@@ -56,7 +56,7 @@ LAYERS = {
     "sharding": ("sharding", "gossip", "msgspec", "xxhash"),
     "state": (
         "state", "sharding", "gossip", "collect_node.platform", "cryptography", "pycrdt", "pyroaring", "msgspec",
-        "xxhash", "collect_node.plugin.faults",
+        "xxhash", "collect_node.plugin.faults", "collect_node.plugin.nesting",
     ),
     "plugins": (
         "collect_node",

@@ -10,6 +10,8 @@ from typing import Any
 
 import msgspec
 
+from collect_node.plugin.nesting import check_json_depth
+
 FLOAT_DIGITS = 15
 """The number of digits that a float always preserves."""
 MAX_EXPONENT = 6144
@@ -68,5 +70,10 @@ def parse_exact_number(text: str) -> float | Decimal:
     raise ValueError(f"the number {text[:40]} is out of range")
 
 
-from_json = msgspec.json.Decoder(float_hook=parse_exact_number).decode
-"""Decodes JSON without rounding a number. Raises msgspec.DecodeError."""
+_decode_exactly = msgspec.json.Decoder(float_hook=parse_exact_number).decode
+
+
+def from_json(text: bytes | str) -> Any:
+    """Decode JSON without rounding a number. Raises msgspec.DecodeError, also if it is nested too deeply."""
+    check_json_depth(text)
+    return _decode_exactly(text)

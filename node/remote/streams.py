@@ -7,6 +7,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from collect_node.plugin import Permanent
+from collect_node.plugin.nesting import check_packed_depth
 from node.calls import Ask
 from node.remote.session_calls import ReadSession
 from plugins.encoding.limits import MAX_VALUES, count_packed_values
@@ -24,7 +25,7 @@ def encode_frame(message: object) -> bytes:
 class FrameReader(Generic[M]):
     """Splits a byte stream into messages of a type. `max_bytes`: the limit of one frame.
 
-    `is_trusted`: a message may have any number of values.
+    `is_trusted`: a message may have any number of values and levels.
     """
 
     def __init__(self, message_type: Any, max_bytes: int, *, is_trusted: bool = True) -> None:
@@ -44,8 +45,10 @@ class FrameReader(Generic[M]):
                 break
             frame = self._pending[4 : 4 + length]
             try:
-                if length > MAX_VALUES and not self._is_trusted:
-                    count_packed_values(frame)
+                if not self._is_trusted:
+                    if length > MAX_VALUES:
+                        count_packed_values(frame)
+                    check_packed_depth(frame)
                 messages.append(self._decode(frame))
             except (ValueError, RecursionError) as error:
                 raise Permanent(f"a message is malformed: {error}", code="malformed") from None

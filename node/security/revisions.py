@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from collect_node.plugin.nesting import check_json_depth
 from node.security.roster import BadRoster
 from node.security.shared_records import SharedRecords
 
@@ -80,8 +81,9 @@ class Revision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
             raise BadRoster(f"old and new values together have more than {MAX_REVISION_BYTES >> 10} KiB")
         try:
             for edit in self.edits.values():
-                msgspec.json.decode(edit.value)
-                msgspec.json.decode(edit.before)
+                for text in (edit.value, edit.before):
+                    check_json_depth(bytes(text))
+                    msgspec.json.decode(text)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             raise BadRoster("the value of a setting is not JSON") from None
 

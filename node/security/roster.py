@@ -21,6 +21,7 @@ from pathlib import Path
 import msgspec
 
 from collect_node.platform.files import path_exists
+from collect_node.plugin.nesting import check_packed_depth
 from gossip.identity import NodeId, derive_node_id
 from node.address import BadAddress, split_address
 from node.security.keys import KEY_LENGTH
@@ -256,6 +257,7 @@ class Roster:
 def decode_roster(data: bytes) -> list[RosterEntry]:
     """Return the entries of an encoded roster, unchecked. Raises BadRoster."""
     try:
+        check_packed_depth(data)
         file = _decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise BadRoster(f"not a roster: {error}") from error

@@ -18,6 +18,7 @@ from typing import Any, ClassVar, Generic, Protocol, Self, TypeVar
 import msgspec
 
 from collect_node.platform.files import path_exists
+from collect_node.plugin.nesting import check_packed_depth
 from node.security.roster import BadRoster
 from state.storage.durable import replace_file
 
@@ -111,6 +112,7 @@ class SharedRecords(Generic[R]):
     def merge_encoded_records(self, records: bytes, now: float) -> list[R]:
         """Merge an encoded list. Returns the records that changed. Raises BadRoster, and then changes nothing."""
         try:
+            check_packed_depth(records)
             decoded = msgspec.msgpack.decode(records, type=GenericAlias(list, self.record_type))
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise BadRoster(f"not {self.label}: {error}") from error

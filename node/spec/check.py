@@ -25,6 +25,7 @@ import msgspec
 from collect_node.platform.processes import CpuLimitExceeded, call_with_cpu_limit
 from collect_node.plugin import PluginOptions, SinkTraits, Source, Transform
 from collect_node.plugin.data import OutputFiles
+from collect_node.plugin.nesting import MAX_TASK_DEPTH, check_json_depth
 from collect_node.plugin.options import PluginUsage
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
 from collect_node.schema.access import TenantPolicy
@@ -78,8 +79,6 @@ MAX_MATCHED_LENGTH = 256
 """Characters up to which a sink's path is matched against a source's pattern. Longer ones could hold up the node, so
 only their folders are compared.
 """
-MAX_DEPTH = 100
-"""Maximum nesting of tables and lists. Stewards and plugins walk through options recursively."""
 MAX_CPU_SECONDS = 2.0
 """For one check. Most tasks need a millisecond, and one with 500 computed columns less than a second."""
 BURST_SECONDS = 0.25
@@ -164,7 +163,7 @@ class SpecCache(msgspec.Struct, frozen=True):
         has_references = b'"secret"' in data or b"{target." in data or "path" in spec.source or "program" in spec.source
         if (b"?" in data or b"@" in data) and list_credential_warnings(spec):  # in the query or the login of a URL
             return None
-        is_deep = text.count(b"[") + text.count(b"{") > MAX_DEPTH
+        is_deep = text.count(b"[") + text.count(b"{") > MAX_TASK_DEPTH
         return None if has_references or is_deep else CheckedSpec(data, spec.tenant, spec.name, spec, self.hints)
 
 
@@ -508,7 +507,7 @@ def _encode_spec_within_limit(spec: TaskSpec, problems: SpecProblems) -> bytes:
 
 def _check_nesting_depth(task: Any, problems: SpecProblems) -> None:
     level = list(task.items()) if isinstance(task, dict) else []
-    for _ in range(MAX_DEPTH - 1):
+    for _ in range(MAX_TASK_DEPTH - 1):
         level = [
             (key, inner)
             for key, value in level
@@ -520,7 +519,7 @@ def _check_nesting_depth(task: Any, problems: SpecProblems) -> None:
     for key in dict.fromkeys(key for key, value in level if type(value) in (dict, list)):
         problems.add(
             f"/{escape_pointer(key)}",
-            f"is nested more than {MAX_DEPTH} levels deep",
+            f"is nested more than {MAX_TASK_DEPTH} levels deep",
             remedy="use fewer tables and lists within each other",
         )
 
@@ -566,11 +565,10 @@ def _check_source_sharing(spec: TaskSpec, source: type[Source] | None, problems:
 def parse_json(text: bytes) -> Any:
     """Decode JSON text from outside. Raises ValueError with the reason, whatever the bytes are."""
     try:
+        check_json_depth(text)
         return msgspec.json.decode(text)
     except UnicodeDecodeError as error:
         reason = f"byte {error.start} is not UTF-8"
-    except RecursionError:
-        reason = "nested too deeply"
     except msgspec.DecodeError as error:
         reason = str(error)
     raise ValueError(f"not JSON: {reason}") from None

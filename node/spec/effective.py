@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from collect_node.plugin import Plugin, Source, ordering
+from collect_node.plugin.nesting import check_json_depth
 from collect_node.schema.spec import ErrorPolicy, Expectations, Limits, PlacementSpec, PluginTable, Retry, TaskSpec
 from plugins.capabilities import BUFFER_SINK
 from plugins.options.decoding import build_converter
@@ -131,16 +132,19 @@ def validate_fact(fact: Fact) -> None:
     if isinstance(fact, SubmitPart):
         decode = decode_spec if len(fact.specs) == 1 else _decode
         for spec in set(fact.specs):  # many are equal
+            check_json_depth(spec)
             decode(spec)
     elif isinstance(fact, CommandFact):
         _validate_command(fact.arguments)
     elif isinstance(fact, RunFact) and fact.spec:
+        check_json_depth(fact.spec)
         decode_spec(fact.spec)
 
 
 def _validate_command(arguments: dict[str, Any]) -> None:
     for spec in (arguments.get("spec"), arguments.get("base") or None):
         if isinstance(spec, bytes):
+            check_json_depth(spec)
             decode_spec(spec)
     for name, shape in (("limits", Limits()), ("retry", Retry())):
         if isinstance(changes := arguments.get(name), dict):

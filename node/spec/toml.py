@@ -8,10 +8,11 @@ from typing import Any
 import msgspec
 
 from collect_node.client.task_files import to_json_types
-from node.spec.check import MAX_BYTES, MAX_DEPTH
+from collect_node.plugin.nesting import MAX_TASK_DEPTH
+from node.spec.check import MAX_BYTES
 
 _KEY_PART = rb"""(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')"""
-_DEEP_KEY = re.compile(rb"(?:^|[{,])[ \t\[]*+(?:%b[ \t]*+\.[ \t]*+){%d}" % (_KEY_PART, MAX_DEPTH), re.MULTILINE)
+_DEEP_KEY = re.compile(rb"(?:^|[{,])[ \t\[]*+(?:%b[ \t]*+\.[ \t]*+){%d}" % (_KEY_PART, MAX_TASK_DEPTH), re.MULTILINE)
 """A key such as `a.b.c` with too many parts. The parser needs quadratic time and memory for it."""
 
 
@@ -20,7 +21,7 @@ def parse_toml(text: bytes) -> Any:
     if len(text) > MAX_BYTES:
         raise ValueError(f"too long: a task has at most {MAX_BYTES:,} bytes")
     if _DEEP_KEY.search(text):
-        raise ValueError(f"nested too deeply: a key has at most {MAX_DEPTH} parts")
+        raise ValueError(f"nested too deeply: a key has at most {MAX_TASK_DEPTH} parts")
     try:
         return to_json_types(tomllib.loads(text.decode()))
     except UnicodeDecodeError as error:

@@ -15,6 +15,7 @@ from msgspec.msgpack import Ext
 
 from collect_node.plugin import Batch, Columns, Permanent, Record, RecordError
 from collect_node.plugin.arrow import serialize_table
+from collect_node.plugin.nesting import MAX_MESSAGE_DEPTH, check_packed_depth, check_value_depth
 from collect_node.plugin.packing import FIRST_FREE_CODE, ValueCodec
 from plugins.encoding.encoded import EncodedBatch
 from plugins.encoding.limits import MAX_BATCH_BYTES, MAX_VALUES, check_value_count, weigh_packed_records, weigh_table
@@ -217,7 +218,9 @@ def _pack_record(record: Record) -> Any:
 
 
 def _read_records(raw: pa.Buffer) -> list[Record]:
-    return list(_VALUES.decode(raw, list[dict[str, Any]]))
+    records = list(_VALUES.decode(raw, list[dict[str, Any]]))
+    check_value_depth(records, MAX_MESSAGE_DEPTH)
+    return records
 
 
 def encode_builtins(value: Any) -> bytes:
@@ -226,4 +229,5 @@ def encode_builtins(value: Any) -> bytes:
 
 
 def decode_builtins(data: bytes) -> Any:
+    check_packed_depth(data)
     return _VALUES.decode(data)

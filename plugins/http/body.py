@@ -20,6 +20,7 @@ import msgspec
 
 from collect_node.plugin.duplicate_keys import has_all_members, has_duplicate_keys
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
+from collect_node.plugin.nesting import check_json_depth
 
 BodyFormat = Literal["auto", "json", "jsonl", "csv", "xml"]
 _Constant = Callable[[str], Any]
@@ -87,6 +88,7 @@ def detect_format(body: bytes, content_type: str, path: str) -> BodyFormat:
 
 def decode_json(data: bytes, on_nan: _Constant) -> Any:
     """Decode JSON; a decimal that no float holds stays text. `on_nan` returns the value for NaN and for Infinity."""
+    check_json_depth(data)
     try:
         return _exact_decoder.decode(data) if has_long_numbers(data) else msgspec.json.decode(data)
     except msgspec.DecodeError:
@@ -108,7 +110,7 @@ _exact_decoder = msgspec.json.Decoder(float_hook=_parse_float)
 def _parse_json(body: bytes, charset: str | None, on_nan: _Constant) -> Any:
     try:
         return decode_json(body.removeprefix(BOM), on_nan)
-    except (ValueError, RecursionError) as error:
+    except ValueError as error:
         if "UTF-8" in str(error) or body.startswith(_UTF_16):
             return _parse_json(decode_text(body, charset).encode(), None, on_nan)
         lines = body.splitlines()
@@ -123,7 +125,7 @@ def _parse_json_line(line: bytes, on_nan: _Constant) -> Any:
     """Parse a line as JSON, or return the line itself if it is not JSON."""
     try:
         return decode_json(line, on_nan)
-    except (ValueError, RecursionError):
+    except ValueError:
         return line.decode("utf-8", "replace")
 
 

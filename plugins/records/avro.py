@@ -10,6 +10,7 @@ from decimal import Decimal
 from typing import IO, Any, cast
 
 from collect_node.plugin import Field, Record, Type, times, types
+from collect_node.plugin.nesting import check_value_depth
 from collect_node.plugin.values import to_json_value
 
 _PRIMITIVES = {
@@ -56,6 +57,7 @@ class AvroSchema:
     def read_record(self, stream: IO[bytes]) -> Record:
         record = cast("Record", self._read(stream, self._schema, None))
         for name in self._json_fields:
+            check_value_depth(record[name])  # a recursive type has no other bound
             record[name] = to_json_value(record[name])
         return record
 

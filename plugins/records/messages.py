@@ -9,6 +9,7 @@ import msgspec
 from collect_node.plugin import Record, RecordError, Rejected
 from collect_node.plugin.duplicate_keys import DuplicateKey, has_lost_member
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
+from collect_node.plugin.nesting import check_json_depth
 from collect_node.plugin.options import about
 
 MessageFormat = Annotated[
@@ -45,8 +46,9 @@ def parse_message_body(body: bytes, message_format: str) -> Record | Rejected:
     try:
         if message_format == "text":
             return {"text": body.decode()}
+        check_json_depth(body)
         return _decode_exactly(body) if has_long_numbers(body) else _decode(body)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         return Rejected(raw=body.decode(errors="replace"), reason=f"no {message_format}: {error}")
 
 

@@ -9,6 +9,7 @@ from typing import Annotated, Any, get_args
 
 import msgspec
 
+from collect_node.plugin.nesting import NestedTooDeeply, check_packed_depth
 from node.core.protocol.jobs import Job, JobBundle, JobCounts, JobKey, JobReport
 from node.core.protocol.leases import ElectorateList, Promise, VoteReply, VoteRequest, VoterStatuses
 from sharding.slots import REGION_PATTERN
@@ -301,7 +302,10 @@ def decode_message(data: bytes) -> Any:
     if not data or data[0] != VERSION:
         raise BadMessage(f"unknown message version {data[:1].hex() or '(none)'}; this node speaks {VERSION}")
     try:
+        check_packed_depth(data[1:])
         return _decoder.decode(memoryview(data)[1:])
+    except NestedTooDeeply as error:
+        raise BadMessage(str(error)) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         kind = _read_message_tag(data)
         if kind is not None and kind not in _KINDS:

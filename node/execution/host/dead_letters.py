@@ -32,6 +32,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.changes import TABLE
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys, iter_json_texts
+from collect_node.plugin.nesting import NestedTooDeeply, check_value_depth
 from collect_node.plugin.values import to_json_value
 from collect_node.plurals import format_count
 from node.core.protocol.jobs import DeadLetter
@@ -204,6 +205,10 @@ def _to_json_value(value: Any) -> Any:
         value = bytes(value).decode("utf-8", "replace")
     if isinstance(value, str):
         return replace_surrogates(value[:MAX_RAW_LENGTH])
+    try:
+        check_value_depth(value)
+    except NestedTooDeeply as error:  # no fact could hold it
+        return f"(the row is not kept, because {error})"
     with contextlib.suppress(ValueError, RecursionError):
         value = to_json_value(value)
     plain = msgspec.to_builtins(value, enc_hook=repr, str_keys=True)

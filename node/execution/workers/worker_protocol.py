@@ -15,6 +15,7 @@ from typing import Any, cast
 
 import msgspec
 
+from collect_node.plugin.nesting import MAX_REPORT_DEPTH, check_packed_depth
 from node.calls import Ask, Call, R, decode_call
 from node.config.credentials import CredentialsConfig
 from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport
@@ -150,6 +151,8 @@ _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 def encode_frame(message: Message) -> bytes:
     body = _encoder.encode(message)
+    if isinstance(message, JobReported | BundleProgress):
+        check_packed_depth(body, MAX_REPORT_DEPTH)  # the ledger would ignore a fact that is too deep
     return _LENGTH.pack(len(body)) + body
 
 

@@ -20,6 +20,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
+from collect_node.plugin.nesting import MAX_MESSAGE_DEPTH, check_json_depth
 from collect_node.schema.sites import (
     ENROLL_PATH,
     SITE_PROTOCOL,
@@ -76,8 +77,9 @@ log = get_logger(__name__)
 
 def _decode_body(body: bytes, shape: type[S]) -> S:
     try:
+        check_json_depth(body, MAX_MESSAGE_DEPTH)
         return msgspec.json.decode(body, type=shape)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise build_refusal(400, "malformed", f"the body is malformed: {str(error)[:200]}") from None
 
 

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from typing import IO, Any
 
 from collect_node.plugin import CollectContext, CollectError, Permanent, Schema
+from collect_node.plugin.nesting import NestedTooDeeply
 from collect_node.plugin.options import require_package
 from plugins.files.formats.json_types import TypedJsonOptions
 from plugins.files.formats.sequence import Items, SequenceReader, SequenceSource
@@ -126,7 +127,7 @@ def open_avro_file(input_file: InputFile) -> Iterator[AvroFile]:
             yield AvroFile(io.BufferedReader(stream))  # type: ignore[type-var]
         except (CollectError, OSError):
             raise
-        except RecursionError:
+        except (NestedTooDeeply, RecursionError):
             raise Permanent(f"{input_file.name}: a record is nested too deeply", code="source-damaged") from None
         except Exception as error:  # noqa: BLE001 -- fastavro raises whatever the damaged bytes lead to
             raise Permanent(

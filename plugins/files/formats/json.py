@@ -17,6 +17,7 @@ import msgspec
 from collect_node.plugin import Permanent, Rejected
 from collect_node.plugin.duplicate_keys import has_all_members, has_duplicate_keys
 from collect_node.plugin.exact_json import from_json, has_long_numbers, parse_exact_number
+from collect_node.plugin.nesting import MAX_DOCUMENT_DEPTH, NestedTooDeeply, check_json_depth
 from collect_node.plugin.options import about
 from collect_node.plugin.ordering import get_column
 from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader
@@ -92,11 +93,12 @@ class JsonScanner:
             self.peek_char()
             try:
                 value, end = self._decode_value()
+                check_json_depth(self._text[self._index : end])
             except json.JSONDecodeError as error:
                 if len(self._text) - self._index > MAX_LINE_BYTES or not self._fill_window():
                     raise self._build_syntax_error(error.msg, error.pos) from None
-            except RecursionError:
-                raise self._build_syntax_error("it is nested too deeply") from None
+            except (NestedTooDeeply, RecursionError):
+                raise self._build_syntax_error(str(NestedTooDeeply(MAX_DOCUMENT_DEPTH))) from None
             else:
                 if end < len(self._text) or not self._fill_window():  # a number may continue in the next block
                     self._index = end
@@ -142,10 +144,15 @@ class JsonScanner:
         end = self._text.rfind("},") + 1 if self._flat else 0
         if end <= self._index:
             return []
-        decode = from_json if self._decode is _decode_exactly else msgspec.json.decode
+        text = f"[{self._text[self._index : end]}]"
+        objects: list[Any]
         try:
-            objects: list[Any] = decode(f"[{self._text[self._index : end]}]")
-        except (msgspec.DecodeError, RecursionError):
+            if self._decode is _decode_exactly:
+                objects = from_json(text)
+            else:
+                check_json_depth(text)
+                objects = msgspec.json.decode(text)
+        except msgspec.DecodeError:
             self._flat = False  # it would fail again, and take long each time
             return []
         self._index = end + 1
@@ -160,6 +167,8 @@ class JsonScanner:
         with contextlib.suppress(ValueError, RecursionError):
             while len(values) < limit:
                 value, end = decode(text, offset)
+                if end - offset > MAX_DOCUMENT_DEPTH:
+                    check_json_depth(text[offset:end])
                 if (separator := comma(text, end)) is None:
                     break
                 values.append(value)

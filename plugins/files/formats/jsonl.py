@@ -15,6 +15,7 @@ from collect_node.plugin import Batch, Erasure, Record, RecordError
 from collect_node.plugin.copies import CopyContext, RowSelection
 from collect_node.plugin.duplicate_keys import has_all_members, has_lost_member
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
+from collect_node.plugin.nesting import check_json_depth, may_have_deep_line
 from collect_node.plugin.options import about
 from plugins.capabilities import AcceptsStructs
 from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader
@@ -28,7 +29,7 @@ from plugins.files.writing.parts import PartWriter
 from plugins.files.writing.sink import COPY_BYTES, FileSink, FileSinkOptions
 
 DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
-"""The errors raised for a line that is not a record. RecursionError: it is nested too deeply."""
+"""The errors raised for a line that is not a record."""
 _decoder = msgspec.json.Decoder(Record)
 _decoder_exactly = msgspec.json.Decoder(Record, float_hook=parse_exact_number)
 
@@ -47,6 +48,7 @@ def _repeats_key(line: bytes) -> bool:
     """Check whether a line is a record in which an object repeats a key."""
     with contextlib.suppress(*DECODE_ERRORS):
         text = line.removeprefix(BOM)
+        check_json_depth(text)
         return has_lost_member(_decoder_exactly.decode(text), text)
     return False
 
@@ -92,15 +94,17 @@ class JsonlReader(LineReader, TypedJsonReader, BlockReader):
 
     def _decode_lines(self, text: bytes, lines: int, chunk: ReadResult) -> list[Record]:
         decoder = _decoder_exactly if has_long_numbers(text) else _decoder
-        with contextlib.suppress(*DECODE_ERRORS):
-            if _has_object_per_line(text, lines) and len(records := decoder.decode_lines(text)) == lines:
-                return records
+        if _has_object_per_line(text, lines) and not may_have_deep_line(text):
+            with contextlib.suppress(*DECODE_ERRORS):
+                if len(records := decoder.decode_lines(text)) == lines:
+                    return records
         single = (self._parse_line(line, chunk) for line in split_lines(text, self.line_end))
         return [record for record in single if record is not None]
 
     def _parse_line(self, line: bytes, chunk: ReadResult) -> Record | None:
         """Parse one line. Returns None for a blank or invalid line."""
         try:
+            check_json_depth(line)
             return _decoder_exactly.decode(text) if (text := line.removeprefix(BOM)).strip() else None
         except DECODE_ERRORS as error:
             self.reject_line(line, str(error), chunk)
@@ -130,7 +134,9 @@ class JsonlSource(LineSource[JsonlOptions]):
         with input_file.open() as stream:
             stream.seek(whole)
             with contextlib.suppress(*DECODE_ERRORS):
-                _decoder.decode(stream.read(end - whole))
+                line = stream.read(end - whole)
+                check_json_depth(line)
+                _decoder.decode(line)
                 return end
         return whole
 

@@ -18,6 +18,7 @@ from collect_node.plugin import Field, types
 from collect_node.plugin.arrow import to_arrow_type
 from collect_node.plugin.duplicate_keys import has_escaped_colon
 from collect_node.plugin.exact_json import from_json, has_long_numbers
+from collect_node.plugin.nesting import check_json_depth
 from plugins.files.reading.casts import Cast
 from plugins.files.reading.columns import build_column
 
@@ -85,7 +86,11 @@ def _build_array(values: list[Any], field: Field, cast: Cast | None) -> pa.Array
         return pa.array(values, to_arrow_type(field.type))
     text = b"[%b]" % b",".join(values)  # so only these fields are searched for long numbers
     is_long = has_long_numbers(text)
-    values = from_json(text) if is_long else msgspec.json.decode(text)
+    if is_long:
+        values = from_json(text)
+    else:
+        check_json_depth(text)  # the list stands for the level of the record
+        values = msgspec.json.decode(text)
     if cast is not None:
         values, fits = cast.convert_json_values(values)
         return build_column(values, field.type) if fits else None

@@ -125,7 +125,7 @@ async def test_an_unexpected_response_is_a_permanent_error(
         ("<html><body>Temporarily unavailable</body></html>", "a web page"),
         ('[{"id": 1}, {"id"', "truncated"),
         ("upstream connect error", "not JSON"),
-        ("[" * 100_000, "recursion"),
+        ("[" * 100_000, "nested too deeply"),
     ],
 )
 async def test_an_answer_that_cannot_be_read_is_no_empty_page(api: FakeApi, body: str, says: str) -> None:
