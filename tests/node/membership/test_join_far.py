@@ -66,7 +66,7 @@ async def join_through_relay(kind: type[Relay]) -> Relay:
         member, keys = JoinServerHarness(stack), new_keys()
         relay = kind(member.server.bound_address)
         server = await asyncio.start_server(relay, "127.0.0.1", 0)
-        async with server:
+        with contextlib.closing(server):  # `async with` would wait for the connections of the relay
             address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
             answer = await join_with_key(
                 member.context, address, cluster=member.cluster, pair=keys.pair, me=make_entry(keys)
