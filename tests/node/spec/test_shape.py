@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from collect_node.plugin.nesting import MAX_TASK_DEPTH
+from collect_node.plugin.nesting import MAX_DOCUMENT_DEPTH, MAX_TASK_DEPTH
 from collect_node.schema.access import TenantPolicy
 from node.spec.check import SpecCache, SpecChecker
 from node.spec.model import SpecContext
@@ -99,10 +99,18 @@ def test_isolated_tenants_neither_fill_nor_use_the_spec_cache() -> None:
     assert not SpecChecker(REGISTRY, CONTEXT, tenants={"other": TenantPolicy()}).check_against_cache(precedent, text)
 
 
-@pytest.mark.parametrize("depth", [MAX_TASK_DEPTH, MAX_TASK_DEPTH + 1, 600])
-def test_deep_options_are_refused_also_after_a_similar_task(depth: int) -> None:
+@pytest.mark.parametrize(
+    ("depth", "expected"),
+    [
+        (MAX_TASK_DEPTH, []),
+        (MAX_TASK_DEPTH + 1, [("/source", "is nested more than 100 levels deep")]),
+        (MAX_DOCUMENT_DEPTH, [("/source", "is nested more than 100 levels deep")]),
+        (600, [("", "not JSON: it is nested too deeply: at most 256 levels of lists and objects are allowed")]),
+    ],
+)
+def test_deep_options_are_refused_also_after_a_similar_task(depth: int, expected: list[tuple[str, str]]) -> None:
     flat, checker = make_task_line(**HTTP, method="POST", body={"a": "?"}), SpecChecker(REGISTRY, CONTEXT)
     checker.check_line(flat)
     result = check_or_get_errors(checker, flat.replace(b'"?"', b"[" * (depth - 3) + b"]" * (depth - 3)))
     refused = [(item.pointer, item.message) for item in result] if isinstance(result, list) else []
-    assert refused == [("/source", "is nested more than 100 levels deep")] * (depth > MAX_TASK_DEPTH)
+    assert refused == expected
