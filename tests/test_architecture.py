@@ -25,6 +25,8 @@ from plugins.sql.database import Database, DatabaseRole
 from plugins.sql.url import load_dialects
 from plugins.traits import TRAITS, PluginTraits
 
+pytestmark = pytest.mark.costly
+
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("collect_node", "gossip", "node", "plugins", "sharding", "state", "tui")
 EXAMPLE = ROOT / "examples" / "plugin"
@@ -56,7 +58,7 @@ LAYERS = {
     "sharding": ("sharding", "gossip", "msgspec", "xxhash"),
     "state": (
         "state", "sharding", "gossip", "collect_node.platform", "cryptography", "pycrdt", "pyroaring", "msgspec",
-        "xxhash", "collect_node.plugin.faults",
+        "xxhash", "collect_node.plugin.faults", "collect_node.plugin.nesting",
     ),
     "plugins": (
         "collect_node",

@@ -1,4 +1,5 @@
 import bz2
+import contextlib
 import csv
 import gzip
 import io
@@ -25,6 +26,8 @@ from plugins.http.source import HttpSource
 from plugins.sql.reading.source import SqlSource
 from tests.plugins.http_server import serve_api
 from tests.plugins.sample_data import make_request
+
+pytestmark = pytest.mark.costly
 
 ROWS: list[Record] = [
     {
@@ -129,7 +132,7 @@ async def test_the_jsonl_source_meets_the_contract(tmp_path: Path, name: str, su
 )
 async def test_the_sqlite_source_meets_the_contract(tmp_path: Path, name: str, options: dict[str, Any]) -> None:
     wanted = {**REQUESTS}
-    with sqlite3.connect(tmp_path / "rows.db") as db:
+    with contextlib.closing(sqlite3.connect(tmp_path / "rows.db")) as db, db:
         if options.get("key") == "number":
             db.execute("CREATE TABLE rows (id TEXT, at TEXT, text TEXT, number INTEGER)")
             db.executemany("INSERT INTO rows VALUES (:id, :at, :text, :id)", ROWS)

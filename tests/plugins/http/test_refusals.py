@@ -18,6 +18,7 @@ from plugins.http.session import SessionPool
 from plugins.network.net import NetworkRules
 from plugins.options.decoding import OptionErrors, resolve_options
 from tests.plugins.http_server import BY_CURSOR, ITEMS, NOW, FakeApi, Handler, by_cursor, respond_with, serve_api
+from tests.support.waiting import NEVER
 
 
 @pytest.fixture
@@ -125,7 +126,7 @@ async def test_an_unexpected_response_is_a_permanent_error(
         ("<html><body>Temporarily unavailable</body></html>", "a web page"),
         ('[{"id": 1}, {"id"', "truncated"),
         ("upstream connect error", "not JSON"),
-        ("[" * 100_000, "recursion"),
+        ("[" * 100_000, "nested too deeply"),
     ],
 )
 async def test_an_answer_that_cannot_be_read_is_no_empty_page(api: FakeApi, body: str, says: str) -> None:
@@ -135,6 +136,7 @@ async def test_an_answer_that_cannot_be_read_is_no_empty_page(api: FakeApi, body
         await api.collect_batches(params={"page": "{page}"})
 
 
+@pytest.mark.costly
 async def test_the_size_limit_applies_after_decompression(api: FakeApi) -> None:
     packed = gzip.compress(b"[" + b" " * 50_000_000 + b"]")
     api.handler = respond_with(lambda: web.Response(body=packed, headers={"Content-Encoding": "gzip"}))
@@ -170,7 +172,7 @@ async def test_a_broken_connection_can_be_tried_again(api: FakeApi) -> None:
 
 async def test_a_slow_server_times_out(api: FakeApi) -> None:
     async def slow(_request: web.Request) -> web.Response:
-        await asyncio.sleep(30)
+        await asyncio.sleep(NEVER)
         return web.Response()
 
     api.handler = slow

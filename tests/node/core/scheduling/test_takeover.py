@@ -200,6 +200,7 @@ def test_a_lost_lease_is_given_again() -> None:
     assert sum(len(harness.find_jobs("shard", task)) for harness in harnesses) == 9
 
 
+@pytest.mark.costly
 def test_lost_reports_are_repeated() -> None:
     harnesses = make_mesh("a", "b", "c")
     ids = [harness.submit(make_spec("many"))[0] for harness in harnesses for _ in range(4)]
@@ -216,6 +217,7 @@ def test_lost_reports_are_repeated() -> None:
     assert {harness.run_state(task) for harness in harnesses for task in ids} == {"succeeded"}
 
 
+@pytest.mark.costly
 def test_a_paused_node_gets_nothing_and_the_others_do_its_work() -> None:
     harnesses = make_mesh("a", "b", "c")
     paused = harnesses[1]

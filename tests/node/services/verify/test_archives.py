@@ -1,6 +1,7 @@
 """Damaged rows of the archive are fetched from other replicas, and older copies never replace newer facts."""
 
 import asyncio
+import contextlib
 import sqlite3
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -24,7 +25,7 @@ from state.storage.archive import ArchiveRow, CorruptData, compress_facts, decom
 from tests.node.core.harness import make_member
 from tests.node.host import archive_batch
 from tests.node.runtime.alone import LoneNode
-from tests.support.waiting import wait_until
+from tests.support.waiting import HANG_TIMEOUT, wait_until
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 
@@ -61,7 +62,7 @@ class RepairHarness:
     def damage_rows(self, change: str = "data = x'00'") -> None:
         """Change the stored rows behind the archive's back."""
         self.batches.archive.commit()
-        with sqlite3.connect(self.batches.archive.path, timeout=10) as db:
+        with contextlib.closing(sqlite3.connect(self.batches.archive.path, timeout=HANG_TIMEOUT)) as db, db:
             db.execute(f"update archived set {change}")
         db.close()
 
