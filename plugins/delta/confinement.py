@@ -72,9 +72,12 @@ class LogGuard:
                 actions = msgspec.json.Decoder().decode_lines(self._store.read_file(name) or b"")
             else:
                 for rows in read_parquet(self._store, name, ["sidecar"]):
-                    actions += rows.drop_null().to_pylist() if rows.num_columns else []
+                    if rows.num_columns:
+                        actions += rows.drop_null().to_pylist()
+
         for action in actions:
-            if isinstance(action, dict) and isinstance(sidecar := action.get("sidecar"), dict):
+            sidecar = action.get("sidecar") if isinstance(action, dict) else None
+            if isinstance(sidecar, dict):
                 yield str(sidecar.get("path"))
 
     def check_deletion_vectors(self, actions: "pa.Table") -> None:
@@ -85,7 +88,9 @@ class LogGuard:
         for kind, path in zip(kinds, actions["deletion_vector.pathOrInlineDv"].to_pylist(), strict=True):
             if kind in (None, "i"):  # "i": it is in the log itself
                 continue
-            relative = path[:-_UUID_LENGTH] if kind == "u" else path.removeprefix(self._prefix)
+            is_relative = kind == "u"  # otherwise it is an absolute URI
+            relative = path[:-_UUID_LENGTH] if is_relative else path.removeprefix(self._prefix)
             is_plain = re.fullmatch(r"(\w[\w./=%-]*)?", relative) and not has_parent_segment(relative)
-            if not is_plain or (kind != "u" and relative == path):
+            is_elsewhere = not is_relative and relative == path
+            if not is_plain or is_elsewhere:
                 raise self._refuse("deletion vector", path)

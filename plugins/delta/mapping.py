@@ -27,13 +27,15 @@ def match_fields(stored: Collection[pa.Field], fields: Iterable[Mapping[str, Any
             raise MissingFieldIds
         by_id = {str(field["metadata"].get("delta.columnMapping.id")): field["name"] for field in fields}
         return {stored_name: by_id[field_id] for stored_name, field_id in ids.items() if field_id in by_id}
+
     names = {field.name for field in stored}
     folded = {field.name.lower(): field.name for field in stored}
     matches = {}
     for field in fields:
         mapped = field["metadata"].get("delta.columnMapping.physicalName") if mode == "name" else None
         physical = mapped or field["name"]
-        if stored_name := physical if physical in names else folded.get(physical.lower()):
+        stored_name = physical if physical in names else folded.get(physical.lower())
+        if stored_name:
             matches[stored_name] = field["name"]
     return matches
 

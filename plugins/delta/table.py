@@ -133,6 +133,7 @@ class DeltaLakeTable(LakeTable[Any]):
         else:
             context.roots.resolve(f"{path}/{LOG_FOLDER}")  # the package would follow a link
             table.uri = context.roots.resolve(path).as_uri()
+
         if misread := re.search(r"%[0-9A-Fa-f]{2}|\\", unquote(table.uri)):  # it would open another folder
             raise Permanent(
                 f"{path}: the package deltalake cannot open a folder whose path contains {misread[0]}; "
@@ -181,6 +182,7 @@ class DeltaLakeTable(LakeTable[Any]):
         log_files = self.store.list_files(LOG_FOLDER)
         if not any(name[0].isdigit() for name in log_files):
             return None
+
         with self._translate_errors():
             self._check_log(log_files, version)
             storage = self.storage
@@ -193,6 +195,7 @@ class DeltaLakeTable(LakeTable[Any]):
             schema = Schema(tuple(Field(field["name"], _parse_type(field["type"]), field["nullable"]) for field in own))
             actions = pa.table(table.get_add_actions())
             marker = table.transaction_version(self.writer) if self.writer else None
+
         log = _Log(table, fields, {}, set(), storage)
         return Snapshot(
             version=table.version(),
@@ -224,6 +227,7 @@ class DeltaLakeTable(LakeTable[Any]):
             )
 
     def _list_files(self, log: _Log, actions: "pa.Table", partition: dict[str, str]) -> Iterator[DataFile]:
+        """Describe the files of the `add` actions, and note them in `log`. `partition`: each entry -> its column."""
         from collect_node.plugin.arrow import list_json_values
 
         flat = actions.flatten()
@@ -237,8 +241,10 @@ class DeltaLakeTable(LakeTable[Any]):
         limits = {name: [list_values(f"{part}.{name}") for part in ("min", "max", "null_count")] for name in integers}
         values = {text: list_values(f"partition.{column}") for text, column in partition.items()}
         columns = map(list_values, ("path", "size_bytes", "num_records", "deletion_vector.cardinality"))
+
         for index, (path, size, counted, deleted) in enumerate(zip(*columns, strict=True)):
-            log.paths[name := self._locate_file(path)] = path
+            name = self._locate_file(path)
+            log.paths[name] = path
             if deleted is not None:
                 log.masked.add(name)
             rows = sum(map(len, read_parquet(self.store, name, []))) if counted is None else counted
@@ -267,11 +273,14 @@ class DeltaLakeTable(LakeTable[Any]):
         from collect_node.plugin.values import convert_value
 
         log: _Log = snapshot.handle
+
+        # The values of the partition columns are in the log, and need not be in the file.
         constants = {
             _name_partition_column(name) if name not in log.fields else name: v for name, v in file.partition.items()
         }
         wanted = set(log.fields if columns is None else columns) - set(constants)
         mask = self._read_mask(log, file.name) if file.name in log.masked else None
+
         start = 0
         for stored in self._read_mapped_columns(log, file.name, wanted):
             rows = stored
@@ -321,33 +330,24 @@ class DeltaLakeTable(LakeTable[Any]):
     def commit(self, base: Snapshot | None, change: TableCommit) -> bool:
         now = int(self.context.clock() * 1000)
         log = base.handle if base else None
-        if log and change.removed and not change.is_compaction and _get_settings(log).get("delta.appendOnly") == "true":
+        changes_rows = change.removed and not change.is_compaction
+        if log and changes_rows and _get_settings(log).get("delta.appendOnly") == "true":
             raise Permanent(
                 f"{self.options.path}: "
                 "rows would change, but the table has delta.appendOnly; unset it, or use another mode",
                 code="sink-unwritable",
             )
-        operation = "OPTIMIZE" if change.is_compaction else "WRITE"
-        info = {"timestamp": now, "operation": operation, "operationParameters": {}, "engineInfo": "collect-node"}
-        actions: list[dict[str, Any]] = [{"commitInfo": {**info, "txnId": str(uuid.uuid4())}}]
-        layout = base and (base.schema.fields, list(base.partition), _get_settings(base.handle))
-        if layout != (change.schema.fields, list(change.partition), self._choose_settings(log, change)):
-            actions += self._describe_table(log, change, now)
-        if change.marker is not None:  # without a time, it never expires
-            actions.append({"txn": {"appId": self.writer, "version": change.marker}})
-        for file in change.removed:
-            removal = {**_describe_file(file, change), "path": log and log.paths[file.name], "deletionTimestamp": now}
-            actions.append({"remove": removal})
-        for file in change.added:
-            statistics = _format_statistics(file, change.schema)
-            actions.append({"add": {**_describe_file(file, change), "modificationTime": now, "stats": statistics}})
+
+        actions = self._build_actions(base, change, now)
         version = base.version + 1 if base else 0
         if base is None and not is_url(self.options.path):
             self.store.make_folder(LOG_FOLDER)
-        if not self._is_latest(base) or not self.store.create_exclusive(
-            f"{LOG_FOLDER}/{version:020d}.json", b"".join(msgspec.json.encode(action) + b"\n" for action in actions)
-        ):
+        if not self._is_latest(base):
             return False
+        lines = b"".join(msgspec.json.encode(action) + b"\n" for action in actions)
+        if not self.store.create_exclusive(f"{LOG_FOLDER}/{version:020d}.json", lines):
+            return False
+
         if log and version % CHECKPOINT_INTERVAL == 0:
             with contextlib.suppress(Permanent, Retryable), self._translate_errors():  # it only makes loads faster
                 self._check_log(self.store.list_files(LOG_FOLDER))
@@ -355,6 +355,27 @@ class DeltaLakeTable(LakeTable[Any]):
                 table.update_incremental()
                 table.create_checkpoint()
         return True
+
+    def _build_actions(self, base: Snapshot | None, change: TableCommit, now: int) -> list[dict[str, Any]]:
+        """Return the lines of the log for a commit. `now`: its time in milliseconds."""
+        log = base.handle if base else None
+        operation = "OPTIMIZE" if change.is_compaction else "WRITE"
+        info = {"timestamp": now, "operation": operation, "operationParameters": {}, "engineInfo": "collect-node"}
+        actions: list[dict[str, Any]] = [{"commitInfo": {**info, "txnId": str(uuid.uuid4())}}]
+
+        layout = base and (base.schema.fields, list(base.partition), _get_settings(base.handle))
+        if layout != (change.schema.fields, list(change.partition), self._choose_settings(log, change)):
+            actions += self._describe_table(log, change, now)
+        if change.marker is not None:  # without a time, it never expires
+            actions.append({"txn": {"appId": self.writer, "version": change.marker}})
+
+        for file in change.removed:
+            removal = {**_describe_file(file, change), "path": log and log.paths[file.name], "deletionTimestamp": now}
+            actions.append({"remove": removal})
+        for file in change.added:
+            statistics = _format_statistics(file, change.schema)
+            actions.append({"add": {**_describe_file(file, change), "modificationTime": now, "stats": statistics}})
+        return actions
 
     def _is_latest(self, base: Snapshot | None) -> bool:
         """Check the log again. While this node was frozen, the next version may have come and expired."""
@@ -368,36 +389,46 @@ class DeltaLakeTable(LakeTable[Any]):
         for field in change.schema.fields:
             is_same = field.name in old and _parse_type(old[field.name]["type"]) == field.type
             fields.append({**old[field.name], "nullable": field.nullable} if is_same else _format_field(field))
+
+        # Delta partitions only by columns, so a part of a time gets a column of its own.
         names = {field.name.lower() for field in change.schema.fields}
         for text in (text for text in change.partition if split_time_unit(text)[1]):
-            if (name := _name_partition_column(text)).lower() in names:
+            name = _name_partition_column(text)
+            if name.lower() in names:
                 raise Permanent(
                     f"partition: {text!r} needs the column {name}, which the rows have too; "
                     "rename that field, or partition by it",
                     code="partition",
                 )
             fields.append({**_format_field(Field(name, types.TEXT)), "metadata": {DERIVED: text}})
-        known = log and log.table.metadata()
+
+        schema = to_text({"type": "struct", "fields": fields})
+        known = log.table.metadata() if log else None
+        table_id, created_at = (known.id, known.created_time) if known else (uuid.uuid4(), now)
         metadata = {
-            "id": str(known.id if known else uuid.uuid4()),
+            "id": str(table_id),
             "name": known and known.name,
             "description": known and known.description,
             "format": {"provider": "parquet", "options": {}},
-            "schemaString": (text := to_text({"type": "struct", "fields": fields})),
+            "schemaString": schema,
             "partitionColumns": list(map(_name_partition_column, change.partition)),
             "configuration": self._choose_settings(log, change),
-            "createdTime": known.created_time if known else now,
+            "createdTime": created_at,
         }
-        return [*_upgrade_protocol(log, needs_datetimes='"timestamp_ntz"' in text), {"metaData": metadata}]
+        return [*_upgrade_protocol(log, needs_datetimes='"timestamp_ntz"' in schema), {"metaData": metadata}]
 
     def _choose_settings(self, log: _Log | None, change: TableCommit) -> dict[str, str]:
-        """In a table of our making, let the log remember snapshots and removed files until `expire` has seen them."""
+        """Return the properties of the table after a commit.
+
+        In a table of our making, the log must remember snapshots and removed files until `expire` has seen them.
+        """
         settings = _get_settings(log) if log else {RETENTION: ""}
         retention = self.options.retention_days
         if change.own_columns:
             settings = {**settings, COLUMNS_PROPERTY: change.own_columns}
-        if settings.get(RETENTION, str(retention)) == str(retention):
+        if settings.get(RETENTION, str(retention)) == str(retention):  # the table is not ours, or nothing changes
             return settings
+
         days = 36500 if retention == "forever" else math.ceil(retention) + 7
         intervals = {REMOVAL_RETENTION: f"interval {days} days", LOG_RETENTION: f"interval {days} days"}
         return {**settings, RETENTION: str(retention), **intervals}
@@ -409,6 +440,8 @@ class DeltaLakeTable(LakeTable[Any]):
             self._check_log(self.store.list_files(LOG_FOLDER))
             table = DeltaTable(self.uri, storage_options=self.storage)
             hours = math.ceil(seconds / 3600)
+
+            # A retention that the user has set in the table takes precedence over ours.
             is_set = {REMOVAL_RETENTION, RETENTION} & set(table.metadata().configuration) == {REMOVAL_RETENTION}
             expired = table.vacuum(None if is_set else hours, dry_run=True, enforce_retention_duration=False)
             table.cleanup_metadata()
@@ -425,6 +458,7 @@ def _read_max_length(field: dict[str, Any]) -> int | None:
 
 
 def _find_obstacle(log: _Log) -> str:
+    """Say why the table cannot be written; "" if it can."""
     protocol = log.table.protocol()
     settings = _get_settings(log)
     if unknown := sorted(set(protocol.writer_features or ()) - _KNOWN_FEATURES):
@@ -448,9 +482,12 @@ def _upgrade_protocol(log: _Log | None, *, needs_datetimes: bool) -> list[dict[s
         return []
     if not needs_datetimes:
         return [{"protocol": {"minReaderVersion": 1, "minWriterVersion": 2}}]
+
     readers, writers = (old.reader_features or [], old.writer_features or []) if old else ([], [])
     if old and old.min_writer_version < 7:  # such a version implies its features
-        writers = ["appendOnly", "invariants", *["changeDataFeed"] * (old.min_writer_version >= 4)]
+        writers = ["appendOnly", "invariants"]
+        if old.min_writer_version >= 4:
+            writers.append("changeDataFeed")
     features = {"readerFeatures": [*readers, "timestampNtz"], "writerFeatures": [*writers, "timestampNtz"]}
     return [{"protocol": {"minReaderVersion": 3, "minWriterVersion": 7, **features}}]
 
@@ -479,6 +516,7 @@ def _format_bound(ticks: int, kind: str, *, up: bool = False) -> int | str:
     if kind == "date":
         return (EPOCH + dt.timedelta(days=ticks)).date().isoformat()
     if kind in ("datetime", "timestamp"):  # statistics have milliseconds
-        text = (EPOCH + dt.timedelta(microseconds=ticks + 999 * up)).isoformat(timespec="milliseconds")
+        rounding = 999 if up else 0
+        text = (EPOCH + dt.timedelta(microseconds=ticks + rounding)).isoformat(timespec="milliseconds")
         return text.replace("+00:00", "Z" if kind == "timestamp" else "")
     return ticks

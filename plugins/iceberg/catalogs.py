@@ -89,12 +89,15 @@ class FolderCatalog(Catalog):
             if any(name.endswith(".metadata.json") for name in names):
                 raise self._build_catalog_error()
             return None
+
         name = f"metadata/{versions[max(versions)]}"
         metadata = self._read_version(f"{self.files.location}/{name}").metadata
         if CATALOG_PROPERTY in metadata.properties:
             raise self._build_catalog_error()
         self.files.location = normalize_location(metadata.location)  # the folder may have been moved
-        if self.files.store.read_file(HINT_FILE) != (hint := b"%d" % max(versions)):
+
+        hint = b"%d" % max(versions)
+        if self.files.store.read_file(HINT_FILE) != hint:
             self.files.store.replace_file(HINT_FILE, hint)  # the last writer has died, or was late
         return Version(f"{self.files.location}/{name}", metadata)
 

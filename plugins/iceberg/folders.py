@@ -30,6 +30,7 @@ class FolderReader(FolderCatalog):
             raise Permanent(f"{self.label}: there is no file metadata/{self._named}; check path", code="source-missing")
         if not names:
             return None
+
         name = self._named or self._choose_file(names)
         version = self._read_file(name)
         if not self._named and index_versions([name]) and CATALOG_PROPERTY in version.metadata.properties:
@@ -41,20 +42,25 @@ class FolderReader(FolderCatalog):
         return self._read_version(f"{self.files.location}/metadata/{name}")
 
     def _choose_file(self, names: Sequence[str]) -> str:
+        """Choose the current metadata file: Hadoop's highest version, the one that the hint names, or the newest."""
         versions = index_versions(names)
         numbers = {name: int(match[0]) for name in names if (match := re.match(r"\d+(?=-)", name))}
         if versions and not numbers:
             return versions[max(versions)]
+
+        newest = max(numbers, key=numbers.__getitem__, default="")
         hint = (self.files.store.read_file(HINT_FILE) or b"").decode(errors="replace").strip()
-        if hinted := next((name for name in numbers if hint in (name, name.removesuffix(METADATA_SUFFIX))), ""):
-            if numbers[newest := max(numbers, key=numbers.__getitem__)] > numbers[hinted]:
+        hinted = next((name for name in numbers if hint in (name, name.removesuffix(METADATA_SUFFIX))), "")
+        if hinted:
+            if numbers[newest] > numbers[hinted]:
                 self._warn(
                     f"{self.label}: {HINT_FILE} names {hinted}, which was read, but {newest} is newer; {_REMEDY}"
                 )
             return hinted
+
         if versions or not numbers or not self._has_one_history(numbers):
             raise Permanent(f"{self.label}: several metadata files may be the current one; {_REMEDY}", code="catalog")
-        self._warn_of_guess(newest := max(numbers, key=numbers.__getitem__))
+        self._warn_of_guess(newest)
         return newest
 
     def _has_one_history(self, numbers: dict[str, int]) -> bool:

@@ -61,17 +61,21 @@ class Manifests:
         """Return the data files by name, from old to new, each with the delete files that apply to it."""
         entries = [entry for manifest in self.read_manifests(snapshot) for entry in manifest.entries]
         entries.sort(key=lambda entry: entry.sequence_number or 0)
+
         positions = DeleteFileIndex()
-        equalities = defaultdict[object, list[ManifestEntry]](list)
+        equalities = defaultdict[object, list[ManifestEntry]](list)  # by partition; None: for all partitions
         for entry in entries:
-            if (file := entry.data_file).content == iceberg.DataFileContent.POSITION_DELETES:
+            file = entry.data_file
+            if file.content == iceberg.DataFileContent.POSITION_DELETES:
                 positions.add_delete_file(entry, file.partition)
             elif file.content == iceberg.DataFileContent.EQUALITY_DELETES:
                 is_global = all(str(field.transform) == "void" for field in metadata.specs()[file.spec_id].fields)
                 equalities[None if is_global else (file.spec_id, file.partition)].append(entry)
+
         tasks = {}
         for entry in entries:
-            if (file := entry.data_file).content == iceberg.DataFileContent.DATA:
+            file = entry.data_file
+            if file.content == iceberg.DataFileContent.DATA:
                 sequence = entry.sequence_number or 0
                 deletes = positions.for_data_file(sequence, file, file.partition)
                 candidates = (*equalities[None], *equalities[file.spec_id, file.partition]) if equalities else ()
@@ -84,12 +88,14 @@ class Manifests:
         parent = old.current_snapshot()
         snapshot_id = new.new_snapshot_id()
         sequence = new.next_sequence_number()
+
         added = [self._build_entry(new, file, snapshot_id) for file in change.added]
         kept, moved = self._remove_entries(parent, {file.name for file in change.removed}, snapshot_id)
         summary = _summarize_change(new, parent, [*added, *moved], is_compaction=change.is_compaction)
         if old.spec() != new.spec() or old.schema().fields != new.schema().fields[: len(old.schema().fields)]:
             # As in REPLACE TABLE: the old partitions may not fit the new columns.
             moved = [entry for entry in moved if entry.status != ManifestEntryStatus.DELETED]
+
         by_spec = group_by([*moved, *added], lambda entry: entry.data_file.spec_id)
         written = [self._write_manifest(new, spec_id, entries, snapshot_id) for spec_id, entries in by_spec.items()]
         output = self._files.new_output(f"{self._files.location}/metadata/snap-{snapshot_id}-0-{uuid.uuid4()}.avro")
@@ -110,15 +116,16 @@ class Manifests:
     ) -> tuple[list[ManifestFile], list[ManifestEntry]]:
         """Return the manifests that stay, and the entries of those that must be written again."""
         manifests = self.read_manifests(parent)
+        small_count = sum(manifest.file.manifest_length < SMALL_MANIFEST_BYTES for manifest in manifests)
+        merges = small_count > MAX_SMALL_MANIFESTS
+        data = [manifest for manifest in manifests if manifest.file.content == iceberg.ManifestContent.DATA]
+
         kept = []
         moved = []
-        merges = (
-            sum(manifest.file.manifest_length < SMALL_MANIFEST_BYTES for manifest in manifests) > MAX_SMALL_MANIFESTS
-        )
-        data = [manifest for manifest in manifests if manifest.file.content == iceberg.ManifestContent.DATA]
         for file, entries in data:
             gone = [self._files.to_name(entry.data_file.file_path) in removed for entry in entries]
-            if entries and not any(gone) and not (merges and file.manifest_length < SMALL_MANIFEST_BYTES):
+            is_merged = merges and file.manifest_length < SMALL_MANIFEST_BYTES
+            if entries and not any(gone) and not is_merged:
                 kept.append(file)
                 continue
             moved += [
@@ -131,9 +138,9 @@ class Manifests:
                 )
                 for entry, is_gone in zip(entries, gone, strict=True)
             ]
-        if len(removed) < sum(
-            len(manifest.entries) for manifest in data
-        ):  # the deletes of another engine may still apply
+
+        keeps_old_files = len(removed) < sum(len(manifest.entries) for manifest in data)
+        if keeps_old_files:  # the deletes of another engine may still apply
             kept += [manifest.file for manifest in manifests if manifest.file.content != iceberg.ManifestContent.DATA]
         return kept, moved
 
@@ -141,21 +148,29 @@ class Manifests:
         schema = metadata.schema()
         spec = metadata.spec()
         values = zip(spec.fields, schemas.describe_spec(spec, schema), strict=True)
-        bounded: list[Any] = [(field, file.bounds[field.name]) for field in schema.fields if field.name in file.bounds]
-        bounded = [(field, bounds) for field, bounds in bounded if str(field.field_type) in _INTEGER_TYPES]
+        partition = [schemas.encode_partition_value(field, schema, file.partition[name]) for field, name in values]
+
+        counts, lows, highs, nulls = {}, {}, {}, {}
+        for field in schema.fields:
+            if field.name in file.bounds and str(field.field_type) in _INTEGER_TYPES:
+                stored_type: Any = field.field_type
+                low, high, null_count = file.bounds[field.name]
+                counts[field.field_id] = file.rows
+                lows[field.field_id] = to_bytes(stored_type, low)
+                highs[field.field_id] = to_bytes(stored_type, high)
+                nulls[field.field_id] = null_count
+
         data_file = iceberg.DataFile.from_args(
             content=iceberg.DataFileContent.DATA,
             file_path=f"{self._files.location}/{file.name}",
             file_format=iceberg.FileFormat.PARQUET,
-            partition=Record(
-                *(schemas.encode_partition_value(field, schema, file.partition[name]) for field, name in values)
-            ),
+            partition=Record(*partition),
             record_count=file.rows,
             file_size_in_bytes=file.size,
-            value_counts={field.field_id: file.rows for field, _ in bounded},
-            lower_bounds={field.field_id: to_bytes(field.field_type, bounds[0]) for field, bounds in bounded},
-            upper_bounds={field.field_id: to_bytes(field.field_type, bounds[1]) for field, bounds in bounded},
-            null_value_counts={field.field_id: bounds[2] for field, bounds in bounded},
+            value_counts=counts,
+            lower_bounds=lows,
+            upper_bounds=highs,
+            null_value_counts=nulls,
         )
         data_file.spec_id = spec.spec_id
         return ManifestEntry.from_args(status=ManifestEntryStatus.ADDED, snapshot_id=snapshot_id, data_file=data_file)
@@ -194,21 +209,22 @@ def describe_files(metadata: TableMetadata, tasks: dict[str, FileScanTask]) -> l
     spec = metadata.spec()
     fields = list(zip(schemas.describe_spec(spec, schema), spec.fields, strict=True))
     integers = [(field.name, field.field_id) for field in schema.fields if str(field.field_type) in _INTEGER_TYPES]
+
     files = []
     for name, task in tasks.items():
         file = task.file
-        partition = {
-            entry: schemas.decode_partition_value(field, schema, file.partition[index])
-            for index, (entry, field) in enumerate(fields if file.spec_id == spec.spec_id else ())
-        }
+        partition = {}
+        if file.spec_id == spec.spec_id:
+            for index, (entry, field) in enumerate(fields):
+                partition[entry] = schemas.decode_partition_value(field, schema, file.partition[index])
+
         low = file.lower_bounds or {}
         high = file.upper_bounds or {}
         nulls = file.null_value_counts or {}
-        bounds = {
-            column: (_decode_integer(low[field]), _decode_integer(high[field]), nulls[field])
-            for column, field in integers
-            if field in low and field in high and field in nulls
-        }
+        bounds = {}
+        for column, field_id in integers:
+            if field_id in low and field_id in high and field_id in nulls:
+                bounds[column] = _decode_integer(low[field_id]), _decode_integer(high[field_id]), nulls[field_id]
         files.append(DataFile(name, file.record_count, file.file_size_in_bytes, partition, bounds))
     return files
 

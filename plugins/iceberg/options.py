@@ -25,7 +25,12 @@ METADATA_SUFFIX = ".metadata.json"
 def split_metadata_file(path: str) -> tuple[str, str]:
     """Return the folder of a table, and the name of the metadata file if the path has one."""
     match = re.fullmatch(rf"(.+[/:]|)metadata/([^/]+{re.escape(METADATA_SUFFIX)})", path)
-    return (match[1].rstrip("/") + "." * (not match[1].endswith("/")), match[2]) if match else (path, "")
+    if not match:
+        return path, ""
+    parent, name = match.groups()
+    if parent.endswith("/"):
+        return parent.rstrip("/"), name
+    return f"{parent}.", name  # the table is the current folder, or a root itself
 
 
 class IcebergCatalog(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):

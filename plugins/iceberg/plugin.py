@@ -23,7 +23,9 @@ class _CatalogOptions(LakeOptions):
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)
-        yield from catalog.find_ignored(usage) if (catalog := getattr(self, "catalog", None)) else ()
+        catalog = getattr(self, "catalog", None)
+        if catalog:
+            yield from catalog.find_ignored(usage)
         if catalog and catalog.vended_credentials and not self.path.startswith("s3://"):
             yield report_ignored("catalog/vended_credentials", "unless path begins with s3://")
 

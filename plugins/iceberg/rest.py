@@ -46,12 +46,15 @@ class RestSession:
         """Ask the server for the prefix of the warehouse. It may not send the client to another server."""
         if self.table_url:
             return
+
         base = f"{str(URL(self._options.url)).rstrip('/')}/v1"
         warehouse = self._options.warehouse
         query = f"?warehouse={quote(warehouse, safe='')}" if warehouse else ""
         response = self.send("GET", f"{base}/config{query}")
-        if not isinstance(config := response.document, dict) or "defaults" not in config:
+        config = response.document
+        if not isinstance(config, dict) or "defaults" not in config:
             raise Permanent(f"{self.label} is not an Iceberg REST catalog; check catalog.url", code="catalog")
+
         config = (config["defaults"] or {}) | (config.get("overrides") or {})
         prefix = quote(config.get("prefix", ""), safe="/%")
         namespace = unquote(config.get("namespace-separator", "%1F")).join(self.namespace)
@@ -96,7 +99,10 @@ class RestSession:
         return response
 
     def _sign_request(self, method: str, url: str, body: str) -> dict[str, str]:
-        """A task chooses the catalog, so it gets the keys of a connection only if the node's operator has listed it."""
+        """Return the headers of an AWS signature.
+
+        A task chooses the catalog, so it gets the keys of a connection only if the node's operator has listed it.
+        """
         context = self._context
         catalog = self._options.url
         allowed = context.aws_catalogs
@@ -106,6 +112,7 @@ class RestSession:
                 "it needs --credentials NAME, and this URL in catalogs of [credentials.NAME] in node.toml",
                 code="permission",
             )
+
         bucket = context.options.s3 or S3()
         keys = context.aws_keys.read() if context.aws_keys and not bucket.access_key else bucket.fixed_keys
         if not keys.access_key:
@@ -114,6 +121,7 @@ class RestSession:
                 f"{self.label} needs AWS keys for catalog.sigv4; set {options}, or use a connection that has a role",
                 code="access",
             )
+
         amazon = _AMAZON_HOST.fullmatch(URL(catalog).host or "")
         scope = self._options.sigv4, amazon[1] if amazon else bucket.region
         return sign_request(keys, scope, method=method, url=url, body=body)

@@ -40,8 +40,11 @@ class RowReader:
         deleted = pa.chunked_array(self._list_deleted_positions(task), pa.int64()).combine_chunks()
         start = 0
         for rows in self._read_fields(task.file, fields):
-            is_deleted = len(deleted) and pc.is_in(pc.add(number_rows(len(rows)), start), deleted)
-            yield rows.filter(pc.invert(is_deleted)) if len(deleted) else rows
+            if len(deleted):
+                is_deleted = pc.is_in(pc.add(number_rows(len(rows)), start), deleted)
+                yield rows.filter(pc.invert(is_deleted))
+            else:
+                yield rows
             start += len(rows)
 
     def _read_fields(self, data: DataFile, fields: Sequence[iceberg.NestedField]) -> Iterator[pa.Table]:
@@ -52,6 +55,7 @@ class RowReader:
                 "rewrite the table with Parquet files",
                 code="table",
             )
+
         with self._files.store.open_file(self._files.to_name(data.file_path)) as stream, open_part(stream) as file:
             matched = _match_fields(file.schema_arrow, fields, mapping)
             missing = [field for field in fields if field not in matched.values()]
@@ -65,6 +69,7 @@ class RowReader:
                 yield pa.Table.from_batches([rows])
 
     def _list_deleted_positions(self, task: FileScanTask) -> list[pa.Array]:
+        """Return the numbers of the rows of a data file that position deletes and equality deletes remove."""
         positions = []
         by_key = defaultdict[tuple[int, ...], list[pa.Array]](list)
         for file in task.delete_files:
@@ -75,8 +80,11 @@ class RowReader:
                 by_key[key] += self._deleted_keys[file.file_path].chunks
             elif (deleted := _read_deletes(self._files, file).get(task.file.file_path)) is not None:
                 positions += deleted.chunks
+
         for key, chunks in by_key.items():
-            if chunks and (keys := self._read_keys(task.file, key)):
+            if not chunks:
+                continue
+            if keys := self._read_keys(task.file, key):
                 is_deleted = pc.is_in(keys, pa.concat_arrays(chunks))  # null matches null, as the format demands
                 positions.append(pc.indices_nonzero(is_deleted.combine_chunks()).cast(pa.int64()))
         return positions
@@ -129,6 +137,7 @@ def _rename_parts(values: pa.Array, wanted: iceberg.IcebergType, siblings: Seque
     if wanted.is_primitive:
         is_uuid = isinstance(wanted, iceberg.UUIDType) and values.type == pa.binary(16)
         return pa.ExtensionArray.from_storage(pa.uuid(), values) if is_uuid else values
+
     mapping = next((sibling.fields for sibling in siblings if name in sibling.names), [])
     mask = values.is_null()
     if isinstance(wanted, iceberg.MapType):
@@ -138,6 +147,7 @@ def _rename_parts(values: pa.Array, wanted: iceberg.IcebergType, siblings: Seque
     if isinstance(wanted, iceberg.ListType):
         items = _rename_parts(values.values, wanted.element_type, mapping, "element")
         return type(values).from_arrays(values.offsets, items, mask=mask)
+
     assert isinstance(wanted, iceberg.StructType)
     matched = _match_fields(values.type, wanted.fields, mapping).items()
     parts = {child.name: _rename_parts(values.field(own), child.field_type, mapping, own) for own, child in matched}

@@ -140,6 +140,7 @@ def build_spec(partition: Sequence[str], schema: IcebergSchema, earlier: Sequenc
     known = {(field.source_id, str(field.transform)): field.field_id for spec in earlier for field in spec.fields}
     counter = itertools.count(max(known.values(), default=999) + 1)
     fields = []
+
     for entry in partition:
         name, unit = split_time_unit(entry)
         column = next((field for field in schema.fields if field.name == name), None)
@@ -151,10 +152,12 @@ def build_spec(partition: Sequence[str], schema: IcebergSchema, earlier: Sequenc
                 "change the sink's `partition`, or give the column another type in its `types`",
                 code="options",
             )
+
         field_id = known.get((column.field_id, str(transform))) or next(counter)
         label = make_compatible_name(f"{name}_{unit}" if unit else name)
         label = re.sub(r"[^\0-~]", lambda match: f"_x{ord(match[0]):X}", label)  # names in Avro are ASCII
         fields.append(PartitionField(column.field_id, field_id, transform, label))
+
     spec = PartitionSpec(*fields, spec_id=max((spec.spec_id + 1 for spec in earlier), default=0))
     return next((old for old in earlier if old.fields == spec.fields), spec)
 

@@ -64,23 +64,27 @@ class _KeyVendor:
         self.label = self._session.label
 
     def issue_keys(self) -> tuple[AwsKeys, Issued]:
-        """Raises CollectError, which never quotes a successful answer."""
+        """Fetch keys for the table's folder. Raises CollectError, which never quotes a successful answer."""
         try:
             table = msgspec.json.decode(self._fetch_table(), type=_LoadedTable)
             settings = table.choose_settings(self._location)
             expires_at = float(settings.get("s3.session-token-expires-at-ms") or math.inf) / 1000
         except (ValueError, TypeError):
             raise self._build_error("has sent an answer that is not a table", "check catalog.url") from None
-        if (location := normalize_location(table.metadata.location)) != self._location:
+        location = normalize_location(table.metadata.location)
+        if location != self._location:
             raise self._build_error(
                 f"has the table {self._table} in {location}, not in {self._location}",
                 "set path to that folder, or name another table in catalog.table",
             )
+
         names = ("s3.access-key-id", "s3.secret-access-key", "s3.session-token")
         keys = AwsKeys(*(str(settings.get(name) or "") for name in names))
         if not (keys.access_key and keys.secret_key):
             remedy = "turn on credential vending there, or remove catalog.vended_credentials"
             raise self._build_error(f"hands out no S3 keys for the table {self._table}", remedy)
+
+        # Without an endpoint in the task, these keys would be sent to Amazon.
         endpoint = str(settings.get("s3.endpoint") or "")
         if endpoint and ".amazonaws.com" not in endpoint and not self._has_endpoint:
             remedy = "set it as s3.endpoint, or for a command as AWS_ENDPOINT_URL"
@@ -88,18 +92,25 @@ class _KeyVendor:
         return keys, Issued((keys.secret_key, keys.session_token), expires_at)
 
     def _fetch_table(self) -> bytes:
-        """A sink writes files before it creates its table. A staged creation gives keys, and registers nothing."""
+        """Return the catalog's answer for the table, with its keys.
+
+        A sink writes files before it creates its table. A staged creation gives keys, and registers nothing.
+        """
         session = self._session
         session.fetch_config()
         url = f"{session.table_url}?snapshots=refs"
-        if (response := session.send("GET", url, accepted=404, asks_for_keys=True)).status != 404:
+        response = session.send("GET", url, accepted=404, asks_for_keys=True)
+        if response.status != 404:
             return response.body
         if not self._writes:
             raise self._build_error(f"has no table {self._table}", "check catalog.table")
+
         session.ensure_namespace()
         body = {"name": session.name, "location": self._location, "schema": _STAGED_SCHEMA, "stage-create": True}
         response = session.send("POST", session.tables_url, body, accepted=409, asks_for_keys=True)
-        return (session.send("GET", url, asks_for_keys=True) if response.status == 409 else response).body
+        if response.status == 409:  # it has been created meanwhile
+            response = session.send("GET", url, asks_for_keys=True)
+        return response.body
 
     def _build_error(self, problem: str, remedy: str) -> Permanent:
         return Permanent(f"{self.label} {problem}; {remedy}", code="catalog")

@@ -59,8 +59,10 @@ class TableVersions:
             self._catalog = (RestCatalog if options.is_rest else SqlCatalog)(self._files, context, options, self._name)
 
     def load_snapshot(self, number: int | None) -> Snapshot | None:
+        """Load the current snapshot, or the one with this `Snapshot.version`."""
         if (version := self._load_version()) is None:
             return None
+
         metadata = version.metadata
         snapshot = version.metadata.current_snapshot()
         if number is not None:
@@ -75,6 +77,7 @@ class TableVersions:
                     code="source-changed",
                 )
             metadata = _select_schema(metadata, schema_id)
+
         tasks = self._manifests.plan_files(metadata, snapshot)
         return Snapshot(
             version=_number_snapshot(snapshot) * _SCHEMA_IDS + metadata.current_schema_id,
@@ -131,13 +134,16 @@ class TableVersions:
         return "some of its files have an earlier partitioning" if has_other_spec else ""
 
     def commit_change(self, base: Snapshot | None, change: TableCommit) -> bool:
+        """Add a snapshot, as `LakeTable.commit` describes it."""
         version = base.handle.version if base else self._create_table(change)
         if version is None:
             return False
+
         old = version.metadata
         updates = _build_layout_updates(old, change)
         new = update.update_table_metadata(old, tuple(updates)) if updates else old
         snapshot = self._manifests.write_snapshot(old, new, change)
+
         if change.marker is not None:
             updates.append(update.SetPropertiesUpdate(updates={self._marker: str(change.marker)}))
         if change.own_columns not in ("", old.properties.get(COLUMNS_PROPERTY)):
@@ -149,9 +155,12 @@ class TableVersions:
         ]
         if self._catalog.commit(version, updates):
             return True
+
         # A proxy may have sent the request twice, so that only the second one was refused.
-        if (now := self._catalog.load()) and now.metadata.snapshot_by_id(snapshot.snapshot_id):
+        current = self._catalog.load()
+        if current and current.metadata.snapshot_by_id(snapshot.snapshot_id):
             return True
+
         own = [
             manifest
             for manifest in self._manifests.list_manifests(snapshot)
@@ -180,18 +189,21 @@ class TableVersions:
         version = self._load_version()
         if version is None or version.metadata.properties.get("gc.enabled", "").lower() == "false":
             return
+
         metadata = version.metadata
-        now = time.time()
         by_id = {snapshot.snapshot_id: snapshot for snapshot in metadata.snapshots}
-        line = list[snapshots.Snapshot]()
-        while ancestor := by_id.pop((line[-1].parent_snapshot_id if line else metadata.current_snapshot_id) or 0, None):
+        line = list[snapshots.Snapshot]()  # from new to old; the other snapshots remain in `by_id`
+        next_id = metadata.current_snapshot_id
+        while ancestor := by_id.pop(next_id or 0, None):
             line.append(ancestor)
-        limits = itertools.chain([seconds] * (MAX_SNAPSHOTS - 1), itertools.repeat(min(seconds, MIN_RETENTION_SECONDS)))
-        ages = zip((now - snapshot.timestamp_ms / 1000 for snapshot in line), limits, strict=False)
-        count = next((index + 1 for index, (age, limit) in enumerate(ages) if age >= limit), len(line))
+            next_id = ancestor.parent_snapshot_id
+
+        count = _count_kept_ancestors(line, seconds)
         named = {ref.snapshot_id for ref in metadata.refs.values()}
-        if not (expired := [snapshot for snapshot in line[count:] if snapshot.snapshot_id not in named]):
+        expired = [snapshot for snapshot in line[count:] if snapshot.snapshot_id not in named]
+        if not expired:
             return
+
         # A file that the oldest remaining ancestor lacks does not come back, except through a named snapshot.
         others = [line[count - 1], *by_id.values(), *(snapshot for snapshot in line if snapshot.snapshot_id in named)]
         with contextlib.suppress(FileNotFoundError):  # another writer has expired them
@@ -202,6 +214,14 @@ class TableVersions:
 
     def _delete_files(self, urls: Sequence[str]) -> None:
         self._files.store.remove_files([self._files.to_name(url) for url in urls])
+
+
+def _count_kept_ancestors(line: Sequence[snapshots.Snapshot], seconds: float) -> int:
+    """Count the snapshots, from the newest, that were current within the retention: up to the first that is older."""
+    now = time.time()
+    limits = itertools.chain([seconds] * (MAX_SNAPSHOTS - 1), itertools.repeat(min(seconds, MIN_RETENTION_SECONDS)))
+    ages = zip((now - snapshot.timestamp_ms / 1000 for snapshot in line), limits, strict=False)
+    return next((index + 1 for index, (age, limit) in enumerate(ages) if age >= limit), len(line))
 
 
 def _number_snapshot(snapshot: snapshots.Snapshot | None) -> int:
@@ -229,6 +249,7 @@ def _build_layout_updates(old: TableMetadata, change: TableCommit) -> list[Any]:
         else:
             schema = schema.model_copy(update={"schema_id": max(stored.schema_id for stored in old.schemas) + 1})
             updates += [update.AddSchemaUpdate(schema=schema), update.SetCurrentSchemaUpdate(schema_id=-1)]
+
     kept = list(change.partition) == schemas.describe_spec(old.spec(), schema)
     spec = old.spec() if kept else schemas.build_spec(change.partition, schema, old.partition_specs)
     if spec.spec_id not in old.specs():

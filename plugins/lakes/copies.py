@@ -28,8 +28,12 @@ def read_live_rows(
     """Yield the rows that are not marked as deleted, without the columns that the sink adds."""
     if snapshot is None:
         return
+
     schema = arrow.to_arrow_schema(snapshot.schema)
-    added = {DELETED_AT, *((CHANGE, CHANGED_AT) if copy.changes else ())} & set(schema.names)
+    marks = {DELETED_AT, CHANGE, CHANGED_AT} if copy.changes else {DELETED_AT}
+    added = marks & set(schema.names)
+
+    # A file is skipped if the first column of the key is an integer, and no selected key lies within its bounds.
     firsts = [first for first, *_ in selection.keys or ()]
     is_integer = bool(firsts) and all(type(first) is int for first in firsts)
     for file in sorted(snapshot.files, key=lambda file: file.name):
@@ -38,7 +42,8 @@ def read_live_rows(
             continue
         for rows in read_rows(table, snapshot, file, schema):
             live = rows.filter(rows[DELETED_AT].is_null()) if DELETED_AT in added else rows
-            live = live.filter(pc.not_equal(live[CHANGE], "delete").fill_null(True)) if CHANGE in added else live
+            if CHANGE in added:
+                live = live.filter(pc.not_equal(live[CHANGE], "delete").fill_null(True))
             yield live.drop_columns(list(added))
 
 
@@ -61,12 +66,12 @@ def compute_fingerprint(table: LakeTable[Any], previous: str) -> str:
     if (snapshot := table.load()) is None:
         return ""
     digest = zlib.crc32(repr(sorted((file.name, file.rows) for file in snapshot.files)).encode())
+    fingerprint = f"{snapshot.version} {digest}"
+
     version, _, previous_digest = previous.partition(" ")
-    if previous == f"{snapshot.version} {digest}" or (
-        previous_digest and _has_same_rows(table, snapshot, int(version))
-    ):
+    if previous != fingerprint and previous_digest and _has_same_rows(table, snapshot, int(version)):
         return previous
-    return f"{snapshot.version} {digest}"
+    return fingerprint
 
 
 def _has_same_rows(table: LakeTable[Any], snapshot: Snapshot, version: int) -> bool:
@@ -86,6 +91,7 @@ def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair, record
     tables = read_live_rows(table, snapshot, copy, repair.selection)
     if digest_rows(Batch("", Columns(rows), None, None) for rows in tables) != repair.digest:
         return None
+
     stored = Schema(snapshot.schema.fields if snapshot else (), tuple(copy.key))
     on_delete = choose_on_delete(table.options.on_delete, changes=copy.changes)
     if on_delete == "keep" and not copy.changes:
@@ -98,18 +104,22 @@ def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair, record
             buffer.add_rows(*buffer.convert_batch(batch, is_delete=batch is deleted))
     except RecordsRefused as error:
         raise Permanent(f"a row of the repair is refused: {error}", code="not-repairable") from None
+
     staged = buffer.take_files()
     try:
         protect_added_values(table, record, staged, is_own=record.is_owned)
     except Permanent:
         table.store.remove_files(file.name for file in staged.files)
         raise
+
     pending = PendingCommit(staged=staged, on_delete=on_delete)
     edit = TableEdit(table, snapshot, choose_schema(table, snapshot, pending))
     edit.written += [file.name for file in staged.files]
     edit.apply_commit(pending, [*record.written, *staged.written])
-    if not commit_edit(table, snapshot, edit, change := edit.build_commit()):
+    change = edit.build_commit()
+    if not commit_edit(table, snapshot, edit, change):
         return None
+
     before = snapshot.rows if snapshot else 0
     return before + sum(file.rows for file in change.added) - sum(file.rows for file in change.removed)
 
@@ -118,8 +128,12 @@ def refuse_outdated_rows(table: LakeTable[Any], batch: Batch, rows: pa.Table, ke
     """Raise RecordsRefused for replayed records whose stored row has a higher value in the cursor `field`."""
     snapshot = table.load()
     names = list(dict.fromkeys([*key, field]))
-    if snapshot is None or not set(names) <= set(rows.column_names) & set(snapshot.schema.index_fields()):
+    if snapshot is None:
         return
+    common_names = set(rows.column_names) & set(snapshot.schema.index_fields())
+    if not set(names) <= common_names:
+        return
+
     schema = rows.select(names).schema
     outdated = set[int]()
     keys = encode_keys(rows, key)
@@ -127,6 +141,7 @@ def refuse_outdated_rows(table: LakeTable[Any], batch: Batch, rows: pa.Table, ke
         known_rows = conform_table(stored, schema)
         versions = known_rows[field].take(pc.index_in(keys, encode_keys(known_rows, key).combine_chunks()))
         outdated.update(pc.indices_nonzero(pc.greater(versions, rows[field]).combine_chunks()).to_pylist())
+
     if outdated:
         reason = f"the table has a newer version of this row, by {field}"
         raise RecordsRefused([RecordError(batch.records[index], reason, code="outdated") for index in sorted(outdated)])

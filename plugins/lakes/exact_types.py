@@ -28,6 +28,8 @@ def merge_exact_types(versions: Iterable[ExactTypes]) -> dict[str, str]:
     for version in versions:
         for name, text in version.items():
             if (earlier := merged.setdefault(name, text)) != text:
-                wider = text and earlier and types.widen_type(types.parse_type(earlier), types.parse_type(text))
+                wider = None
+                if text and earlier:
+                    wider = types.widen_type(types.parse_type(earlier), types.parse_type(text))
                 merged[name] = str(wider or "")
     return merged

@@ -44,14 +44,30 @@ def choose_schema(table: LakeTable[Any], snapshot: Snapshot | None, pending: Pen
     stored = Schema(tuple(fixed)) if snapshot is None or starts_afresh else snapshot.schema
     if snapshot and staged.columns and (snapshot.is_user_table() or not starts_afresh):
         _require_partition(table, snapshot, staged.partition)
+
     wanted = list(parse_columns(staged.columns).schema.fields)
     if pending.on_delete == "soft_delete" and (staged.columns or stored.fields):
         wanted.append(Field(DELETED_AT, Type("timestamp")))
     fixed_names = {field.name for field in fixed}
     versions = [format_columns(stored.fields, ())]
     versions += [format_columns([field], ()) for field in wanted if field.name not in fixed_names]
+    fields = _choose_columns(table, snapshot, versions, stored, staged.partition)
+
+    # A table with columns of the user keeps the order of its columns.
+    order = [field.name.lower() for field in snapshot.schema.fields] if snapshot and fixed else []
+    return Schema(tuple(fields[name] for name in dict.fromkeys([*order, *fields]) if name in fields))
+
+
+def _choose_columns(
+    table: LakeTable[Any],
+    snapshot: Snapshot | None,
+    versions: Sequence[Sequence[str]],
+    stored: Schema,
+    partition: Sequence[str],
+) -> dict[str, Field]:
+    """Unify several lists of columns, as `format_columns` spells them. The keys are the names in lower case."""
     known = stored.index_fields()
-    partition_names = {split_time_unit(text)[0] for text in staged.partition}
+    partition_names = {split_time_unit(text)[0] for text in partition}
     fields: dict[str, Field] = {}
     for field in parse_columns(unify_columns(versions)).schema.fields:
         if field.type == types.NULL and field.name in partition_names:
@@ -60,8 +76,7 @@ def choose_schema(table: LakeTable[Any], snapshot: Snapshot | None, pending: Pen
             raise build_same_column_error(fields[field.name.lower()].name, field.name)
         if column := _choose_column(table, snapshot, field, known.get(field.name)):
             fields[field.name.lower()] = column
-    order = [field.name.lower() for field in snapshot.schema.fields] if snapshot and fixed else []
-    return Schema(tuple(fields[name] for name in dict.fromkeys([*order, *fields]) if name in fields))
+    return fields
 
 
 def _require_partition(table: LakeTable[Any], snapshot: Snapshot, partition: Sequence[str]) -> None:
@@ -86,7 +101,8 @@ def _choose_column(table: LakeTable[Any], snapshot: Snapshot | None, field: Fiel
         )
     if old and old.type == field.type:
         return old
-    if old and snapshot and snapshot.other_files and types.widen_type(old.type, field.type) != field.type:
+    is_shared = bool(snapshot and snapshot.other_files)
+    if old and is_shared and types.widen_type(old.type, field.type) != field.type:
         noun = table.context.scope.noun
         raise Permanent(
             f"the field {field.name!r} needs the type {field.type}, but other {noun}s store {old.type}; "
@@ -110,8 +126,13 @@ def read_rows(table: LakeTable[Any], snapshot: Snapshot, file: DataFile, schema:
 def protect_added_values(table: LakeTable[Any], record: TableRecord, staged: StagedRows, *, is_own: bool) -> None:
     """Apply `check_added_values` to the columns that the task has not written before. `is_own`: as there."""
     new = set(staged.written) - {*record.written, DELETED_AT, CHANGE, CHANGED_AT}
-    if not (new and record.written and (is_own or staged.key) and (snapshot := table.load_own())):
+    if not (new and record.written):
         return
+    if not (is_own or staged.key):  # rows are only appended, so no stored value changes
+        return
+    if (snapshot := table.load_own()) is None:
+        return
+
     columns = snapshot.list_fixed_columns() if is_own and not table.context.scope else snapshot.schema.fields
     added = Schema(tuple(field for field in columns if field.name.lower() in new))
     filled = set[str]()
@@ -128,7 +149,8 @@ def _group_items(items: Iterable[Item], measure: Callable[[Item], int], limit: i
     size = 0
     for item in items:
         group.append(item)
-        if (size := size + measure(item)) >= limit:
+        size += measure(item)
+        if size >= limit:
             yield group
             group = []
             size = 0
@@ -152,7 +174,10 @@ class _LastChanges:
 
 
 class TableEdit:
-    """The files that a table will have. `written`: the names of the files that this edit has created."""
+    """A change of a table in the making. It tracks the files that the table will have, until `build_commit`.
+
+    `written`: the names of the files that this edit has created.
+    """
 
     def __init__(self, table: LakeTable[Any], snapshot: Snapshot | None, schema: Schema) -> None:
         self._table = table
@@ -167,11 +192,13 @@ class TableEdit:
         self.written: list[str] = []
 
     def build_commit(self, marker: int | None = None, *, is_compaction: bool = False) -> TableCommit:
+        added = [file for name, file in self._files.items() if name not in self._stored]
+        removed = [file for name, file in self._stored.items() if name not in self._files]
         return TableCommit(
             schema=self._schema,
             partition=self._partition,
-            added=[file for name, file in self._files.items() if name not in self._stored] + self._widened,
-            removed=[file for name, file in self._stored.items() if name not in self._files],
+            added=added + self._widened,
+            removed=removed,
             marker=marker,
             own_columns=format_own_columns(self._snapshot, self._schema, self._exact_types),
             is_compaction=is_compaction,
@@ -190,10 +217,12 @@ class TableEdit:
 
     def _replace_files(self, files: Sequence[DataFile], rows: Iterable[pa.Table]) -> DataFile:
         partition = files[0].partition
-        self.written.append(name := write_parquet(self._table.store, partition, self._arrow, rows))
+        name = write_parquet(self._table.store, partition, self._arrow, rows)
+        self.written.append(name)
         for file in files:
             self._files.pop(file.name, None)
-        if (new := describe_file(self._table.store, name, partition)[0]).rows:
+        new, _ = describe_file(self._table.store, name, partition)
+        if new.rows:
             self._files[name] = new
         return new
 
@@ -201,24 +230,35 @@ class TableEdit:
         """Add the staged files. `written`: the columns in which an upsert overwrites values, as in `TableRecord`."""
         staged = pending.staged
         old = self._snapshot.schema.fields if self._snapshot else ()
-        files = list(staged.files)
         self._on_delete = "delete" if pending.removes and pending.on_delete == "keep" else pending.on_delete
+
+        # In the columns that the task does not write, a new row keeps the values of the old row with its key.
         marks = (DELETED_AT, CHANGE, CHANGED_AT) if pending.on_delete != "delete" else ()
         overwritten = {*written, *marks, *map(str.lower, staged.key)}
         kept = [field.name for field in old if field.name.lower() not in overwritten and field in self._schema.fields]
+
         match_key = staged.key
         if pending.replaces:
             self._files = {}
             match_key = staged.key or self._choose_match_key(staged, kept)
-        if pending.replaces and not self._table.context.scope:
-            self._exact_types |= staged.exact_types
+            if not self._table.context.scope:
+                self._exact_types |= staged.exact_types
         self._exact_types = merge_exact_types([self._exact_types, staged.exact_types])
         if staged.columns:
             self._partition = staged.partition
+
+        # Files may lack new columns at the end. After any other change of the columns, all are rewritten.
         if old != self._schema.fields[: len(old)]:
             for file in list(self._files.values()):
                 self._replace_files([file], self._read_rows(file))
             self._widen_other_files()
+
+        self._apply_staged_files(pending, match_key, kept)
+
+    def _apply_staged_files(self, pending: PendingCommit, match_key: Sequence[str], kept: Sequence[str]) -> None:
+        """Apply the files in order: those before a truncation in groups of about `MAX_KEYS` rows, then that."""
+        staged = pending.staged
+        files = list(staged.files)
         while files:
             end = next((index for index, file in enumerate(files) if file.kind == "truncation"), len(files))
             described = ((file.kind, self._describe_staged(file)) for file in files[:end])
@@ -231,24 +271,31 @@ class TableEdit:
 
     def _choose_match_key(self, staged: StagedRows, kept: Sequence[str]) -> Sequence[str]:
         """Return the key by which replaced rows keep their values in the columns `kept`. Warn if there is none."""
+        if not (kept and staged.files):
+            return ()
         filled: set[str] = set()
-        for file in self._stored.values() if kept and staged.files else ():
+        for file in self._stored.values():
             for rows in self._read_rows(file, kept):
                 filled.update(name for name in kept if rows[name].null_count < len(rows))
+        if not filled:
+            return ()
+
+        # The primary key of the source will do, if the task writes its columns and it is unique in the table.
         key = staged.source_key
-        if filled and key and set(key) <= set(self._arrow.names) - set(kept):
+        if key and set(key) <= set(self._arrow.names) - set(kept):
             keys = encode_keys(pa.concat_tables([self._read_columns(file, key) for file in self._stored.values()]), key)
             if pc.count_distinct(keys).as_py() == len(keys):
                 return key
-        if filled:
-            self._table.context.warn(explain_lost_values(f"the table {self._table.options.path}", filled))
+
+        self._table.context.warn(explain_lost_values(f"the table {self._table.options.path}", filled))
         return ()
 
     def _widen_other_files(self) -> None:
         """Give the files of the other scopes the new types. They stay out of `_files`, so nothing else touches them."""
         own = self._files
         self._files = {}
-        for file in self._snapshot.other_files if self._snapshot else ():
+        other_files = self._snapshot.other_files if self._snapshot else ()
+        for file in other_files:
             self._stored[file.name] = file
             try:
                 self._replace_files([file], self._read_rows(file))
@@ -263,9 +310,11 @@ class TableEdit:
         self._files = own
 
     def _describe_staged(self, staged: StagedFile) -> DataFile:
+        """Describe a staged file. It is rewritten first if its types or field ids are not those of the table."""
         file, schema = describe_file(self._table.store, staged.name, staged.partition)
         if staged.kind == "rows" and not all(_is_same_field(field, self._arrow.field(field.name)) for field in schema):
-            del self._files[(file := self._replace_files([file], self._read_rows(file))).name]
+            file = self._replace_files([file], self._read_rows(file))
+            del self._files[file.name]  # `_apply_files` adds it in its turn
         return file
 
     def _copy_kept_values(
@@ -274,11 +323,13 @@ class TableEdit:
         """Return staged files whose rows have, in the columns `kept`, the values of the earlier rows with their key."""
         if not (key and kept and any(kind == "rows" for kind, _ in group)):
             return group
+
         keys = pa.concat_tables([self._read_columns(file, key) for kind, file in group if kind == "rows"])
         values = self._read_rows_by_key(earlier, keys, kept)
         if all(values[name].null_count == len(values) for name in kept):
             return group
         _require_unique_keys(self._table, values.select(key))
+
         positions = pc.index_in(encode_keys(keys, key), encode_keys(values, key).combine_chunks())
         result: list[tuple[str, DataFile]] = []
         for kind, file in group:
@@ -313,22 +364,38 @@ class TableEdit:
             rows = rows.set_column(self._arrow.get_field_index(name), self._arrow.field(name), values[name])
         files = []
         for partition, part in split_partitions(rows, self._partition):
-            self.written.append(name := write_parquet(self._table.store, partition, self._arrow, [part]))
+            name = write_parquet(self._table.store, partition, self._arrow, [part])
+            self.written.append(name)
             files.append(describe_file(self._table.store, name, partition)[0])
         return files
 
     def _apply_files(self, group: Sequence[tuple[str, DataFile]], key: Sequence[str]) -> None:
+        """Add the files of rows, and remove or mark each row whose key a later file of the group updates or deletes."""
         added = {file.name: number for number, (kind, file) in enumerate(group) if kind == "rows"}
         self._files |= {file.name: file for kind, file in group if kind == "rows"}
         if not key:
             self._remove_equal_rows([file for kind, file in group if kind == "deletes"])
             return
+
         columns = list(dict.fromkeys([*key, *({CHANGED_AT} & set(self._arrow.names))]))
         tables = {file.name: self._read_columns(file, columns) for _, file in group}
-        changes = {
-            kind: _LastChanges([(n, tables[file.name]) for n, (own, file) in enumerate(group) if own == kind], key)
-            for kind in {kind for kind, _ in group}
-        }
+        changes: dict[str, _LastChanges] = {}
+        for kind in {kind for kind, _ in group}:
+            numbered = [(number, tables[file.name]) for number, (own, file) in enumerate(group) if own == kind]
+            changes[kind] = _LastChanges(numbered, key)
+        self._supersede_rows(changes, added, tables, key)
+
+    def _supersede_rows(
+        self, changes: dict[str, _LastChanges], added: dict[str, int], tables: dict[str, pa.Table], key: Sequence[str]
+    ) -> None:
+        """Apply the changes of a group of staged files to all files that may have their keys.
+
+        Args:
+            changes: "rows" or "deletes" -> the keys in the staged files of that kind.
+            added: The name of a staged file of rows -> its number in the group. Older files count as -1.
+            tables: The name of a staged file -> its keys.
+
+        """
         firsts = pa.chunked_array([chunk for table in tables.values() for chunk in table[key[0]].chunks])
         candidates = [file for file in self._files.values() if file.name in added or _may_contain(file, key[0], firsts)]
         for files in _group_items(candidates, lambda file: file.rows, MAX_KEYS):
@@ -337,16 +404,21 @@ class TableEdit:
             ]
             numbers = [pa.repeat(added.get(file.name, -1), len(part)) for file, part in zip(files, parts, strict=True)]
             keys = encode_keys(pa.concat_tables(parts), key)
-            start = 0
+
             later = {kind: last.find_later(keys, pa.concat_arrays(numbers)) for kind, last in changes.items()}
             nothing = pa.repeat(False, len(keys)), pa.nulls(len(keys))
             fates = pa.table([later.get("rows", nothing)[0], *later.get("deletes", nothing)], ["old", "gone", "at"])
+
+            start = 0
             for file, part in zip(files, parts, strict=True):
                 self._change_rows(file, fates.slice(start, len(part)))
                 start += len(part)
 
     def _change_rows(self, file: DataFile, fates: pa.Table) -> None:
-        """`fates` has for each row: whether it has a newer version, whether it was deleted, and when."""
+        """Rewrite a file without its outdated rows, and with its deleted rows removed or marked.
+
+        `fates` has for each row: whether it has a newer version (old), whether it was deleted (gone), and when (at).
+        """
         dropped = pc.or_(fates["old"], fates["gone"]) if self._on_delete == "delete" else fates["old"]
 
         def change_rows() -> Iterator[pa.Table]:
@@ -387,17 +459,21 @@ class TableEdit:
         tables = (rows for file in deletes for rows in self._read_rows(file))
         wanted = Counter(value for rows in tables for value in encode_keys(rows, names).to_pylist())
 
+        if not wanted:
+            return
+
         def take_row(value: Any) -> bool:
             if is_wanted := wanted[value] > 0:
                 wanted[value] -= 1
             return is_wanted
 
-        for file in list(self._files.values()) if wanted else ():
+        for file in list(self._files.values()):
             gone = [
                 take_row(encoded) for rows in self._read_rows(file) for encoded in encode_keys(rows, names).to_pylist()
             ]
             flags = pa.array(gone, pa.bool_())
             self._change_rows(file, pa.table({"old": flags, "gone": flags}))
+
         if wanted.total():
             raise Permanent(
                 "the table has no row with the values of a deleted one",

@@ -61,7 +61,12 @@ def add_written_bytes(hourly: Mapping[int, int], size: int, now: float) -> dict[
 def explain_wait(label: str, others: int, due_at: float, options: LakeSinkOptions) -> str:
     """Say why a table waits. `others`: the number of further tables that do."""
     until = dt.datetime.fromtimestamp(due_at, dt.UTC)
-    more = f" ({others:,} more tables wait too)" if others > 1 else " (another table waits too)" * others
+    if others > 1:
+        more = f" ({others:,} more tables wait too)"
+    elif others == 1:
+        more = " (another table waits too)"
+    else:
+        more = ""
     return (
         f"the changes of {label} wait until {until:%H:%M:%S} UTC{more}, because its commits would rewrite more than "
         f"{options.rewrite_gb_per_day:g} GB of files a day; for fresher data, raise rewrite_gb_per_day of the sink"

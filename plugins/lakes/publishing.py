@@ -53,11 +53,13 @@ def join_staged(parts: Iterable[StagedRows]) -> StagedRows:
     """Put files one after the other. Raises Permanent if their columns conflict."""
     listed = list(parts)
     last = next((part for part in reversed(listed) if part.columns), StagedRows())
+    written = {name for part in listed for name in part.written}
+    files = [file for part in listed for file in part.files]
     return replace(
         last,
         columns=unify_columns([part.columns for part in listed]),
-        written=sorted({name for part in listed for name in part.written}),
-        files=[file for part in listed for file in part.files],
+        written=sorted(written),
+        files=files,
         exact_types=merge_exact_types(part.exact_types for part in listed),
         deletes=sum(part.deletes for part in listed),
     )
@@ -82,6 +84,7 @@ def _claim_for_scopes(table: LakeTable[Any], snapshot: Snapshot | None) -> None:
     if snapshot is None and not (store.has_file(SCOPES_FILE) or store.has_file(OWNER_FILE)):
         store.make_folder(STATE_FOLDER)
         store.create_exclusive(SCOPES_FILE, owner)
+
     if store.read_file(SCOPES_FILE) != owner or (snapshot and table.context.scope.column not in snapshot.partition):
         scope = table.context.scope
         raise Permanent(
@@ -101,7 +104,8 @@ def _commit_for_scope(table: LakeTable[Any], snapshot: Snapshot | None, change: 
         if snapshot is None or snapshot.schema.fields != change.schema.fields[: len(snapshot.schema.fields)]:
             return False  # a wider type needs all files
         time.sleep(random.uniform(0, 0.05 * attempt))
-        if (base := load_writable(table)) is None or _describe_own(base) != _describe_own(snapshot):
+        base = load_writable(table)
+        if base is None or _describe_own(base) != _describe_own(snapshot):
             return False
     return False
 
@@ -158,12 +162,14 @@ class TablePublisher:
                 with blame_table(name):
                     staged = join_staged([state.waiting[name].staged, commits[name].staged])
                 joined[name] = replace(commits[name], staged=staged, waits_since=state.waiting[name].waits_since)
+
         waiting = {name: commit for name, commit in state.waiting.items() if name not in commits}
         state = self.add_commits(state, joined, generation)
         for name, commit in joined.items():
-            if not (commit.replaces or TRUNCATION.files[0] in commit.staged.files or self.is_due(state, name)):
+            if not (_clears_table(commit) or self.is_due(state, name)):
                 waiting[name] = replace(commit, waits_since=commit.waits_since or self.get_table(name).context.clock())
                 self._snapshots.pop((name, state.tables[name].marker), None)
+
         return replace(
             state,
             pending={name: commit for name, commit in state.pending.items() if name not in waiting},
@@ -207,23 +213,28 @@ class TablePublisher:
         self, table: LakeTable[Any], record: TableRecord | None, commit: PendingCommit
     ) -> tuple[TableRecord, PendingCommit]:
         """Return what is now known of the table, and the commit that it can take. Raises Permanent if there is none."""
-        deletes = commit.replaces or TRUNCATION.files[0] in commit.staged.files
-        if record is None or deletes or not commit.continues:
+        clears = _clears_table(commit)
+        if record is None or clears or not commit.continues:
             snapshot = load_writable(table)
-            is_empty = bool(table.context.scope) or not (snapshot and snapshot.rows)  # a scope sees no foreign rows
-            record = replace(record, is_owned=record.is_owned or is_empty) if record else None
-            record = record or TableRecord(is_owned=is_empty or self._is_handed_over(table))
-            if deletes and not is_empty and not (record.is_owned and not self.folder.list_other_writers()):
+            has_rows = bool(snapshot and snapshot.rows)
+            is_empty = bool(table.context.scope) or not has_rows  # a scope sees no foreign rows
+            if record is None:
+                record = TableRecord(is_owned=is_empty or self._is_handed_over(table))
+            else:
+                record = replace(record, is_owned=record.is_owned or is_empty)
+            if clears and not is_empty and not self._is_only_writer(record):
                 commit = _spare_foreign_rows(table, commit)
-            choose_schema(table, snapshot, commit)
-        if record.written and set(commit.staged.written) - set(record.written):
-            protect_added_values(
-                table,
-                record,
-                commit.staged,
-                is_own=bool(table.context.scope) or (record.is_owned and not self.folder.list_other_writers()),
-            )
+            choose_schema(table, snapshot, commit)  # only to raise its errors before the commit is pending
+
+        new_columns = set(commit.staged.written) - set(record.written)
+        if record.written and new_columns:
+            is_own = bool(table.context.scope) or self._is_only_writer(record)
+            protect_added_values(table, record, commit.staged, is_own=is_own)
         return record, commit
+
+    def _is_only_writer(self, record: TableRecord) -> bool:
+        """Check that the task owns a table, and that no other task has committed to it."""
+        return record.is_owned and not self.folder.list_other_writers()
 
     def _check_continuation(self, name: str, record: TableRecord, commit: PendingCommit) -> None:
         """Raise Permanent if a table cannot take further changes. Once they are pending, they hold back all tables."""
@@ -239,7 +250,10 @@ class TablePublisher:
             self._snapshots[name, record.marker] = snapshot
 
     def _is_handed_over(self, table: LakeTable[Any]) -> bool:
-        """`take_over` notes that next to the table, whereas a mirror of several tables has its state elsewhere."""
+        """Check whether the user has handed the table over to this task.
+
+        `take_over` notes that next to the table, whereas a mirror of several tables has its state elsewhere.
+        """
         record = TaskFolder(table.store, self.folder.task).state.read().tables.get("")
         return record is not None and record.is_owned
 
@@ -260,6 +274,10 @@ class TablePublisher:
         return state
 
     def _finish_commit(self, name: str, state: TaskState) -> TableRecord:
+        """Carry out the pending commit of one table, unless another node does, and return the table's new record.
+
+        A successful commit does not end the loop: the next round finds its marker in the table.
+        """
         table = self.get_table(name)
         commit = state.pending[name]
         record = state.tables[name]
@@ -267,28 +285,32 @@ class TablePublisher:
             snapshot = self._snapshots.pop((name, record.marker), None) or load_writable(table)
             if snapshot and snapshot.marker == commit.marker:
                 return self._maintain_table(table, snapshot, replace(record, marker=commit.marker, rows=snapshot.rows))
-            if self.folder.state.read().pending.get(name) != commit:
+            if self.folder.state.read().pending.get(name) != commit:  # another node has finished or dropped it
                 return record
+
             _require_earlier_commits(table, snapshot, commit, record)
-            has_added_rows = record.has_added_rows or bool(snapshot and record.marker and snapshot.rows > record.rows)
-            record = replace(record, has_added_rows=has_added_rows and not commit.replaces)
-            if not (schema := choose_schema(table, snapshot, commit)).fields:
+            record = _note_added_rows(record, snapshot, commit)
+            schema = choose_schema(table, snapshot, commit)
+            if not schema.fields:
                 return record
+
             edit = TableEdit(table, snapshot, schema)
+            is_handed_over = commit.replaces and not (record.marker or commit.staged.key)
+            old_names = [field.name.lower() for field in schema.fields] if is_handed_over else []
             try:
-                is_handed_over = commit.replaces and not (record.marker or commit.staged.key)
-                old_names = [field.name.lower() for field in schema.fields] if is_handed_over else []
                 edit.apply_commit(commit, [*record.written, *old_names])
             except FileNotFoundError as error:  # another node has been faster, and has removed the staged files
                 table.store.remove_files(edit.written)
-                if (now := table.load()) and now.version != (snapshot and snapshot.version):
+                if _has_changed_since(table, snapshot):
                     continue
                 raise Permanent(
                     f"{table.options.path}: {error}",
                     code="sink-lost",
                     remedy=("restore it, or ", table.context.refresh),
                 ) from None
-            if commit_edit(table, snapshot, edit, change := edit.build_commit(commit.marker)):
+
+            change = edit.build_commit(commit.marker)
+            if commit_edit(table, snapshot, edit, change):
                 charged = replace(change, removed=()) if commit.replaces else change  # waiting would not save a load
                 record = pacing.charge_commit(record, charged, table.options, table.context.clock())
                 table.store.remove_files(
@@ -306,8 +328,11 @@ class TablePublisher:
             edit = TableEdit(table, snapshot, snapshot.schema)
             if options.compact_files:
                 edit.compact_files(options.compact_files)
-            if edit.written and commit_edit(table, snapshot, edit, change := edit.build_commit(is_compaction=True)):
-                record = pacing.charge_commit(record, change, options, table.context.clock())
+            if edit.written:
+                change = edit.build_commit(is_compaction=True)
+                if commit_edit(table, snapshot, edit, change):
+                    record = pacing.charge_commit(record, change, options, table.context.clock())
+
             if options.retention_days != "forever" and record.is_owned:
                 seconds = options.retention_days * 86400
                 if abs(now - record.expired_at) >= min(EXPIRY_INTERVAL, seconds):
@@ -320,6 +345,7 @@ class TablePublisher:
     # ---- runs
 
     def publish_run(self, run: RunSummary) -> TaskState:
+        """Commit the staged files of the run's unpublished shards, and discard the earlier runs."""
         if waiting := self.folder.state.read().waiting:
             self.release_changes(waiting, is_required=True)
         run_folder = self.folder.locate_run(run.generation, run.run)
@@ -328,57 +354,69 @@ class TablePublisher:
             publication = decide_publication(run, state.published)
             if publication is Publication.LATE and state.published:
                 self._check_superseded(run, state.published)
+
             earlier = state.shards if state.published == (run.generation, run.run) else None
             shards = [shard for shard in run.shards if shard not in (earlier or ())]
-            if publication in (Publication.LATE, Publication.DEFER) or (earlier is not None and not shards):
+            is_published = earlier is not None and not shards
+            if publication in (Publication.LATE, Publication.DEFER) or is_published:
                 return state
+
             state = replace(state, bookmarks=advance_bookmarks(state.bookmarks, run))
             commits = self._plan_commits(state, run, shards, replaces=publication is Publication.REPLACE)
+            # A table has one pending commit. Only one that replaces all rows may take the place of another.
             if any(name not in commits or not commits[name].replaces for name in state.pending):
                 return add_run(self.finish_commits())
+
             state = self.add_commits(state, commits, run.generation)
             self.folder.mark_published(run_folder, shards)
             return replace(state, published=(run.generation, run.run), shards=[*(earlier or ()), *shards])
 
         self.folder.state.update(add_run)
-        if (state := self.finish_commits()).published:
+        state = self.finish_commits()
+        if state.published:
             self.discard_runs(before=state.published)
         return state
 
     def _plan_commits(
         self, state: TaskState, run: RunSummary, shards: Sequence[str], *, replaces: bool
     ) -> dict[str, PendingCommit]:
+        """Return a commit for each table that these shards have staged rows for."""
         if (state.log.generation, state.log.run) == (run.generation, run.run):
             return {}  # changes are visible from their commit on
+
         run_folder = self.folder.locate_run(run.generation, run.run)
         states = [self.folder.open_shard(run_folder, shard).read() for shard in shards]
         is_first = state.published != (run.generation, run.run)
-        if (
-            is_first
-            and not all(shard_state.run for shard_state in states)
-            and sum(shard_state.records for shard_state in states) < run.records
-        ):
+        has_all_states = all(shard_state.run for shard_state in states)
+        if is_first and not has_all_states and sum(shard_state.records for shard_state in states) < run.records:
             raise Retryable(
                 f"rows that this run committed are missing; restore the folder and retry, or {Phrase('resubmit')}",
                 code="sink-lost",
             )
+
+        names = {name for shard_state in states for name in shard_state.tables}
+        if replaces and "" in state.tables:  # the old rows must go even if the run has none
+            names.add("")
+        starts_over = state.published is not None and state.published[0] != run.generation
         commits = {}
-        for name in {name for shard_state in states for name in shard_state.tables} | (
-            {""} & set(state.tables) if replaces else set()
-        ):
+        for name in names:
             staged = join_staged(shard_state.tables[name] for shard_state in states if name in shard_state.tables)
-            on_delete: OnDelete = (
-                choose_on_delete(self.get_table(name).options.on_delete, changes=False)
-                if staged.key or run.key
-                else "delete"
-            )
-            starts_over = state.published is not None and state.published[0] != run.generation
-            if replaces and on_delete == "soft_delete" and not starts_over:
-                commits[name] = PendingCommit(staged=join_staged([TRUNCATION, staged]), on_delete=on_delete)
-            else:
-                drops = replaces and (starts_over or on_delete == "delete")
-                commits[name] = PendingCommit(staged=staged, replaces=drops, on_delete=on_delete, removes=True)
+            commits[name] = self._plan_commit(name, staged, run, replaces=replaces, starts_over=starts_over)
         return commits
+
+    def _plan_commit(
+        self, name: str, staged: StagedRows, run: RunSummary, *, replaces: bool, starts_over: bool
+    ) -> PendingCommit:
+        """Decide what becomes of a table's old rows. Unless the task starts over, that follows `on_delete`."""
+        on_delete: OnDelete = "delete"
+        if staged.key or run.key:
+            on_delete = choose_on_delete(self.get_table(name).options.on_delete, changes=False)
+
+        if replaces and on_delete == "soft_delete" and not starts_over:
+            # The truncation marks all rows as deleted, and the staged rows then replace those that still exist.
+            return PendingCommit(staged=join_staged([TRUNCATION, staged]), on_delete=on_delete)
+        drops = replaces and (starts_over or on_delete == "delete")
+        return PendingCommit(staged=staged, replaces=drops, on_delete=on_delete, removes=True)
 
     def _check_superseded(self, run: RunSummary, published: tuple[int, str]) -> None:
         """Raise Permanent if the table lacks the records of an appending run, because a newer one came first."""
@@ -391,20 +429,44 @@ class TablePublisher:
         for run_folder in self.folder.list_runs():
             if before and run_folder == self.folder.locate_run(*before):
                 continue
+
             # The marks are removed after the shards, so another node cannot make a published shard seem staged.
             published = self.folder.list_published(run_folder)
             shards = self.folder.read_shards(run_folder)
             ranks = [rank_run(shard.generation, shard.run) for shard in shards.values() if shard.run]
-            is_older = before and (ranks[0] < rank_run(*before) if ranks else published)
-            if not (is_older or (before is None and not published)):
+            if before is None:
+                is_obsolete = not published
+            elif ranks:
+                is_obsolete = ranks[0] < rank_run(*before)
+            else:
+                is_obsolete = bool(published)  # only its marks are left
+            if not is_obsolete:
                 continue
-            for shard in (shard for name, shard in shards.items() if name not in published and shard.records):
+
+            unpublished = [shard for name, shard in shards.items() if name not in published and shard.records]
+            for shard in unpublished:
                 if before:
                     self.folder.mark_discarded(shard.generation, shard.run)
                 for name, staged in shard.tables.items():
                     self.get_table(name).store.remove_files(file.name for file in staged.files)
             self.folder.store.remove_folder(f"{run_folder}/shards")
             self.folder.store.remove_folder(run_folder)
+
+
+def _clears_table(commit: PendingCommit) -> bool:
+    """Check whether a commit replaces or truncates all rows of its table."""
+    return commit.replaces or TRUNCATION.files[0] in commit.staged.files
+
+
+def _note_added_rows(record: TableRecord, snapshot: Snapshot | None, commit: PendingCommit) -> TableRecord:
+    """Update `has_added_rows` for a commit on top of the snapshot."""
+    has_grown = bool(snapshot and record.marker and snapshot.rows > record.rows)
+    return replace(record, has_added_rows=(record.has_added_rows or has_grown) and not commit.replaces)
+
+
+def _has_changed_since(table: LakeTable[Any], snapshot: Snapshot | None) -> bool:
+    current = table.load()
+    return current is not None and (snapshot is None or current.version != snapshot.version)
 
 
 def _spare_foreign_rows(table: LakeTable[Any], commit: PendingCommit) -> PendingCommit:
@@ -420,7 +482,10 @@ def _spare_foreign_rows(table: LakeTable[Any], commit: PendingCommit) -> Pending
 def _require_earlier_commits(
     table: LakeTable[Any], snapshot: Snapshot | None, commit: PendingCommit, record: TableRecord
 ) -> None:
-    if commit.continues and not commit.replaces and (loss := describe_loss(snapshot, record, min_rows=1)):
+    """Raise Permanent if a commit builds on earlier ones that the table has lost."""
+    if not commit.continues or commit.replaces:
+        return
+    if loss := describe_loss(snapshot, record, min_rows=1):
         raise Permanent(
             f"{table.options.path}: {loss}",
             code="sink-behind",

@@ -11,7 +11,7 @@ and before the table is read back.
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Self, TypeVar
 
 from msgspec.structs import replace
 
@@ -43,6 +43,7 @@ from collect_node.plugin.outdated import may_have_removed_rows
 from collect_node.plugin.runs import is_same_position, require_current_run
 from collect_node.plugin.tables import (
     DELETED_AT,
+    OnDelete,
     choose_on_delete,
     explain_kept_rows,
 )
@@ -171,10 +172,12 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         self._publisher = await self._open_task(context.task)
         self._shard = context
         self._is_mirror = context.changes and context.mode == "upsert"
+
         if context.changes:
             with contextlib.suppress(Permanent):  # a full refresh gets past a commit that fails
                 await self._release_changes(context.task)
             await self._update_state(context.task, self._claim_log)
+
         read_state = self._publisher.finish_commits if context.changes else self._publisher.folder.state.read
         self._state = await self._run(read_state)
         folder = self._publisher.folder
@@ -205,9 +208,11 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         """Tell the user what the task has written in the last day, and why changes wait."""
         hourly = pacing.add_written_bytes(state.hourly_bytes, 0, self.context.clock())
         report = WriteReport(self.options.path, sum(hourly.values()))
+
         due = {name: publisher.compute_due_time(state, name) for name in state.waiting}
         if due:
             report = report._replace(waits_since=min(commit.waits_since for commit in state.waiting.values()))
+
         name = max(due, key=due.__getitem__, default="")
         if due and due[name] > self.context.clock():
             options = self._tables[name].options
@@ -220,42 +225,49 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
                     f"{label} exceeds rewrite_gb_per_day even with one commit an hour; to keep fewer old files, lower "
                     "retention_days, or run the task on a schedule"
                 )
+
         self._wait = report.wait
         self.context.report_writes(report)
 
     async def _get_buffer(self, batch: Batch) -> "RowBuffer":
+        name = self._name_table(batch.stream)
+        load = batch.change.load if batch.change and self._is_mirror else ""
+        if (name, load) not in self._buffers:
+            self._buffers[name, load] = await self._create_buffer(batch, name, load)
+        return self._buffers[name, load]
+
+    async def _create_buffer(self, batch: Batch, name: str, load: str) -> "RowBuffer":
+        """Create the buffer for a table, or for a load of it, with the columns and the partitioning to start from."""
         from plugins.lakes.publishing import load_writable
         from plugins.lakes.staging import RowBuffer
 
         shard = self._shard
-        name = self._name_table(batch.stream)
-        load = (batch.change or ChangeStep()).load
-        load = load if self._is_mirror else ""
-        if (name, load) not in self._buffers:
-            snapshot = await self._run(load_writable, table := await self._open_table(name))
-            if snapshot is None:
-                await self._refuse_twin(table)
-            keeps_columns = self.context.scope or not (load or self._starts_afresh(name))
-            stored = Schema()
-            if snapshot:
-                stored = snapshot.schema if keeps_columns else Schema(tuple(snapshot.list_fixed_columns()))
-            partition = self._choose_partition(
-                batch,
-                snapshot,
-                is_new=snapshot is None or not (keeps_columns or snapshot.is_user_table()),
-            )
-            partition = (
-                list(dict.fromkeys([self.context.scope.column, *partition])) if self.context.scope else partition
-            )
-            if (staged := self._stored.tables.get(name)) and staged.columns and self._state.loads.get(name, "") == load:
-                known = stored.index_fields()
-                partition = staged.partition
-                fields = parse_columns(staged.columns).schema.fields
-                stored = Schema(tuple(replace(known.get(field.name, field), type=field.type) for field in fields))
-            key = batch.schema.key if self._is_mirror else shard.key
-            stored = Schema(stored.fields, tuple(key) if shard.mode == "upsert" else ())
-            self._buffers[name, load] = RowBuffer(table, snapshot, stored, partition, is_mirror=self._is_mirror)
-        return self._buffers[name, load]
+        table = await self._open_table(name)
+        snapshot = await self._run(load_writable, table)
+        if snapshot is None:
+            await self._refuse_twin(table)
+
+        # If the rows are replaced, only the user's columns stay. A scope shares its columns with the other scopes.
+        keeps_columns = self.context.scope or not (load or self._starts_afresh(name))
+        stored = Schema()
+        if snapshot:
+            stored = snapshot.schema if keeps_columns else Schema(tuple(snapshot.list_fixed_columns()))
+        is_new = snapshot is None or not (keeps_columns or snapshot.is_user_table())
+        partition = self._choose_partition(batch, snapshot, is_new=is_new)
+        if self.context.scope:
+            partition = list(dict.fromkeys([self.context.scope.column, *partition]))
+
+        # A shard or a load that resumes goes on with the layout of the files that it has staged.
+        staged = self._stored.tables.get(name)
+        if staged and staged.columns and self._state.loads.get(name, "") == load:
+            known = stored.index_fields()
+            partition = staged.partition
+            fields = parse_columns(staged.columns).schema.fields
+            stored = Schema(tuple(replace(known.get(field.name, field), type=field.type) for field in fields))
+
+        key = batch.schema.key if self._is_mirror else shard.key
+        stored = Schema(stored.fields, tuple(key) if shard.mode == "upsert" else ())
+        return RowBuffer(table, snapshot, stored, partition, is_mirror=self._is_mirror)
 
     async def _refuse_twin(self, table: LakeTable[Any]) -> None:
         """Raise Permanent if the user has a table beside this new one, whose name differs only in case."""
@@ -306,10 +318,11 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         if step.action and self._is_mirror:
             await self._apply_action(name, step)
             return
-        if not (batch.records or batch.schema.fields) or (
-            batch.removes and not await self._may_remove_rows(name, batch)
-        ):
+        if not (batch.records or batch.schema.fields):
             return
+        if batch.removes and not await self._may_remove_rows(name, batch):
+            return
+
         buffer = await self._get_buffer(batch)
         buffer.source_key = self._shard.key or batch.schema.key
         rows, deletes = buffer.convert_batch(batch, is_delete=batch.removes)
@@ -320,7 +333,9 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             *key, version_field = buffer.spell_names([*buffer.key, self._shard.version_field])
             await self._run(refuse_outdated_rows, table, batch, rows, key, version_field)
         buffer.add_rows(rows, deletes)
-        self._records += 0 if batch.removes else len(batch.records)
+        if not batch.removes:
+            self._records += len(batch.records)
+
         if sum(other.buffered_bytes for other in self._buffers.values()) > MAX_BUFFERED_BYTES:
             for full in self._buffers.values():
                 await self._run(full.write_files)
@@ -329,20 +344,27 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         """Check that the task has written rows into the table, and that nobody else has."""
         if (record := self._state.tables.get(name)) is None:
             return (name, "") in self._buffers or name in self._stored.tables
-        if self.context.scope or (record.is_owned and not await self._run(self._publisher.folder.list_other_writers)):
+        if self.context.scope:
+            return True
+        if record.is_owned and not await self._run(self._publisher.folder.list_other_writers):
             return True
         if await may_have_removed_rows(batch, self._shard.task, self.read_copy):
             self.context.warn(explain_kept_rows(f"the table {self.options.path}"))
         return False
 
     async def _apply_action(self, name: str, step: ChangeStep) -> None:
-        """The batch of an action has neither the columns nor the key of its table, so it must not create a buffer."""
+        """Note that a load begins or is swapped in, or that a table is truncated.
+
+        The batch of an action has neither the columns nor the key of its table, so it must not create a buffer.
+        """
         await self._open_table(name)
         if step.action == "begin":
+            # Drop what earlier loads of the table have buffered.
             for target in [target for target in self._buffers if target[0] == name and target[1]]:
                 await self._run(self._buffers.pop(target).discard_files)
             self._truncated = {target for target in self._truncated if target[0] != name or not target[1]}
             self._state = replace(self._state, loads=self._state.loads | {name: "?"})
+
         if step.action != "truncate":
             self._actions.append((name, step))
         elif buffer := self._buffers.get((name, step.load)):
@@ -354,21 +376,27 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         changed = {name for (name, _), buffer in self._buffers.items() if buffer.buffered_bytes}
         size = sum(buffer.buffered_bytes for buffer in self._buffers.values())
         is_small = size < GATHER_BYTES and self._records < GATHER_RECORDS and not self._actions
+
         self._is_committing = True
         await self._run(self._commit_files, expected, to)
         self._is_committing = False
+
         if self._shard.changes:
             await self._run(self._report_writes, self._state, self._publisher)
         if is_small and changed & self._state.waiting.keys():
             await asyncio.sleep(GATHER_SECONDS)
 
     def _commit_files(self, expected: Position, to: Checkpoint) -> None:
+        """Write the buffers, and store their files together with the position. Changes go on to the tables."""
         from plugins.lakes.publishing import TRUNCATION, join_staged
 
         shard = self._shard
         staged = {target: buffer.take_files() for target, buffer in self._buffers.items()}
         staged |= {target: join_staged([TRUNCATION, staged.get(target, StagedRows())]) for target in self._truncated}
+
+        # A swap needs an entry even if its load has no further rows.
         staged = {(name, step.load): StagedRows() for name, step in self._actions if step.action == "swap"} | staged
+
         records = self._records
         actions = self._actions
         self._records = 0
@@ -378,8 +406,9 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
 
         def advance_shard(old: ShardState) -> ShardState:
             if not is_same_position(old.position, expected):
-                for (name, _), rows in () if attempts else staged.items():  # an attempt may have been stored
-                    self._tables[name].store.remove_files(file.name for file in rows.files)
+                if not attempts:  # otherwise an attempt may have been stored, and the state names these files
+                    for (name, _), rows in staged.items():
+                        self._tables[name].store.remove_files(file.name for file in rows.files)
                 raise PositionMoved(old.position)
             attempts.append(old)
             moved = replace(old, position=to.position, records=old.records + records, max_cursor=to.max_cursor)
@@ -417,44 +446,52 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         self, state: TaskState, staged: Mapping[tuple[str, str], StagedRows], actions: Sequence[tuple[str, ChangeStep]]
     ) -> TaskState:
         """Add the files of loads to the state, and make those of the visible tables pending."""
-        from plugins.lakes.publishing import TRUNCATION, join_staged
+        from plugins.lakes.publishing import join_staged
 
         loads = dict(state.loads)
         loaded = dict(state.log.tables)
         commits = dict[str, PendingCommit]()
         on_delete = choose_on_delete(self.options.on_delete, changes=True) if self._is_mirror else "delete"
+
         for name, step in actions:
             if step.action == "begin":
                 loads[name] = step.load
                 loaded[name] = StagedRows()
+
         for (name, load), rows in staged.items():
             if load and loads.get(name) == load:
                 loaded[name] = join_staged([loaded[name], rows])
             elif load and (rows.files or (name, load) in {(table, step.load) for table, step in actions}):
-                remedy = ("to start it again, ", self.context.refresh)
-                with blame_table(name):
-                    raise Permanent(
-                        f"the load of {name or self.options.path} is lost", code="sink-behind", remedy=remedy
-                    )
+                self._refuse_lost_load(name)
             elif not load and (rows.files or name not in state.tables or self._starts_afresh(name)):
                 replaces = self._starts_afresh(name)
                 commits[name] = PendingCommit(staged=rows, replaces=replaces, continues=True, on_delete=on_delete)
+
         for name, step in actions:
             if step.action == "swap":
                 rows = loaded.pop(name)
-                _ = loads.pop(name)
-                replaces = on_delete == "delete" or step.refreshes or not rows.key or name not in state.tables
-                earlier = [commits[name].staged] if name in commits else []
-                rows = rows if replaces else join_staged([*earlier, TRUNCATION, rows])
-                commits[name] = PendingCommit(staged=rows, replaces=replaces, continues=True, on_delete=on_delete)
+                del loads[name]
+                replaces = step.refreshes or name not in state.tables
+                commits[name] = _plan_swap(rows, commits.get(name), on_delete, replaces=replaces)
+
         state = replace(state, loads=loads, log=replace(state.log, tables=loaded))
         return self._publisher.add_changes(state, commits, self._shard.generation)
 
+    def _refuse_lost_load(self, name: str) -> NoReturn:
+        """Raise Permanent for the rows or the swap of a load that the state does not know."""
+        remedy = ("to start it again, ", self.context.refresh)
+        with blame_table(name):
+            raise Permanent(f"the load of {name or self.options.path} is lost", code="sink-behind", remedy=remedy)
+
     async def shutdown(self) -> None:
-        """A cancelled commit goes on in its thread, and must find all its files."""
-        for buffer in () if self._is_committing else list(self._buffers.values()):
-            with contextlib.suppress(CollectError):  # no commit names these files
+        """Remove the files that no commit names, and commit the waiting changes."""
+        if self._is_committing:  # a cancelled commit goes on in its thread, and must find all its files
+            return
+
+        for buffer in list(self._buffers.values()):
+            with contextlib.suppress(CollectError):
                 await self._run(buffer.discard_files)
+
         if self._state.waiting and not self._is_committing:
             waiting = self._state.waiting
             self._state = replace(self._state, waiting={})
@@ -476,7 +513,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         await self._run((await self._open_task(task)).discard_runs, None)
 
     async def read_history(self, task: str) -> SinkHistory:
-        generation, run = (state := await self._read_state(task)).published or (0, "")
+        state = await self._read_state(task)
+        generation, run = state.published or (0, "")
         history = SinkHistory(identity=state.identity, generation=generation, run=run, bookmarks=state.bookmarks)
         if state.identity or self.context.scope:
             return history
@@ -496,18 +534,22 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         state = await self._read_state(task)
         folder = (await self._open_task(task)).folder
         is_shared = not self.context.scope and bool(state.tables and await self._run(folder.list_other_writers))
+
         has_records = False
         is_foreign: dict[str, bool] = {}
         for name in state.tables or [""]:
             snapshot = await self._run((await self._open_table(name)).load)
             record = state.tables.get(name)
             rows = snapshot.rows if snapshot else 0
+
+            # More rows than the task has left are somebody else's, unless a commit of the task is under way.
             is_own = False
             if record is not None and record.is_owned and not (record.has_added_rows or is_shared):
                 is_committing = name in state.pending or bool(snapshot and snapshot.marker > record.marker)
                 is_own = rows <= record.rows or is_committing
             has_records = has_records or rows > 0 or bool(state.bookmarks and name in state.pending)
             is_foreign[name] = rows > 0 and not is_own
+
         return SinkContent(
             history=await self.read_history(task),
             has_records=has_records,
@@ -537,7 +579,10 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         state = await self._read_state(task)
         for name, record in state.tables.items():
             snapshot = await self._run((await self._open_table(name)).load_own)
-            if name in state.pending or not (loss := describe_loss(snapshot, record, min_rows=record.rows)):
+            if name in state.pending:
+                continue
+            loss = describe_loss(snapshot, record, min_rows=record.rows)
+            if not loss:
                 continue
             if accept:
                 await self._update_record(task, name, marker=snapshot.marker if snapshot else 0, rows=0)
@@ -552,12 +597,14 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         state = await self._read_state(context.task)
         if (state.log.generation, state.log.run) == (context.generation, context.run):
             return dict.fromkeys(shards, state.log.position)
+
         folder = publisher.folder
         positions = {}
         run_folder = folder.locate_run(context.generation, context.run)
 
         def verify_shard(shard: str) -> None:
-            stored = (file := folder.open_shard(run_folder, shard)).read()
+            file = folder.open_shard(run_folder, shard)
+            stored = file.read()
             files = [
                 (publisher.get_table(name), file.name) for name, rows in stored.tables.items() for file in rows.files
             ]
@@ -573,23 +620,26 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
     # ---- reading back
 
     async def _open_copy(self, copy: CopyContext) -> LakeTable[Any]:
-        await self._release_changes(copy.task, name := self._name_table(copy.stream))
+        name = self._name_table(copy.stream)
+        await self._release_changes(copy.task, name)
         return await self._open_table(name)
 
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
         stored = await super().describe_copy(copy)
         snapshot = await self._run((await self._open_copy(copy)).load)
         record = (await self._read_state(copy.task)).tables.get(self._name_table(copy.stream))
+
         added = (DELETED_AT, CHANGE, CHANGED_AT) if copy.changes else (DELETED_AT,)
+        columns = snapshot.schema.fields if snapshot else ()
+        keeps_old_rows = stored.keeps_old_rows
+        if keeps_old_rows and copy.mode != "append":
+            keeps_old_rows = choose_on_delete(self.options.on_delete, changes=copy.changes) == "keep"
         return replace(
             stored,
-            schema=Schema(
-                tuple(field for field in (snapshot.schema.fields if snapshot else ()) if field.name not in added)
-            ),
+            schema=Schema(tuple(field for field in columns if field.name not in added)),
             has_columns=snapshot is not None,
             ignores_case=True,
-            keeps_old_rows=stored.keeps_old_rows
-            and (copy.mode == "append" or choose_on_delete(self.options.on_delete, changes=copy.changes) == "keep"),
+            keeps_old_rows=keeps_old_rows,
             is_shared=not (record and record.is_owned),
         )
 
@@ -605,12 +655,15 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         from plugins.lakes.copies import count_live_rows
 
         name = self._name_table(copy.stream)
-        if copy.count_limit is not None and (waiting := (await self._read_state(copy.task)).waiting.get(name)):
-            deletes = waiting.staged.deletes  # the regular check for an emptied copy must not end the wait
-            table = await self._open_table(name)
-            rows = await self._run(count_live_rows, table, replace(copy, count_limit=copy.count_limit + deletes))
-            if rows - deletes >= copy.count_limit:
-                return rows - deletes
+        # The regular check for an emptied copy must not end a wait. It is enough that the waiting deletes leave rows.
+        if copy.count_limit is not None:
+            waiting = (await self._read_state(copy.task)).waiting.get(name)
+            if waiting:
+                deletes = waiting.staged.deletes
+                table = await self._open_table(name)
+                rows = await self._run(count_live_rows, table, replace(copy, count_limit=copy.count_limit + deletes))
+                if rows - deletes >= copy.count_limit:
+                    return rows - deletes
         return await self._run(count_live_rows, await self._open_copy(copy), copy)
 
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
@@ -622,6 +675,22 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         if (rows := await self._run(repair_rows, table, copy, repair, record)) is not None:
             await self._update_record(copy.task, name, rows=rows)
         return rows is not None
+
+
+def _plan_swap(
+    rows: StagedRows, earlier: PendingCommit | None, on_delete: OnDelete, *, replaces: bool
+) -> PendingCommit:
+    """Return the commit that makes a load visible. `earlier`: the changes of the table that precede it.
+
+    If deleted rows are kept, a truncation marks all old rows as deleted, and the load is upserted over them.
+    """
+    from plugins.lakes.publishing import TRUNCATION, join_staged
+
+    replaces = replaces or on_delete == "delete" or not rows.key
+    if not replaces:
+        before = [earlier.staged] if earlier else []
+        rows = join_staged([*before, TRUNCATION, rows])
+    return PendingCommit(staged=rows, replaces=replaces, continues=True, on_delete=on_delete)
 
 
 def _list_twins(store: FileStore, name: str, metadata_folder: str) -> list[str]:

@@ -121,6 +121,7 @@ class LakeSource(Source[OptionsT]):
                     code="source-missing",
                 )
             options = self.select_table(name, paths[name])
+
         table = await self.table_class.open(replace(self.context, options=options))
         with self._translate_errors():
             snapshot = await asyncio.to_thread(table.load, version)
@@ -131,7 +132,10 @@ class LakeSource(Source[OptionsT]):
         return table, snapshot
 
     async def check_connection(self) -> None:
-        await (self.list_streams() if self.has_streams(self.options) else self._load_table(""))
+        if self.has_streams(self.options):
+            await self.list_streams()
+        else:
+            await self._load_table("")
 
     async def list_streams(self) -> list[str]:
         if not (paths := await self._find_tables(self.options.path)):
@@ -156,8 +160,11 @@ class LakeSource(Source[OptionsT]):
         files = len(snapshot.files)
         version = snapshot.version
         self.schema = table.restore_schema(snapshot)
-        count = max(1, min(files, MAX_SHARDS, sum(file.size for file in snapshot.files) // SHARD_BYTES))
-        count = 1 if request.hints.get("shards") == 1 else count
+
+        if request.hints.get("shards") == 1:
+            count = 1
+        else:
+            count = max(1, min(files, MAX_SHARDS, sum(file.size for file in snapshot.files) // SHARD_BYTES))
         ends = [[version, files * number // count, 0] for number in range(count + 1)]
         return [ShardPlan(key=f"{number:04d}", start=ends[number], end=ends[number + 1]) for number in range(count)]
 
@@ -172,6 +179,7 @@ class LakeSource(Source[OptionsT]):
         files = sorted(snapshot.files, key=lambda file: file.name)
         schema = table.restore_schema(snapshot)
         exact = arrow.to_arrow_schema(schema)
+
         for index in range(first, context.shard.end[1]):
             tables = read_rows(table, snapshot, files[index], arrow.to_arrow_schema(snapshot.schema))
             done = 0
@@ -179,12 +187,14 @@ class LakeSource(Source[OptionsT]):
                 with self._translate_errors():
                     if (rows := await asyncio.to_thread(next, tables, None)) is None:
                         break
-                for start in range(max(0, skipped - done) if index == first else 0, len(rows), context.batch_records):
+                offset = max(0, skipped - done) if index == first else 0  # the rows before the resumed position
+                for start in range(offset, len(rows), context.batch_records):
                     part = rows.slice(start, context.batch_records)
                     records = _build_records(part, exact, accepts_columns=context.accepts_columns)
                     end = [version, index, done + start + len(part)]
                     yield Batch(stream, records, position, end, bytes=part.nbytes, schema=schema)
                     position = end
                 done += len(rows)
+
         if position is None:  # delete files may have removed all rows
             yield Batch(stream, [], None, None, schema=schema)

@@ -53,6 +53,7 @@ def describe_file(store: FileStore, name: str, partition: Mapping[str, Any]) -> 
     with store.open_file(name) as stream, open_part(stream) as file:
         footer = file.metadata
         schema = file.schema_arrow
+
         bounds = {}
         groups = [footer.row_group(number) for number in range(footer.num_row_groups)]
         ordered = {
@@ -79,13 +80,18 @@ def encode_keys(table: pa.Table, key: Sequence[str]) -> pa.ChunkedArray:
     ]  # -0 is 0
     if len(key) == 1 and not pa.types.is_nested(columns[0].type):
         return columns[0]
+
     parts = []
     for column in columns:
         if pa.types.is_nested(column.type):
             values = pa.chunked_array([map(to_json, arrow.list_json_values(column))], pa.large_binary())
         else:
             plain = column.cast(pa.int64()) if pa.types.is_timestamp(column.type) else column
-            values = (plain if plain.type == pa.binary() else plain.cast(pa.large_string())).cast(pa.large_binary())
+            if plain.type != pa.binary():
+                plain = plain.cast(pa.large_string())
+            values = plain.cast(pa.large_binary())
+
+        # Each value follows its length, so that ("a:b", "c") differs from ("a", "b:c").
         parts += [pc.binary_length(values).cast(pa.large_string()).cast(pa.large_binary()), values]
     return pc.binary_join_element_wise(*parts, pa.scalar(b":", pa.large_binary()), null_handling="replace")
 
@@ -153,16 +159,19 @@ class RowBuffer:
         self._drops_changes = is_mirror and choose_on_delete(table.options.on_delete, changes=True) == "delete"
         self._has_deletes = self._drops_changes or (is_mirror and bool(stored.key))
         self._required = [field.name for field in stored.fields if not field.nullable]
+
+        fixed = snapshot.list_fixed_columns() if snapshot else []
         self._evolution = SchemaEvolution(
             table.context,
             Schema(tuple(replace(field, nullable=True) for field in stored.fields)),
             choose_field=lambda field: choose_lake_column(type(table), field),
             overrides={name: types.parse_type(text) for name, text in table.options.types.items()},
-            fixed={field.name for field in snapshot.list_fixed_columns()} if snapshot else (),
+            fixed={field.name for field in fixed},
             fold_case=str.lower,
             key=stored.key,
             replaced=snapshot.schema.fields if snapshot else (),
         )
+
         self._written: set[str] = set()
         self._exact_types: dict[str, str] = {}
         self._tables: list[tuple[pa.Table, pa.Array]] = []
@@ -182,6 +191,7 @@ class RowBuffer:
                 deletes = pa.array([record.get(CHANGE) == "delete" for record in records])
             elif CHANGE in records.table.column_names:
                 deletes = pa.array([kind == "delete" for kind in records.list_values(CHANGE)])
+
         self._written.update(field.name.lower() for field in batch.schema.fields)
         table = evolution.cast_table(batch) if records else None
         if table is None:
@@ -195,19 +205,25 @@ class RowBuffer:
             if not columns:
                 _refuse_rows(batch, pa.repeat(True, len(records)), "it has no fields, and a table needs a column")
                 return pa.table({}), deletes
+
         self._record_exact_types(batch, table, is_delete=is_delete)
         names = [evolution.get_column(name).name for name in table.column_names]
         table = table.rename_columns(names)
-        self._check_rows(batch, table, deletes)
+        self._check_nulls(batch, table, deletes)
+        if len(table):
+            self._check_partition_values(batch, table, deletes)
         self._check_lengths(batch, table, deletes)
         return table, deletes
 
     def _record_exact_types(self, batch: Batch, table: pa.Table, *, is_delete: bool) -> None:
-        """A field that is not declared has no exact type, once it has a value."""
+        """Note the types that the batch's fields have in the source. An undeclared field with a value has none."""
+        if is_delete:
+            return
+
         declared = {field.name: field.type for field in batch.schema.fields if not field.inferred}
         filled = [name for name in table.column_names if table[name].null_count < len(table)]
         exact_types = {}
-        for name in () if is_delete else {*declared, *filled}:
+        for name in {*declared, *filled}:
             column = self._evolution.get_column(name)
             exact = column.type
             own = declared.get(name, column.type)
@@ -226,26 +242,34 @@ class RowBuffer:
                 f"{name}: its column holds at most {limits[name]} characters; change the column",
             )
 
-    def _check_rows(self, batch: Batch, table: pa.Table, deletes: pa.Array) -> None:
+    def _check_nulls(self, batch: Batch, table: pa.Table, deletes: pa.Array) -> None:
+        """Refuse the rows with a null in the key or in a NOT NULL column. A delete needs only its key."""
         key = self.spell_names(self.key)
         for name in (*key, *self._required):
             nulls = table[name].is_null() if name in table.column_names else pa.repeat(True, len(table))
             reason = "is part of the key" if name in key else "its column is NOT NULL"
             _refuse_rows(batch, nulls if name in key else pc.and_not(nulls, deletes), f"{name}: is null, but {reason}")
-        for name, *path in self._snapshot.required_parts if self._snapshot else ():
+
+        required_parts = self._snapshot.required_parts if self._snapshot else ()
+        for name, *path in required_parts:
             if name in table.column_names:
                 nulls = pa.array(
                     [_has_null(value, (*path,)) for value in arrow.list_json_values(table[name])], pa.bool_()
                 )
                 _refuse_rows(batch, nulls, f"{name}: has a null inside, where its column is NOT NULL")
-        for name, unit in map(split_time_unit, self._partition) if len(table) else ():
+
+    def _check_partition_values(self, batch: Batch, table: pa.Table, deletes: pa.Array) -> None:
+        """Raise Permanent if a field of `partition` is missing or of the wrong type, and refuse unusable values."""
+        for name, unit in map(split_time_unit, self._partition):
             if (column := self._evolution.schema.index_fields().get(name)) is None:
                 remedy = "check its name" if self._table.options.partition else _NEW_PARTITION_REMEDY
                 raise Permanent(f"partition: the rows have no field {name!r}; {remedy}", code="partition")
-            if column.type.kind not in ((*_TIME_KINDS, *["date"] * (unit != "hour")) if unit else _PARTITION_KINDS):
+
+            if column.type.kind not in _list_partition_kinds(unit):
                 wanted = f"a time, so it has no {unit}" if unit else "an integer, a boolean, a text or a date"
                 remedy = f'choose another field or a part of a time, such as "{name}:month", or set `types`'
                 raise Permanent(f"partition: {name} is {column.type}, not {wanted}; {remedy}", code="partition")
+
             if column.type == types.TEXT and name in table.column_names and not self._table.partitions_empty_text:
                 _refuse_rows(
                     batch,
@@ -279,19 +303,25 @@ class RowBuffer:
         self.buffered_bytes = 0
         if not buffered:
             return
+
         if not (columns := tuple(field for field in self._list_columns() if field.type != types.NULL)):
             raise Permanent("no field has a value or a type; name the columns in the sink's `types`", code="column")
         schema = self._table.build_file_schema(self._snapshot, Schema(columns))
         rows = pa.concat_tables([conform_table(table, schema) for table, _ in buffered])
         deletes = pa.chunked_array([flags for _, flags in buffered])
         key = self.spell_names(self.key)
+
         deleted = rows.slice(0, 0)
         if pc.any(deletes).as_py():
             flagged = rows.append_column("", deletes)
-            flagged = _keep_last_rows(flagged, key) if key else flagged
+            if key:
+                flagged = _keep_last_rows(flagged, key)
             deleted = flagged.filter(flagged[""]).drop_columns("")
             rows = rows.filter(pc.invert(deletes))
-        parts = list(split_partitions(_keep_last_rows(rows, key) if key else rows, self._partition))
+        if key:
+            rows = _keep_last_rows(rows, key)
+
+        parts = list(split_partitions(rows, self._partition))
         for partition, _ in parts:
             self._count_partition(partition)
         for partition, table in parts:
@@ -334,6 +364,13 @@ class RowBuffer:
         self._tables = []
         self.buffered_bytes = 0
         self._table.store.remove_files(file.name for file in files)
+
+
+def _list_partition_kinds(unit: str) -> tuple[str, ...]:
+    """List the kinds of columns that a table can be partitioned by, with this part of a time or with none."""
+    if not unit:
+        return _PARTITION_KINDS
+    return _TIME_KINDS if unit == "hour" else (*_TIME_KINDS, "date")
 
 
 def _has_null(value: Any, path: PartPath) -> bool:

@@ -171,7 +171,8 @@ class StateFile(Generic[State]):
 
     def _read_version(self) -> tuple[int, State]:
         while versions := self._list_versions():
-            if (data := self._store.read_file(name := self._name_version(versions[-1]))) is not None:
+            name = self._name_version(versions[-1])
+            if (data := self._store.read_file(name)) is not None:  # otherwise a writer has just removed it
                 try:
                     stored = msgspec.json.decode(data, type=_StateHeader).state_format
                     require_state_format(stored, place="the table", state=f"the table with its folder {STATE_FOLDER}")
@@ -186,7 +187,10 @@ class StateFile(Generic[State]):
 
 
 def _encode_uniquely(state: object) -> bytes:
-    """A bucket takes equal content for its own earlier attempt, so two writers must never send the same."""
+    """Encode a state with a random header.
+
+    A bucket takes equal content for its own earlier attempt, so two writers must never send the same.
+    """
     header = _StateHeader(writer=secrets.token_hex(8), state_format=STATE_FORMAT)
     return msgspec.json.encode(header)[:-1] + b"," + msgspec.json.encode(state)[1:]
 

@@ -292,7 +292,10 @@ class LakeTable(ABC, Generic[OptionsT]):
         fields = snapshot.schema.index_fields()
         for name, text in snapshot.read_exact_types().items():
             with contextlib.suppress(ValueError):
-                if text and self.choose_type(exact := types.parse_type(text)) == fields[name].type:
+                if not text:
+                    continue
+                exact = types.parse_type(text)
+                if self.choose_type(exact) == fields[name].type:
                     fields[name] = Field(name, exact)
         return Schema(tuple(fields.values()), snapshot.schema.key)
 
@@ -312,7 +315,9 @@ class LakeTable(ABC, Generic[OptionsT]):
 
     def load_own(self) -> Snapshot | None:
         """Read the current snapshot. A shared table is partitioned by scope, so each has its own files."""
-        if (snapshot := self.load()) is None or not (scope := self.context.scope):
+        snapshot = self.load()
+        scope = self.context.scope
+        if snapshot is None or not scope:
             return snapshot
         own = [file for file in snapshot.files if file.partition.get(scope.column) == scope.value]
         others = [file for file in snapshot.files if file.partition.get(scope.column) != scope.value]
@@ -363,7 +368,8 @@ def list_required_parts(stored: Any, path: PartPath = ()) -> Iterator[PartPath]:
         case {"value": value, "value-required": is_required}:
             parts = [((None, 1), value, is_required)]
     for steps, inner, is_required in parts:
-        yield from [path + steps] if is_required and path else ()
+        if is_required and path:
+            yield path + steps
         yield from list_required_parts(inner, path + steps)
 
 
