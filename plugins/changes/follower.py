@@ -102,6 +102,7 @@ class LogFollower:
         self._context = context
         self._task = context.changes
         self._loads = TableLoads(source, context)
+
         self._position = ChangePosition(log=None)
         self._emitted = context.resume
         self._batches: list[Batch] = []
@@ -110,6 +111,7 @@ class LogFollower:
         """(table, load) -> the batch that takes its next change."""
         self._schemas: dict[str, tuple[Schema, Schema]] = {}
         """Table -> its latest schema, and that of its records."""
+
         self._catalog: dict[str, TableInfo] = {}
         self._listed: set[str] = set()
         """The tables of the catalogue, including the skipped ones."""
@@ -120,20 +122,32 @@ class LogFollower:
         """Table -> what must be applied to its copy after the next commit."""
         self._interrupted: set[str] = set()
         """The tables whose copies an earlier attempt may have altered in part, until their loads have begun."""
+
         self._seen = Counter[str]()
         """Table -> its changes in the current transaction."""
         self._log_end: tuple[Any, float] | None = None
         """An end of the log that is not reached yet, and the time at which it was the end."""
         self._behind_since: float | None = None
         self._latest_end: Any = None
-        self._poll_at = self._committed_at = 0.0
+
+        self._poll_at = 0.0
+        self._committed_at = 0.0
         self._check_copies_at = 0.0
+        self._changed_at = time.monotonic()
         self._parts = 0
         self._is_numbered = not self._task.mirrors
-        self._changed_at = time.monotonic()
-        self._in_transaction = self._caught_up = self._urgent = self._is_dirty = self.needs_commit = False
-        self._is_first = self._has_copy = False
-        """For the first look at the catalogue: the log begins anew; the sink has rows from earlier."""
+
+        self._in_transaction = False
+        self._caught_up = False
+        self._urgent = False
+        """The next checkpoint must be committed at once."""
+        self._is_dirty = False
+        """Changes were emitted since the last commit."""
+        self.needs_commit = False
+        self._is_first = False
+        """During the first look at the catalogue: the log begins anew."""
+        self._has_copy = False
+        """During the first look at the catalogue: the log begins anew, but the sink has rows from earlier."""
 
     async def read_batches(self) -> AsyncGenerator[Batch, None]:
         """Yield batches until the log is idle. Raises Permanent at the end if a table is stopped."""
@@ -141,6 +155,7 @@ class LogFollower:
             async for final in windows:
                 for batch in self._flush_window(final=final):
                     yield batch
+
         tables = self._position.tables
         stopped = {name: state.reason for name, state in tables.items() if state.status == "stopped"}
         for name in sorted(self._task.named_tables & tables.keys()):
@@ -159,6 +174,7 @@ class LogFollower:
             if await self._alter_copies():
                 yield True
             await self._count_new_copies()
+
             while True:
                 if not self._in_transaction and time.monotonic() >= self._check_copies_at:
                     await self._check_all_copies()
@@ -166,20 +182,24 @@ class LogFollower:
                 if self._in_transaction:
                     yield False
                     continue
+
                 await self._stop_dropped_tables()
                 if self._is_idle():
                     await self._check_written_copies()
                 is_idle = self._is_idle()
                 finished = await self._loads.list_finished_tables(self._position.log)
-                if is_idle or finished or self._loads.failures or time.monotonic() >= self._poll_at:
+                needs_catalog = is_idle or finished or self._loads.failures
+                if needs_catalog or time.monotonic() >= self._poll_at:
                     await self._poll_catalog()
                 self._loads.start_reads(self._position.log)
-                is_idle = is_idle and self._is_idle()
+                is_idle = is_idle and self._is_idle()  # the catalogue may have begun a load
                 yield is_idle or bool(finished or self._alterations)
+
                 if await self._alter_copies():
                     is_idle = False
                     yield True
                     await self._count_new_copies()
+
                 await self._stop_edited_tables(finished)
                 if finished and self._swap_tables(await self._loads.list_finished_tables(self._position.log), finished):
                     yield True
@@ -192,6 +212,7 @@ class LogFollower:
             await self._loads.close()
 
     async def _open_log(self) -> None:
+        """Open the log at the stored position, or anew, and take the first look at the catalogue."""
         since = self._context.request.since
         stored = self._context.resume or (since.value if since else None)
         known = None
@@ -202,21 +223,26 @@ class LogFollower:
         self._position = await self._source.open_log(self._context, known)
         self._is_first = self._position is not known
         self._stops.watch_tables(self._position.tables)
+
         # A queue may have records from after the position. Starting at the time in microseconds skips their numbers.
-        self._parts = now = int(self._source.context.clock() * 1e6)
+        now = int(self._source.context.clock() * 1e6)
+        self._parts = now
         self._position.sequence = max(self._position.sequence, now) if self._is_numbered else 0
+
         self._has_copy = self._is_first and (known is not None or self._task.starts_over)
         for name, state in self._position.tables.items():
             if state.altering:
                 state.live = state.live and state.altering == "compatible"
                 self._interrupted.add(name)
+
         if self._has_copy and not (self._source.options.initial_snapshot or self._task.is_reload):
             await self._source.context.alert(
                 "the copy has started over at the end of the log, because initial_snapshot is false, so it lacks any "
                 f"changes since its last position; to load a table, {self._source.context.refresh.narrow('TABLE')}"
             )
-        if self._is_first and (earlier := self._task.earlier_tables):
-            await self._stop_unmasked_before_reload(earlier)
+
+        if self._is_first and self._task.earlier_tables:
+            await self._stop_unmasked_before_reload(self._task.earlier_tables)
         await self._poll_catalog()
         self._source.snapshot_tables &= set(self._loads.by_table)
         self._is_first = False
@@ -228,7 +254,7 @@ class LogFollower:
         renames = await self._source.find_renames({name: state.version for name, state in earlier.items()})
         for name, before in earlier.items():
             rules = self._task.get_rules(name)
-            if rules.refreshed > before.refreshed or rules.digest != before.digest:
+            if rules.refreshed > before.refreshed or rules.digest != before.digest:  # the user has asked for a load
                 continue
             state = tables[name] = TableState(digest=rules.digest, refreshed=rules.refreshed)
             if (before.status, before.code) == ("stopped", UNMASKED_CODE):
@@ -239,15 +265,20 @@ class LogFollower:
 
     def _is_idle(self) -> bool:
         quiet = time.monotonic() - self._changed_at >= to_idle_seconds(self._source.options.idle_timeout)
-        return quiet and self._caught_up and not (self._loads.by_table or self._loads.failures or self._dropped)
+        has_work = self._loads.by_table or self._loads.failures or self._dropped
+        return quiet and self._caught_up and not has_work
 
     # ---- the log
 
     async def _read_window(self) -> None:
+        """Add the next events of the log to `_batches`, after the pages of loads that have arrived."""
         loads = self._loads
         events, size = ([], 0) if loads.holds_log else await self._gather_events()
-        if not events and (reads := loads.list_reads()):
+        reads = loads.list_reads()
+        if reads and not events:
             await asyncio.wait(reads, timeout=WAIT_SECONDS / 2, return_when=asyncio.FIRST_COMPLETED)
+
+        # The pages of a table precede its changes, and its next page must contain them; see `loads`.
         changed = {getattr(event, "table", "") for event in events} if loads.by_table else ()
         for table, page in await loads.take_pages(changed):
             self._add_page(table, page)
@@ -255,6 +286,7 @@ class LogFollower:
             await self._source.wait_until_visible()
             if self._task.publishes:
                 await loads.report_overlap({event.table for event in events if type(event) is Change})
+
         first = len(self._batches)
         for event in events:
             if type(event) is Change:
@@ -263,6 +295,7 @@ class LogFollower:
                 self._end_transaction(event)
             else:
                 await self._handle_event(event)
+
         for batch in self._batches[first:]:
             await self._complete_rows(batch)
         if self._batches[first:]:
@@ -270,17 +303,17 @@ class LogFollower:
         self._track_lag()
 
     async def _gather_events(self) -> tuple[list[Event], int]:
+        """Read events until the window ends, and return them with their bytes."""
         events = list[Event]()
         size = 0
         began = 0.0
         while True:
             is_open = type(events[-1]) is not Commit if events else self._in_transaction
-            idle = IDLE_SECONDS if events or self._loads.by_table else WAIT_SECONDS
-            idle = 0 if self._loads.list_reads() else idle
-            read, read_bytes = await self._source.read_events(WAIT_SECONDS if is_open else idle)
+            read, read_bytes = await self._source.read_events(self._choose_wait(events, is_open=is_open))
             events += read
             size = size + read_bytes
             began = began or time.monotonic()
+
             fullness = max(len(events) / WINDOW_EVENTS, size / WINDOW_BYTES)
             is_open = type(events[-1]) is not Commit if events else self._in_transaction
             is_due = not read or fullness >= 1 or time.monotonic() - began >= WINDOW_SECONDS
@@ -289,14 +322,26 @@ class LogFollower:
                 self._in_transaction = is_open
                 return events, size
 
+    def _choose_wait(self, events: Sequence[Event], *, is_open: bool) -> float:
+        """Return the seconds to wait for further events. `is_open`: a transaction has not ended yet."""
+        if is_open:
+            return WAIT_SECONDS
+        if self._loads.list_reads():
+            return 0
+        return IDLE_SECONDS if events or self._loads.by_table else WAIT_SECONDS
+
     def _add_change(self, change: Change) -> None:
+        """Add a change to the open batch of each of its targets."""
         table, schema, record, old = change
         self._seen[table] += 1
-        if (state := self._position.tables.get(table)) is None or self._was_delivered(table):
+        state = self._position.tables.get(table)
+        if state is None or self._was_delivered(table):
             return
+
         state.records += 1
         if old is not None and self._task.needs_old_rows and not isinstance(record, Rejected):
             record = {**record, OLD_ROW: old}
+
         for load in self._list_targets(table, state):
             batch = self._open.get((table, load))
             if batch is None or self._schemas[table][0] is not schema or self._is_out_of_order(batch):
@@ -324,11 +369,12 @@ class LogFollower:
         return Columns(table.append_column(SEQUENCE, pa.array(range(first, first + len(records)), pa.int64())))
 
     def _was_delivered(self, table: str) -> bool:
+        """Check whether an earlier attempt has delivered this change of the table, within its transaction."""
         delivered = self._position.delivered
         return bool(delivered) and self._seen[table] <= delivered.get(table, 0)
 
     def _is_out_of_order(self, batch: Batch) -> bool:
-        """A history keeps the order of the changes across tables."""
+        """Check whether a change must not join this batch, because a history keeps the order across tables."""
         return not self._task.mirrors and self._task.interleaves_tables and batch is not self._batches[-1]
 
     def _list_targets(self, table: str, state: TableState) -> tuple[str, ...]:
@@ -342,7 +388,10 @@ class LogFollower:
             return ()
         if not (state.load and self._task.mirrors):
             return ("",) if state.live or state.load else ()
-        return ("",) * state.live + (state.load,) * (state.ranges is not None)
+
+        if state.ranges is None:  # the load has not begun to read
+            return ("",) if state.live else ()
+        return ("", state.load) if state.live else (state.load,)
 
     def _end_transaction(self, commit: Commit) -> None:
         position = self._position
@@ -355,25 +404,34 @@ class LogFollower:
             self._behind_since = commit.time
 
     async def _handle_event(self, event: Event) -> None:
+        """Handle an event other than a change or a commit."""
         if isinstance(event, CatalogChange):
             self._poll_at = 0
         elif isinstance(event, Alter):
             self._poll_at = 0
             await self._note_alteration(event)
-        elif isinstance(event, Truncate | Reload) and (state := self._position.tables.get(event.table)):
-            if isinstance(event, Truncate):
-                self._seen[event.table] += 1
-                if not self._was_delivered(event.table):
-                    await self._truncate_table(event.table, state)
-            elif await self._waive_reload(event):
+        elif isinstance(event, Truncate | Reload):
+            state = self._position.tables.get(event.table)
+            if state is None:
                 return
-            elif event.table in self._dropped:
-                await self._stop_table(event.table, "dropped", _DROPPED_EARLY)
-            elif state.load and state.ranges is None:
-                state.live = state.live and event.compatible
-            elif not state.status:
-                self._poll_at = 0
-                await self._begin_load(event, _create_load_id())
+            if isinstance(event, Reload):
+                await self._reload_table(event, state)
+                return
+            self._seen[event.table] += 1
+            if not self._was_delivered(event.table):
+                await self._truncate_table(event.table, state)
+
+    async def _reload_table(self, reload: Reload, state: TableState) -> None:
+        """Begin the load that the log asks for, if it is needed and possible."""
+        if await self._waive_reload(reload):
+            return
+        if reload.table in self._dropped:
+            await self._stop_table(reload.table, "dropped", _DROPPED_EARLY)
+        elif state.load and state.ranges is None:  # a load has begun, and has read nothing yet
+            state.live = state.live and reload.compatible
+        elif not state.status:
+            self._poll_at = 0
+            await self._begin_load(reload, _create_load_id())
 
     async def _truncate_table(self, name: str, state: TableState) -> None:
         if state.live and (problem := await self._explain_added_rows(name, truncates=True)):
@@ -390,27 +448,46 @@ class LogFollower:
         table = self._get_table(batch)
         step = batch.change
         assert step is not None
-        needs_all = self._task.get_rules(table).needs_full_rows
-        needs_all = needs_all or (table in self._catalog and self._catalog[table].needs_full_rows)
-        needs_all = needs_all or (self._task.mirrors and not step.load and not self._source.options.initial_snapshot)
+        needs_all = self._needs_full_rows(table, step)
         if not (needs_all or step.load or self._task.publishes):
             return
+
         partial = [row for row in batch.records if UNCHANGED in row]
-        if not (partial := partial if needs_all else self._select_unusable_rows(batch, partial)):
+        if not needs_all:
+            partial = self._select_unusable_rows(batch, partial)
+        if not partial:
             return
+
         await self._source.wait_until_visible()
         for record, row in zip(partial, await self._fetch_rows(table, partial), strict=True):
             if row is not None:
                 record.pop(PREVIOUS_KEY, None)
                 record.update({name: row.get(name) for name in record.pop(UNCHANGED)})
-        gone = {id(record) for record in partial if UNCHANGED in record and self._task.mirrors}
-        batch.records = [record for record in batch.records if id(record) not in gone]
-        if not step.load and (state := self._position.tables.get(table)) and state.count:
-            # The deletes of these rows follow, and are counted although they find nothing to delete.
-            inserts = sum(record[CHANGE] == "insert" for record in partial if id(record) in gone)
-            state.count = replace(state.count, added=state.count.added + inserts)
+        if self._task.mirrors:
+            self._drop_gone_rows(batch, [record for record in partial if UNCHANGED in record], is_load=bool(step.load))
+
         if load := self._loads.by_table.get(table):
-            load.horizon = None
+            load.horizon = None  # the values just read may be newer than the old horizon
+
+    def _needs_full_rows(self, table: str, step: ChangeStep) -> bool:
+        """Check whether every omitted value of a table must be read."""
+        if self._task.get_rules(table).needs_full_rows:
+            return True
+        if table in self._catalog and self._catalog[table].needs_full_rows:
+            return True
+        # Without a first load, a mirror may not have the row at all.
+        return self._task.mirrors and not step.load and not self._source.options.initial_snapshot
+
+    def _drop_gone_rows(self, batch: Batch, gone: Sequence[Record], *, is_load: bool) -> None:
+        """Remove from a batch the incomplete changes of rows that the source no longer has."""
+        ids = {id(record) for record in gone}
+        batch.records = [record for record in batch.records if id(record) not in ids]
+
+        state = self._position.tables.get(self._get_table(batch))
+        if not is_load and state and state.count:
+            # The deletes of these rows follow, and are counted although they find nothing to delete.
+            inserts = sum(record[CHANGE] == "insert" for record in gone)
+            state.count = replace(state.count, added=state.count.added + inserts)
 
     def _select_unusable_rows(self, batch: Batch, partial: list[Record]) -> list[Record]:
         """Select the rows whose omitted values the sink, or a reader of its events, cannot take from an earlier one."""
@@ -432,7 +509,7 @@ class LogFollower:
         return [None] * len(keys)
 
     def _track_lag(self) -> None:
-        """The lag is the age of the last commit that was read, or of the last end of the log that was reached."""
+        """Update the lag: the age of the last commit that was read, or of the last end of the log that was reached."""
         if self._log_end is not None and self._source.has_reached(self._position.log, self._log_end[0]):
             self._behind_since = max(self._behind_since or 0, self._log_end[1])
             self._position.synced_at = round(self._log_end[1], 3)
@@ -455,34 +532,51 @@ class LogFollower:
 
         self._catalog = await self._source.list_tables(selects, {name: tables[name].version for name in tables})
         self._require_named_tables()
+
         asked_at = self._source.context.clock()
         self._latest_end = await self._source.find_log_end()
         self._log_end = self._log_end or (self._latest_end, asked_at)
         self._track_lag()
         self._poll_at = time.monotonic() + max(POLL_SECONDS, (time.monotonic() - began) / POLL_SHARE)
+
+        self._record_load_failures()
+        for info in self._catalog.values():
+            if info.alter is not None:
+                await self._note_alteration(info.alter)
+        await self._note_missing_tables()
+
+        load = _create_load_id()
+        for name, info in self._catalog.items():
+            may_be_renamed = name not in tables and self._dropped and self._task.may_alter(name)
+            if may_be_renamed:  # the log may yet show that this is the new name of a table that seems dropped
+                continue
+            is_waived = info.reload is not None and await self._waive_reload(info.reload)
+            await self._update_table(name, info._replace(reload=None) if is_waived else info, load)
+
+    def _record_load_failures(self) -> None:
+        """Turn failed reads into faults, unless the table was dropped, or redefined during its load."""
+        tables = self._position.tables
         for name, error in self._loads.failures.items():
             if name in self._catalog and (self._catalog[name].version == tables[name].version or not tables[name].load):
                 self._stops.add_fault(TableError.from_error(name, error))
         self._loads.failures = {}
-        for info in self._catalog.values():
-            if info.alter is not None:
-                await self._note_alteration(info.alter)
+
+    async def _note_missing_tables(self) -> None:
+        """Forget the tables that are no longer selected, and stop those that the source has dropped."""
+        tables = self._position.tables
         for name in tables.keys() - self._catalog.keys():
             if not self._selects_table(name):
                 self._loads.cancel_load(name)
                 self._dropped.pop(name, None)
                 del tables[name]
             elif tables[name].phase == "live" and not self._stops.get_fault(name):
+                # The log may still have its last changes; see `_stop_dropped_tables`.
                 self._dropped.setdefault(name, self._latest_end)
             elif tables[name].status != "dropped":
                 await self._stop_table(name, "dropped", _DROPPED_EARLY)
+
         for name in self._dropped.keys() & self._catalog.keys():  # it is back, and will be loaded
             await self._stop_table(name, "dropped", _DROPPED)
-        load = _create_load_id()
-        for name, info in self._catalog.items():
-            if name in tables or not (self._dropped and self._task.may_alter(name)):  # the log may show a new name
-                is_waived = info.reload is not None and await self._waive_reload(info.reload)
-                await self._update_table(name, info._replace(reload=None) if is_waived else info, load)
 
     async def _stop_dropped_tables(self) -> None:
         """Stop the dropped tables whose last changes have been read."""
@@ -505,14 +599,17 @@ class LogFollower:
         return self._task.admit_table(name, is_first_look=self._is_first, is_followed=name in self._position.tables)
 
     async def _update_table(self, name: str, info: TableInfo, load: str) -> None:
+        """Bring the state of one table in line with the catalogue. `load`: the id for a load that begins now."""
         rules = self._task.get_rules(name)
         is_new = name not in self._position.tables
         state = self._position.tables.setdefault(name, TableState(refreshed=rules.refreshed))
-        is_requested = rules.refreshed > state.refreshed or rules.digest != state.digest
+        is_requested = rules.refreshed > state.refreshed or rules.digest != state.digest  # by the user
+
         renames = replace(info.renames, is_replaced=True) if state.status == "dropped" else info.renames
         if not is_requested and await self._stop_unmasked_table(name, state, renames):
             state.version = info.version
             return
+
         problem = info.problem
         if not problem and await self._keep_stopped(name, state, info, is_requested=is_requested):
             state.version = info.version
@@ -520,28 +617,46 @@ class LogFollower:
                 state.digest = rules.digest
                 state.refreshes = self._is_first and self._task.starts_over
             return
+
+        # A stopped table would be loaded again, which must not delete rows that others have added to its copy.
         if state.status and not (problem or is_requested):
             problem = await self._explain_added_rows(name)
         if problem:
             await self._stop_table(name, "stopped", problem, Fault(cause=WAITING) if info.is_waiting else None)
-        elif is_new and self._is_first and not (self._source.options.initial_snapshot or self._task.is_reload):
+            state.version = info.version
+            return
+
+        if is_new:
+            await self._start_new_table(name, state, load)
+        else:
+            await self._continue_table(name, state, info, load, is_requested=is_requested)
+        state.version = info.version
+        state.digest = rules.digest
+        state.refreshed = max(state.refreshed, rules.refreshed)
+
+    async def _start_new_table(self, name: str, state: TableState, load: str) -> None:
+        """Begin the first load of a table, or follow it without one if `initial_snapshot` is off."""
+        if self._is_first and not (self._source.options.initial_snapshot or self._task.is_reload):
             state.live = True
-        elif reload := Reload(name, "") if is_new else self._find_reload(name, state, info):
+        else:
+            state.refreshes = self._is_first and self._task.starts_over and not self._task.is_reload
+            await self._begin_load(Reload(name, ""), load)
+
+    async def _continue_table(
+        self, name: str, state: TableState, info: TableInfo, load: str, *, is_requested: bool
+    ) -> None:
+        """Load a known table again, resume its load, or pass on its new columns, whichever it needs."""
+        if reload := self._find_reload(name, state, info):
             state.refreshes = state.refreshes or is_requested
-            if is_new:
-                state.refreshes = self._is_first and self._task.starts_over and not self._task.is_reload
             await self._begin_load(reload, load)
-        elif state.load and (name not in self._loads.by_table or state.version != info.version):  # it plans anew
+        elif state.load and (name not in self._loads.by_table or state.version != info.version):
+            # The load is from an earlier attempt, or was planned for another definition.
             self._stops.record_load(name)
             self._loads.add_load(name, state, keyless=info.keyless)
         elif state.version not in (None, info.version):
             self._urgent = True
             if self._task.mirrors and not (info.alter or state.altering):
                 await self._announce_columns(name)
-        state.version = info.version
-        if not problem:
-            state.digest = rules.digest
-            state.refreshed = max(state.refreshed, rules.refreshed)
 
     async def _stop_unmasked_table(self, name: str, state: TableState, renames: Renames) -> bool:
         """Stop a table that a rename may have given hidden values. Only the user starts it again."""
@@ -583,6 +698,7 @@ class LogFollower:
             self._poll_at = 0
 
     def _find_reload(self, name: str, state: TableState, info: TableInfo) -> Reload | None:
+        """Return why a known table must be loaded again; None if it need not be."""
         rules = self._task.get_rules(name)
         if state.status:
             return Reload(name, "it is back" if state.status == "dropped" else "it can be followed again")
@@ -594,11 +710,13 @@ class LogFollower:
             return Reload(name, "the task was interrupted while it altered the copy", compatible=True)
         if rules.refreshed > state.refreshed:
             return Reload(name, "a full refresh was requested", compatible=True)
+
         if self._has_published_rows(name) and state.version != info.version:
             return None
-        if state.load and state.ranges is not None and state.version not in (None, info.version):
+        has_begun_reading = state.load and state.ranges is not None
+        if has_begun_reading and state.version not in (None, info.version):
             return Reload(name, "its definition has changed during the load", compatible=True)
-        if state.load and info.keyless and state.ranges is not None and name not in self._loads.by_table:
+        if has_begun_reading and info.keyless and name not in self._loads.by_table:
             return Reload(name, "it has no key, so its interrupted load cannot continue")
         return None
 
@@ -619,22 +737,27 @@ class LogFollower:
         return True
 
     async def _begin_load(self, reload: Reload, load: str) -> None:
+        """Begin a load of a table, and tell the sink and the user. It stops the table if its copy has foreign rows."""
         name = reload.table
         context = self._source.context
         state = self._position.tables[name]
         info = self._catalog.get(name, TableInfo(None))
+
         # The changes during a load blur the count, so a copy that keeps getting them is checked before as well.
         is_counted = state.live and reload.compatible and state.count is not None and not state.count.is_estimate
         if is_counted and not reload.refreshes and (problem := await self._explain_added_rows(name)):
             await self._stop_table(name, "stopped", problem)
             return
+
         has_rows = self._has_copy or state.live or state.ranges is not None or bool(state.status)
         state.begin_load(load, stays_live=reload.compatible and not info.keyless)
         self._interrupted.discard(name)
-        state.reason = state.reason if state.code else reload.reason
+        if not state.code:  # a table that had a fault keeps that reason until its swap
+            state.reason = reload.reason
         state.refreshes = state.refreshes or reload.refreshes
         self._loads.add_load(name, state, keyless=info.keyless)
         self._stops.record_load(name)
+
         if self._task.mirrors or has_rows:
             self._add_action(name, "begin", load)
         if reload.reason and not state.code:
@@ -647,17 +770,20 @@ class LogFollower:
     async def _stop_table(self, name: str, status: Any, reason: str, fault: Fault | None = None) -> None:
         state = self._position.tables[name]
         self._dropped.pop(name, None)
-        if (state.status, state.reason) != (status, reason):
-            is_repeated = bool(state.code) and state.reason == reason
-            self._loads.cancel_load(name)
-            state.stop(status)
-            state.reason = reason
-            state.code = fault.code if fault else ""
-            state.fault = fault
-            self._urgent = True
-            if not (is_repeated or state.code == DELIVERY_CODE):  # the main mesh has the cause of that, and reports it
-                text, subject = build_stop_alert(name, reason)
-                await self._source.context.alert(text, critical=status == "stopped", fault=subject)
+        if (state.status, state.reason) == (status, reason):
+            return
+
+        is_repeated = bool(state.code) and state.reason == reason
+        self._loads.cancel_load(name)
+        state.stop(status)
+        state.reason = reason
+        state.code = fault.code if fault else ""
+        state.fault = fault
+        self._urgent = True
+
+        if not (is_repeated or state.code == DELIVERY_CODE):  # the main mesh has the cause of that, and reports it
+            text, subject = build_stop_alert(name, reason)
+            await self._source.context.alert(text, critical=status == "stopped", fault=subject)
 
     async def _count_new_copies(self, *, is_loaded: bool = False) -> None:
         if self._task.counter is not None:
@@ -686,7 +812,10 @@ class LogFollower:
         return self._task.counter is not None and await self._task.counter.has_added_rows(self._position.tables, name)
 
     async def _explain_added_rows(self, name: str, *, truncates: bool = False) -> str:
-        """A load that the user has asked for may delete them, because that request needed a confirmation."""
+        """Describe the rows that others have added to a table's copy; "" if there are none.
+
+        A load that the user has asked for may delete them, because that request needed a confirmation.
+        """
         tables = self._position.tables
         if self._task.counter is None or tables[name].refreshes:
             return ""
@@ -701,7 +830,9 @@ class LogFollower:
     def _swap_tables(self, finished: Sequence[str], checked: Sequence[str]) -> bool:
         """Make finished loads visible. `checked`: the tables that were finished before the catalogue was read."""
         names = [name for name in finished if name in checked]
-        for name in names[:1] if self._stops.swaps_singly else names:
+        if self._stops.swaps_singly:
+            names = names[:1]
+        for name in names:
             state = self._position.tables[name]
             if state.code:
                 self._source.context.report_schema_change(f"table {name} is loaded again, because it was stopped")
@@ -726,11 +857,12 @@ class LogFollower:
             return
         if state.phase not in ("loading", "live") or (state.live and self._stops.get_fault(name)):
             return
+
         if set(CHANGE_FIELDS).intersection(alteration.schema.index_fields()):  # the load stops the table, and says why
             await self._handle_event(Reload(name, "a column has the name of a field that describes a change"))
         elif alteration.new_name:
             self._note_new_name(alter)
-        elif not (alteration.changes_rows or (alteration.widened and self._task.mirrors)):
+        elif not (alteration.changes_rows or (alteration.widened and self._task.mirrors)):  # stored rows stay valid
             self._announce_alteration(alter)
         elif state.load or name in self._interrupted:
             await self._reload_altered_table(alter, "")
@@ -759,6 +891,7 @@ class LogFollower:
             self._alterations[new] = alter
 
     async def _reload_altered_table(self, alter: Alter, obstacle: str) -> None:
+        """Load a table again because of an alteration. `obstacle`: why its copy cannot be altered instead."""
         name, alteration = alter
         if name in self._dropped and not self._task.mirrors:  # there is nothing to load, and the changes go on
             return
@@ -778,6 +911,7 @@ class LogFollower:
             assert self._task.editor is not None
             state = tables.get(name, TableState())
             is_due = bool(state.altering) and state.live
+
             obstacle = ""
             if is_due and (alteration.dropped or alteration.filled) and await self._has_added_rows(name):
                 obstacle = "its copy also has rows from elsewhere"
@@ -787,6 +921,8 @@ class LogFollower:
             if obstacle:
                 await self._reload_altered_table(Alter(name, alteration), obstacle)
             state.altering = ""
+
+            # The copy was not renamed, so the one with the old name remains, as that of a dropped table.
             if name != old_name and (obstacle or not is_due):
                 tables.setdefault(old_name, TableState(version=state.version))
                 await self._stop_table(old_name, "dropped", _DROPPED_EARLY)
@@ -806,15 +942,19 @@ class LogFollower:
             )
             self._open = {key: batch for key, batch in self._open.items() if key[0] != table}
         self._open.pop((table, load), None)
+
         step = ChangeStep(action=action, load=load, refreshes=bool(load) and self._position.tables[table].refreshes)
         if self._task.needs_old_rows:
             remedy = self._catalog[table].old_rows_remedy if table in self._catalog else ""
             step = replace(step, key=schema.key, old_rows_remedy=remedy)
         if self._task.publishes:
             step = replace(step, origin=self._source.locate_table(table))
+
         label = self._source.options.stream or table
-        records = self._number_rows(label, records) if self._is_numbered else records
-        self._batches.append(batch := Batch(label, records, None, None, schema=self._schemas[table][1], change=step))
+        if self._is_numbered:
+            records = self._number_rows(label, records)
+        batch = Batch(label, records, None, None, schema=self._schemas[table][1], change=step)
+        self._batches.append(batch)
         self._changed_at = time.monotonic()
         return batch
 
@@ -847,21 +987,28 @@ class LogFollower:
         self._batches = []
         self._open = {}
         self.needs_commit = False
+
         has_changes = bool(batches)
         while batches:
             self._parts += 1
             yield self._chain_batch(batches.pop(0), {"part": self._parts, "after": self._position.step})
         if self._in_transaction and self._task.whole_transactions:
             return
+
         self._is_dirty = has_changes or self._is_dirty
         waited = time.monotonic() - self._committed_at
-        interval = 0 if self._task.mirrors else self._task.commit_seconds
-        interval = interval if self._is_dirty else IDLE_COMMIT_SECONDS
+        if not self._is_dirty:
+            interval = IDLE_COMMIT_SECONDS
+        elif self._task.mirrors:
+            interval = 0
+        else:
+            interval = self._task.commit_seconds
         self.needs_commit = final or self._urgent or waited >= interval
         if self.needs_commit:
             self._committed_at = time.monotonic()
             self._is_dirty = False
             self._urgent = False
+
         if has_changes or self.needs_commit:
             dropped = (name for name, state in self._position.tables.items() if state.status == "dropped")
             step = ChangeStep(continues=False, dropped=tuple(self._source.options.stream or name for name in dropped))
@@ -881,6 +1028,7 @@ class LogFollower:
             position.delivered = dict(self._seen | Counter(position.delivered))
         if self._task.counter is not None:
             self._task.counter.update_counts(position.tables)
+
         is_current = self._log_end is None and time.monotonic() - self._changed_at >= POLL_SECONDS
         position.names = self._task.list_names()
         position.step = position.step + 1
@@ -904,4 +1052,7 @@ def _create_load_id() -> str:
 def build_record_schema(table: Schema, *, mirrors: bool, is_numbered: bool = False) -> Schema:
     """Return the schema of a table's records. A delete has only the key, and a marker in a history not even that."""
     fields = [replace(field, nullable=not (mirrors and field.name in table.key)) for field in table.fields]
-    return Schema((*fields, *_CHANGE_FIELDS, *_HISTORY_FIELDS * is_numbered), table.key if mirrors else ())
+    fields += _CHANGE_FIELDS
+    if is_numbered:
+        fields += _HISTORY_FIELDS
+    return Schema(tuple(fields), table.key if mirrors else ())

@@ -117,8 +117,10 @@ class TableLoads:
         """
         pages = []
         for table, load in self.by_table.items():
-            if table in changed and (waiting := [read for part, read in load.reads.items() if part is not None]):
+            waiting = [read for part, read in load.reads.items() if part is not None]
+            if waiting and table in changed:
                 await asyncio.wait(waiting)
+
             for part in [part for part, read in load.reads.items() if read.done()]:
                 try:
                     result = load.reads.pop(part).result()
@@ -131,6 +133,8 @@ class TableLoads:
                     assert load.state.ranges is not None
                     load.state.ranges[part] = result.rest
                     pages.append((table, result))
+
+            # An empty list of ranges says that the whole table was read.
             if load.state.ranges and all(part is None for part in load.state.ranges):
                 load.state.ranges = []
         return pages
@@ -144,9 +148,11 @@ class TableLoads:
                 if load.keyless and self._reads_keyless_table:  # each holds a connection until its last page
                     continue
                 load.state.ranges = load.planned[0]
+
         free = MAX_READERS - len(self.list_reads())
         for load, part, table in self._list_due_reads():
-            if free <= 0 and not (load.keyless and part is not None):
+            is_keyless_page = load.keyless and part is not None  # its table holds a connection already
+            if free <= 0 and not is_keyless_page:
                 continue
             load.reads[part] = asyncio.create_task(self._read_part(table, load, part))
             free = free - 1
@@ -179,6 +185,7 @@ class TableLoads:
         groups: dict[str, dict[str, TableLoad]] = {}
         for table, load in self.by_table.items():
             groups.setdefault(load.state.load, {})[table] = load
+
         finished = list[str]()
         for group in groups.values():
             if all(load.state.ranges == [] for load in group.values()):

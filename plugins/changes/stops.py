@@ -86,17 +86,22 @@ class TableStops:
         """
         name = error.table
         now = time.monotonic()
+
+        # The delay doubles with each fault, and is longer after a long load that has failed.
         self._delays[name] = min(MAX_DELAY, 2 * self._delays.get(name, FIRST_DELAY / 2))
         is_loading = name in self._loaded_at
         delay = max(self._delays[name], (now - self._loaded_at.pop(name, now)) / RETRY_SHARE)
+
         reason = mask(str(error.narrow())).rstrip(".")
         fault = error.to_fault().mask(mask)
         refreshes = FULL_REFRESH in (fault.remedies or convert_old_error(reason).remedies)
         waits = refreshes and not is_loading and error.code != MASK_KEY_CODE
+
         if len(reason) > MAX_REASON_LENGTH:  # the remedy is at its end
             reason = f"{reason[: MAX_REASON_LENGTH // 2]} … {reason[-MAX_REASON_LENGTH // 2 :]}"
         if not refreshes:
             reason += str(Phrase("table-retry", f"; {_RETRIES if self._retries else _NEXT_RUN}"))
+
         retry_at = now + delay if self._retries and not waits else math.inf
         self._faults[name] = TableFault(reason, fault, waits, now if is_old else retry_at)
         self.swaps_singly = False
