@@ -76,20 +76,31 @@ async def describe_tables(db: Connection, names: Iterable[str]) -> dict[str, Tab
         )
         for name, engine, rows, comment, order, parts, fed in await db.fetch_rows(f"{listed} WHERE name {among}")
     }
+    if not tables:
+        return tables
+
     selected = "table, name, type, comment, is_in_sorting_key, default_kind"
     columns = f"SELECT {selected} FROM system.columns WHERE table {among} ORDER BY position"
-    for owner, name, native, comment, is_key, default in await db.fetch_rows(columns) if tables else ():
-        if (table := tables.get(owner)) and not name.startswith(INTERNAL_PREFIX) and default != "EPHEMERAL":
-            named = comment.removeprefix(f"{MARK}: ")
-            own = parse_type(named) if named != comment else parse_native_type(native)
-            field = Field(
-                name, own or types.TEXT, nullable=bool(re.match(r"(LowCardinality\()?Nullable|Variant|Dynamic", native))
-            )
-            table.schema = Schema((*table.schema.fields, field), table.schema.key + (name,) * is_key)
-            table.native[name] = native
-            table.computed |= {name} if default in ("ALIAS", "MATERIALIZED") else set()
-            table.defaulted |= {name} if default == "DEFAULT" else set()
+    for owner, name, native, comment, is_key, default in await db.fetch_rows(columns):
+        table = tables.get(owner)
+        if table is None or name.startswith(INTERNAL_PREFIX) or default == "EPHEMERAL":
+            continue
+        key = (*table.schema.key, name) if is_key else table.schema.key
+        table.schema = Schema((*table.schema.fields, _parse_column(name, native, comment)), key)
+        table.native[name] = native
+        if default in ("ALIAS", "MATERIALIZED"):
+            table.computed.add(name)
+        elif default == "DEFAULT":
+            table.defaulted.add(name)
     return tables
+
+
+def _parse_column(name: str, native: str, comment: str) -> Field:
+    """Return the field for a column. A type that the sink has named in the comment takes precedence."""
+    named = comment.removeprefix(f"{MARK}: ")
+    own = parse_type(named) if named != comment else parse_native_type(native)
+    is_nullable = bool(re.match(r"(LowCardinality\()?Nullable|Variant|Dynamic", native))
+    return Field(name, own or types.TEXT, nullable=is_nullable)
 
 
 async def require_nanosecond_range(db: Connection, table: Table, name: str, remedy: str) -> None:
@@ -121,18 +132,23 @@ def parse_native_type(native: str) -> Type | None:
     if match := re.fullmatch(r"Decimal\((\d+), (\d+)\)", native):
         return Type("decimal", int(match[1]), int(match[2]))
     if match := re.fullmatch(r"DateTime(?:64\((\d).*|\(.*)?", native):
-        return parse_type(
-            f"timestamp({next(unit for unit, digits in _DIGITS.items() if digits >= int(match[1] or 0))})"
-        )
+        unit = next(unit for unit, digits in _DIGITS.items() if digits >= int(match[1] or 0))
+        return parse_type(f"timestamp({unit})")
     if match := re.fullmatch(r"Array\((.*)\)|Map\(([^,]*), (.*)\)", native):
-        children = [child for part in match.groups() if part and (child := parse_native_type(part))]
-        if len(children) == (1 if match[1] else 2) and all(
-            child.children or child.kind in (*_NUMBERS, "text") for child in children
-        ):
-            return types.build_list_type(*children) if match[1] else types.build_map_type(*children)
+        return _parse_nested_type([part for part in match.groups() if part], is_list=bool(match[1]))
     if re.fullmatch(r"U?Int(128|256)", native):
         return types.DECIMAL
     return {"FixedString": Type("binary"), "JSON": types.JSON}.get(native.partition("(")[0])
+
+
+def _parse_nested_type(parts: list[str], *, is_list: bool) -> Type | None:
+    """Return the type of an Array or a Map; None unless it holds only numbers, texts, and further such types."""
+    children = [child for child in map(parse_native_type, parts) if child]
+    if len(children) != (1 if is_list else 2):
+        return None
+    if not all(child.children or child.kind in (*_NUMBERS, "text") for child in children):
+        return None
+    return types.build_list_type(*children) if is_list else types.build_map_type(*children)
 
 
 def choose_field(field: Field) -> Field:

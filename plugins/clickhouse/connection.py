@@ -209,15 +209,18 @@ class Connection:
     def _explain_error(self, error: Exception) -> CollectError:
         server = self._url.netloc.rpartition("@")[2]
         text = " ".join(str(error).split())
-        if (match := re.search(r"Code: (\d+)\. (?:DB::Exception: )?(.*?)(?: \(version | \(for url |$)", text)) is None:
+        match = re.search(r"Code: (\d+)\. (?:DB::Exception: )?(.*?)(?: \(version | \(for url |$)", text)
+        if match is None:
             remedy = f"check the host, the scheme and the HTTP port in {THE_URL}"
             unreachable = Retryable(
                 f"no answer from ClickHouse at {server}: {text[:500]}; {remedy}", code="unreachable"
             )
             return explain_certificate_error(server, text) or unreachable
+
         number = int(match[1])
         reason = f"{server}: {match[2][:1000]}"
-        if (code := _ERROR_CODES.get(number)) == "credentials":
+        code = _ERROR_CODES.get(number)
+        if code == "credentials":
             user = unquote(self._url.username or "default")
             return Permanent(f"{server} refused the login of {user}; check the user and the password", code=code)
         if code is not None:

@@ -137,14 +137,17 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         self._is_mirror = context.changes and context.mode == "upsert"
         if context.mode == "upsert" and STREAM_PLACEHOLDER not in self.options.table and not self.context.scope:
             refuse_user_table(self.options.table, await find_storage(self._db, self.options.table))
+
         while True:
             state = await self._store.load_state()
             opened = state.opened
             self._run = state.open_run(context, self.options.on_delete)
             if context.changes:  # such a run may never be published, so the tables of its predecessors are dropped now
                 await self._store.sweep_tables(state)
-            if (state.opened == opened and not context.changes) or await self._store.commit_state(state):
+            is_unchanged = state.opened == opened and not context.changes
+            if is_unchanged or await self._store.commit_state(state):
                 break
+
         checkpoint = state.get_checkpoint(context.run, context.shard)
         self._records = checkpoint.committed_records or 0
         self._sweeps = state.sweeps
@@ -152,11 +155,14 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
 
     async def write(self, batch: Batch) -> None:
         step = (batch.change if self._is_mirror else None) or ChangeStep()
-        if batch.change is not None and not batch.change.continues and not batch.records:
+        is_checkpoint = batch.change is not None and not batch.change.continues and not batch.records
+        if is_checkpoint:
             return
+
         write = self._plan_write(batch, step)
         if batch.change is not None:
             self._names.add_table(write.visible, batch.stream)
+
         if step.action == "swap":
             self._swaps[self._name_table(batch.stream)] = write
         elif step.action == "begin":
@@ -189,12 +195,15 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
             )
 
     async def _truncate_table(self, write: StagedWrite) -> None:
-        """An action has no schema, so the key is that of the stored table."""
+        """Make the next commit replace the rows of a table, beginning with none."""
         if write.name not in self._stagers:
-            if write.starts_over or (stored := await find_storage(self._db, write.name)) is None:
+            stored = None if write.starts_over else await find_storage(self._db, write.name)
+            if stored is None:
                 return
+            # An action has no schema, so the layout and the key are those of the stored table.
             write.layout = stored.name.removesuffix(write.name) or write.layout
             write.key = stored.schema.key
+
         stager = await self._get_stager(write)
         await self._drop_staged(stager)
         stager.write.staged = {}
@@ -212,16 +221,20 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         return name
 
     def _plan_write(self, batch: Batch, step: ChangeStep) -> StagedWrite:
+        """Decide into which table a batch goes, and how. A load has a hidden table."""
         context = self._shard
         name = self._name_table(batch.stream)
         key = batch.schema.key if self._is_mirror else context.key or batch.schema.key
         if step.load:
             name = self._store.prefix + hashlib.blake2b(f"{step.load} {name}".encode(), digest_size=8).hexdigest()
-        layout = VERSIONS if key else COUNTS
+
+        layout = ""
+        if context.mode == "upsert":
+            layout = VERSIONS if key else COUNTS
         starts_over = name in self._loads.values() or self._run.starts_over
         return StagedWrite(
             name,
-            layout=layout if context.mode == "upsert" else "",
+            layout=layout,
             key=key,
             replaces=starts_over or (self._run.is_staged and context.replaces),
             starts_over=starts_over,
@@ -239,22 +252,26 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         await self._preparer.claim_table(visible, stored)
 
     async def _get_stager(self, write: StagedWrite) -> TableStager:
-        if write.name not in self._stagers:
-            stored = await find_storage(self._db, write.name)
-            await self._preparer.claim_table(write, stored, only_checks=True)
-            if stored is not None and stored.feeds:
-                problem = f"the rows for table {write.name!r} do not reach the materialized view {stored.feeds[0]!r}"
-                self.context.warn(f"{problem}, because they are moved and not inserted; make that view refreshable")
-            stager = self._stagers[write.name] = TableStager(self._preparer, write, is_mirror=self._is_mirror)
-            is_kept = stored is not None and not (write.starts_over and (stored.is_made or write.layout))
-            if self.context.scope and (
-                shared := await find_storage(self._db, write.visible) if write.is_load else stored
-            ):
-                stored = shared
-                is_kept = True
-            staged = merge_columns((), self._run.columns.get(write.name, []))
-            stager.adopt_columns(stored if is_kept else None, staged)
-        return self._stagers[write.name]
+        """Return the stager of a table. The first call checks that the task may write there."""
+        if write.name in self._stagers:
+            return self._stagers[write.name]
+
+        stored = await find_storage(self._db, write.name)
+        await self._preparer.claim_table(write, stored, only_checks=True)
+        if stored is not None and stored.feeds:
+            problem = f"the rows for table {write.name!r} do not reach the materialized view {stored.feeds[0]!r}"
+            self.context.warn(f"{problem}, because they are moved and not inserted; make that view refreshable")
+        stager = TableStager(self._preparer, write, is_mirror=self._is_mirror)
+        self._stagers[write.name] = stager
+
+        # Starting over discards the columns that the sink has made, but never those of a table that scopes share.
+        is_remade = stored is not None and write.starts_over and (stored.is_made or write.layout)
+        kept = None if is_remade else stored
+        if self.context.scope:
+            shared = await find_storage(self._db, write.visible) if write.is_load else stored
+            kept = shared or kept
+        stager.adopt_columns(kept, merge_columns((), self._run.columns.get(write.name, [])))
+        return stager
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         for stager in self._stagers.values():
@@ -269,10 +286,12 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
             run = state.commit_shard(context, self.options.on_delete, expected, checkpoint)
             if writes and state.sweeps != self._sweeps:
                 raise Retryable("another writer of this task has removed the uncommitted rows", code="sink-lost")
+
             for write in writes:
                 write.continues = self._is_mirror or (had_records and not context.consumed)
             self._sweeps = state.sweeps
             self._offered |= {name for write in writes for name in write.staged}
+
             if run.is_staged:
                 self._record_staged_rows(state)
                 return []
@@ -281,17 +300,21 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
             return writes
 
         await self._commit_writes(self._preparer, advance)
+
         for name, stager in list(self._stagers.items()):
             write = stager.write
             write.staged = {}
             if not self._run.is_staged:
                 stager.end_table()
-                write.replaces = write.starts_over = False
+                write.replaces = False
+                write.starts_over = False
             if name in self._swaps or any(name == load.name for load in self._swaps.values()):
                 del self._stagers[name]
+
         self._swaps = {}
         self._loads = {}
-        self._offered = self._offered if self._run.is_staged else set()
+        if not self._run.is_staged:
+            self._offered = set()
 
     def _record_staged_rows(self, state: State) -> None:
         if STREAM_PLACEHOLDER in self.options.table and self._stagers:
@@ -306,36 +329,47 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
             )
 
     async def _record_loads(self, state: State) -> None:
+        """Note in the state the loads that begin with this commit, and those that are swapped in."""
         for name, load in self._loads.items():
-            if (abandoned := state.loads.get(name, load)) != load:
+            abandoned = state.loads.get(name, load)
+            if abandoned != load:
                 state.garbage += [VERSIONS + abandoned, COUNTS + abandoned]
                 state.min_rows.pop(abandoned, None)
             elif name in state.loads and load not in self._stagers:  # the same load begins again
                 state.garbage += [VERSIONS + load, COUNTS + load]
                 state.min_rows.pop(load, None)
             state.loads[name] = load
+
         for name, write in self._swaps.items():
-            loaded = await find_storage(self._db, write.name)
-            if loaded is None or describe_loss(write.name, loaded, state):
-                raise Permanent(
-                    f"the rows that were loaded for {name!r} are gone",
-                    code="sink-behind",
-                    remedy=("to load it again, ", self.context.refresh),
-                )
-            await self._claim_mirror(name, write)
-            replaced = StagedWrite(name, write.layout, (), replaces=True)
-            await self._preparer.choose_kept_columns(replaced, await find_storage(self._db, name), [loaded], state)
-            transfer = Transfer(loaded.name, name, loaded.name.removesuffix(write.name), replaces=True)
-            if self.context.scope:
-                visible = StagedWrite(name, transfer.layout, loaded.schema.key, replaces=True)
-                prepared = await self._preparer.prepare_partition(visible, [loaded], state)
-                assert prepared is not None
-                transfer = prepared[0]
-                state.garbage = [*state.garbage, loaded.name]
-            state.transfers.append(transfer)
-            state.min_rows[name] = state.min_rows.pop(write.name, 0)
-            state.loads.pop(name, None)
-            state.alterations += 1
+            await self._record_swap(name, write, state)
+
+    async def _record_swap(self, name: str, write: StagedWrite, state: State) -> None:
+        """Add the transfer that replaces the table `name` by its load."""
+        loaded = await find_storage(self._db, write.name)
+        if loaded is None or describe_loss(write.name, loaded, state):
+            raise Permanent(
+                f"the rows that were loaded for {name!r} are gone",
+                code="sink-behind",
+                remedy=("to load it again, ", self.context.refresh),
+            )
+        await self._claim_mirror(name, write)
+
+        # Without a key, this only warns of the values that the user's columns lose.
+        replaced = StagedWrite(name, write.layout, (), replaces=True)
+        await self._preparer.choose_kept_columns(replaced, await find_storage(self._db, name), [loaded], state)
+
+        transfer = Transfer(loaded.name, name, loaded.name.removesuffix(write.name), replaces=True)
+        if self.context.scope:  # only its partition is replaced
+            visible = StagedWrite(name, transfer.layout, loaded.schema.key, replaces=True)
+            prepared = await self._preparer.prepare_partition(visible, [loaded], state)
+            assert prepared is not None
+            transfer = prepared[0]
+            state.garbage = [*state.garbage, loaded.name]
+
+        state.transfers.append(transfer)
+        state.min_rows[name] = state.min_rows.pop(write.name, 0)
+        state.loads.pop(name, None)
+        state.alterations += 1
 
     async def _commit_writes(
         self, preparer: TablePreparer, advance: Callable[[State], Awaitable[Sequence[StagedWrite] | None]]
@@ -346,34 +380,46 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         written: list[tuple[str, Sequence[str]]] = []
         valid_for = None
         preparer.turns.clear()
+
         while True:
             state = await store.load_state()
             number = state.number
             alterations = state.alterations
             if (writes := await advance(state)) is None:
                 return
+
+            # If another writer was faster, the prepared tables serve the next attempt too, unless a table was altered.
             if valid_for != alterations:
                 for transfer, _ in prepared:
                     await store.drop_table(transfer.prepared)
                 try:
                     prepared = []
-                    for write in writes:
-                        with self._names.blame(write.visible):
-                            prepared += filter(None, [await preparer.prepare_transfer(write, state)])
+                    await self._prepare_transfers(preparer, writes, state, prepared)
                 except CollectError:
                     if (await store.read_state()).number == number:
                         raise
                     continue  # another writer may have finished the same work, and dropped its tables
                 written = [(write.visible or write.name, write.columns) for write in writes]
+
             for transfer, rows in prepared:
                 state.transfers.append(transfer)
                 state.min_rows[transfer.name] = rows
-                state.alterations += bool(transfer.replaces or transfer.added)
+                if transfer.replaces or transfer.added:
+                    state.alterations += 1
             for name, columns in written:
                 state.record_columns(name, columns)
             if await store.commit_state(state):
                 return
             valid_for = alterations if state.alterations == alterations else None
+
+    async def _prepare_transfers(
+        self, preparer: TablePreparer, writes: Sequence[StagedWrite], state: State, prepared: list[tuple[Transfer, int]]
+    ) -> None:
+        """Add to `prepared` one by one, so that it has the tables to drop even after an error."""
+        for write in writes:
+            with self._names.blame(write.visible):
+                if planned := await preparer.prepare_transfer(write, state):
+                    prepared.append(planned)
 
     async def _drop_staged(self, stager: TableStager) -> None:
         for name in stager.write.staged.keys() - self._offered:
@@ -431,11 +477,15 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
                 if not table.startswith(store.prefix)
             }
             losses = {name: loss for name, table in tables.items() if (loss := describe_loss(name, table, state))}
-            if not losses or (not accept and (await store.read_state()).number == state.number):
+            if not losses:
+                return ""
+            if not accept and (await store.read_state()).number == state.number:  # otherwise a commit came between
                 return "; ".join(losses.values())
+
             for name in losses:
                 del state.min_rows[name]
-                state.min_rows |= {name: count_lasting_rows(table)} if (table := tables[name]) else {}
+                if table := tables[name]:
+                    state.min_rows[name] = count_lasting_rows(table)
             if accept and await store.commit_state(state):
                 return ""
 
@@ -447,11 +497,15 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
             state = await store.load_state()
             staged = state.list_staged_rows()
             tables = await describe_tables(self._db, [name for name, _, _ in staged])
-            intact = {rows for rows in staged if rows[0] in tables and (tables[rows[0]].rows or 0) >= rows[1]}
+            counts = {name: table.rows or 0 for name, table in tables.items()}
+            intact = {(name, count, end) for name, count, end in staged if name in counts and counts[name] >= count}
             positions = state.verify_shards(context.run, shards, intact.__contains__, discard=True)
-            has_loss = state.list_staged_rows() != staged
-            is_current = not has_loss or (await store.read_state()).number == state.number
-            if is_current and not (has_loss and discard and not await store.commit_state(state)):
+            if state.list_staged_rows() == staged:  # nothing is lost
+                return positions
+
+            # The loss is real only if no other writer has committed meanwhile, and dropped its staging tables.
+            is_current = (await store.read_state()).number == state.number
+            if is_current and (not discard or await store.commit_state(state)):
                 return positions
 
     async def list_copies(self, task: str) -> Sequence[str]:
@@ -497,9 +551,11 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         stored = await super().describe_copy(copy)
         table = await describe_rows(self._db, self._name_table(copy.stream))
         remedy = f"only an upsert can change single rows; to replace the copy, {self.context.refresh}"
+        has_key = table is not None and bool(table.schema.key)
+        obstacle = stored.repair_obstacle or ("" if has_key else remedy)
         return replace(
             stored,
-            repair_obstacle=stored.repair_obstacle or ("" if table and table.schema.key else remedy),
+            repair_obstacle=obstacle,
             schema=table.schema if table else Schema(),
             has_columns=table is not None,
             keeps_old_rows=stored.keeps_old_rows and self.options.on_delete != "delete",
@@ -516,7 +572,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
                     yield Batch(copy.stream, Columns(block), None, None, block.nbytes, schema=table.schema)
 
     async def count_copy(self, copy: CopyContext) -> int | None:
-        stored = await find_storage(self._db, name := self._name_table(copy.stream))
+        name = self._name_table(copy.stream)
+        stored = await find_storage(self._db, name)
         if stored is None:
             return 0
         is_exact = stored.name != name or stored.engine == "MergeTree"  # merges change the rows of other engines
@@ -533,12 +590,14 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         stager = self._stagers[name] = TableStager(preparer, StagedWrite(name, VERSIONS, copy.key), is_mirror=True)
         sweeps = (await self._store.load_state()).sweeps
         stager.adopt_columns(await find_storage(self._db, name), [])
+
         try:
             await stager.stage_deletions(repair.deleted)
             await stager.stage_batch(repair.rows, len(repair.deleted))
         except RecordsRefused as error:
             raise Permanent(f"a row of the repair is refused: {error}", code="not-repairable") from None
         await stager.insert_pending()
+
         attempts = iter(range(_REPAIR_ATTEMPTS))
         is_repaired = False
 

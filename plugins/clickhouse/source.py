@@ -96,6 +96,7 @@ class ClickHouseSource(Source[ClickHouseSourceOptions]):
 
         table = await self._require_table(context.request.stream or self.options.table)
         require_planned_columns(context.shard, table.name, list(table.schema.index_fields()))
+
         position = context.resume
         count = 0
         checksum = 0
@@ -104,9 +105,10 @@ class ClickHouseSource(Source[ClickHouseSourceOptions]):
             async for block in blocks:
                 rest = block
                 size = context.batch_bytes * len(block) // (block.nbytes or 1)
+                batch_rows = max(min(context.batch_records, size), 1)
                 while len(rest):
-                    is_stored = count < stored[0]
-                    rows = rest.slice(0, stored[0] - count if is_stored else max(min(context.batch_records, size), 1))
+                    is_stored = count < stored[0]  # an earlier attempt has delivered these rows
+                    rows = rest.slice(0, stored[0] - count if is_stored else batch_rows)
                     rest = rest.slice(len(rows))
                     count = count + len(rows)
                     checksum = (checksum + pc.sum(rows[_HASH]).as_py()) % 2**64
@@ -118,6 +120,7 @@ class ClickHouseSource(Source[ClickHouseSourceOptions]):
                         position = [count, str(checksum)]
                         records = columns if context.accepts_columns else columns.to_json_records()
                         yield Batch(table.name, records, start, position, rows.nbytes, schema=table.schema)
+
         if count < stored[0]:
             raise _build_change_error(table)
         if not count:
@@ -129,8 +132,10 @@ class ClickHouseSource(Source[ClickHouseSourceOptions]):
     async def _require_table(self, name: str) -> Table:
         if (table := await describe_rows(self._db, name)) is None:
             known = await self.list_streams()
-            hint = suggest_nearest_name(name, known, f"check the name; it has: {', '.join(known)}")
-            hint = hint if known else f"it is empty; check the database in {THE_URL}"
+            if known:
+                hint = suggest_nearest_name(name, known, f"check the name; it has: {', '.join(known)}")
+            else:
+                hint = f"it is empty; check the database in {THE_URL}"
             raise Permanent(f"the database has no table {name!r}; {hint}", code="source-missing")
         return table
 
@@ -151,10 +156,13 @@ async def describe_rows(db: Connection, name: str) -> Table | None:
 
 def match_keys(table: Table, key: Sequence[str], keys: Sequence[Sequence[Any]] | None) -> str:
     """Return a condition that at least the rows with these keys meet. It uses the fields with integers or texts."""
+    if not keys or len(keys) > _MAX_MATCHED_KEYS:
+        return "1"
+
     conditions = ["1"]
     fields = table.schema.index_fields()
-    for index, name in enumerate(key if keys and len(keys) <= _MAX_MATCHED_KEYS else ()):
-        values = [row[index] for row in keys or ()]
+    for index, name in enumerate(key):
+        values = [row[index] for row in keys]
         kind = fields[name].type.kind if name in fields else ""
         if kind in types.INTEGER_RANGES and all(type(value) is int for value in values):
             conditions.append(f"{quote_name(name)} IN ({', '.join(map(str, values))})")
@@ -172,6 +180,7 @@ async def read_table(
     for name, native in table.native.items():
         if unwrap_type(native).startswith(("DateTime64(7", "DateTime64(8")):
             await require_nanosecond_range(db, table, name, "read a view that converts it to DateTime64(6)")
+
     values = [_select_column(name, native) for name, native in table.native.items()]
     selected = ", ".join(f"{value} AS {INTERNAL_PREFIX}{index}" for index, value in enumerate(values))
     final = " FINAL" if table.engine.endswith("ingMergeTree") else ""  # Replacing, Collapsing, Summing and others
@@ -180,6 +189,7 @@ async def read_table(
         selected += f", cityHash64(toString(tuple({', '.join(values)}))) AS {_HASH}"
         order = f" ORDER BY {', '.join(filter(None, [table.sorted_by, _HASH]))}"
     query = f"SELECT {selected} FROM {quote_name(table.name)}{final} WHERE {where}{order}"
+
     async with contextlib.aclosing(db.stream_tables(query)) as blocks:
         async for block in blocks:
             columns = {

@@ -58,9 +58,10 @@ class TableStager:
         key = self.write.key if self.write.layout else ()
         self._fixed = stored if stored and (context.scope or not stored.is_made) else None
         known = {field.name: field for field in (*(stored.schema.fields if stored else ()), *staged)}
+        fields = tuple(replace(field, nullable=True) if field.name in key else field for field in known.values())
         self._evolution = SchemaEvolution(
             context,
-            Schema(tuple(replace(field, nullable=True) if field.name in key else field for field in known.values())),
+            Schema(fields),
             choose_field=choose_shared_field if context.scope else choose_field,
             overrides={name: types.parse_type(word) for name, word in context.options.types.items()},
             fixed=self._fixed.native if self._fixed else (),
@@ -84,6 +85,7 @@ class TableStager:
                     [RecordError(record, "no field has a value", code="column") for record in batch.records]
                 )
             return
+
         if columns != self.columns or not self._table:
             await self.insert_pending()
             self._table = self._preparer.store.name_table()
@@ -93,6 +95,7 @@ class TableStager:
                 f"CREATE TABLE {self._table} ({', '.join(map(format_column, columns))}, {VERSION} UInt64, "
                 f"{DELETED} UInt8) ENGINE = MergeTree ORDER BY () SETTINGS {DURABLE}"
             )
+
         end = first + len(batch.records)
         self._count += len(batch.records)
         self.write.staged[self._table] = (self._count, end)
@@ -136,6 +139,7 @@ class TableStager:
         return await asyncio.to_thread(self._convert_batch, batch)
 
     def _convert_batch(self, batch: Batch) -> "pa.Table":
+        """Convert a batch in a thread, and add the column that marks its deletes."""
         import pyarrow as pa
 
         from collect_node.plugin import arrow
@@ -152,10 +156,12 @@ class TableStager:
                 RecordError(originals[id(error.record)], error.reason, code=error.code) for error in refused.errors
             ]
             raise RecordsRefused(errors) from None
+
         if misfits := self._find_misfits(table, len(batch.records)):
             raise RecordsRefused(
                 [RecordError(batch.records[index], misfits[index], code="type") for index in sorted(misfits)]
             )
+
         table = table.select([field.name for field in table.schema if field.type != pa.null()])
         if batch.removes and table.num_columns:
             table = table.append_column(DELETED, pa.repeat(True, len(table)))
@@ -173,6 +179,7 @@ class TableStager:
         key = self.write.key if self.write.layout == VERSIONS else ()
         for name in set(key) - set(table.column_names):
             misfits |= dict.fromkeys(range(count), f"the key field {name!r} is missing")
+
         for name, values in zip(table.column_names, table.columns, strict=True):
             column = self._evolution.get_column(name)
             native = self._require_fillable(column)

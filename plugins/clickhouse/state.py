@@ -162,6 +162,7 @@ class StateStore:
                 "ENGINE = ReplacingMergeTree(number) ORDER BY id "
                 f"SETTINGS non_replicated_deduplication_window = 1000, {DURABLE}"
             )
+
         token = f"{self._key} {state.commits[-1:]}"
         commit = secrets.token_hex(8)
         new = msgspec.structs.replace(state, number=state.number + 1, commits=[*state.commits, commit][-_KEPT_COMMITS:])
@@ -174,6 +175,7 @@ class StateStore:
             insert_deduplication_token=token,
             query_id=f"{self._db.database} {self._key}",
         )
+
         stored = await self.read_state()
         if commit in stored.commits:
             await self._finish_commit(stored)
@@ -221,36 +223,43 @@ class StateStore:
             self._finished = state.commits[-1:]
 
     async def _finish_transfer(self, transfer: Transfer) -> None:
-        """The shared `query_id` keeps the statements of several writers from overlapping."""
+        """Carry out a transfer, and drop its prepared table.
+
+        The shared `query_id` keeps the statements of several writers from overlapping.
+        """
         target = transfer.layout + transfer.name
         try:
             for statement in await self._list_statements(transfer):
                 await self._db.execute(statement, query_id=transfer.prepared)
         except CollectError:
             tables = await describe_tables(self._db, [transfer.prepared, target])
-            if (
-                transfer.partition
-                and len(tables) == 2
-                and tables[target].native.keys() - tables[transfer.prepared].native
-            ):
+            has_prepared = transfer.prepared in tables
+            has_target = target in tables
+            creates_target = transfer.replaces and not transfer.partition
+            lacks_columns = len(tables) == 2 and tables[target].native.keys() - tables[transfer.prepared].native
+            if transfer.partition and lacks_columns:
                 await self._finish_transfer(transfer)  # another scope has just added a column
-            elif transfer.prepared in tables and ((transfer.replaces and not transfer.partition) or target in tables):
+            elif has_prepared and (has_target or creates_target):
                 raise  # otherwise another writer has finished it, or `min_rows` will reveal the dropped table
         await self.drop_table(transfer.prepared, query_id=transfer.prepared)
 
     async def _list_statements(self, transfer: Transfer) -> list[str]:
-        prepared = quote_name(transfer.prepared)
-        target = quote_name(transfer.layout + transfer.name)
+        """List the statements that carry out a transfer."""
         if transfer.partition:
             return await self._list_scope_statements(transfer)
+
+        prepared = quote_name(transfer.prepared)
+        target = quote_name(transfer.layout + transfer.name)
         has_view = transfer.layout and not transfer.is_load
-        view = (
-            [build_view(transfer.name, transfer.layout)] if has_view and (transfer.replaces or transfer.added) else []
-        )
+        view = []
+        if has_view and (transfer.replaces or transfer.added):
+            view.append(build_view(transfer.name, transfer.layout))
+
         if transfer.replaces:
             others = [quote_name(prefix + transfer.name) for prefix in (VERSIONS, COUNTS) if prefix != transfer.layout]
             drops = [f"DROP TABLE IF EXISTS {name}" for name in others]
             return [f"CREATE OR REPLACE TABLE {target} CLONE AS {prepared}", *view, *drops]
+
         partitions = await self._db.fetch_rows(f"SELECT DISTINCT _partition_id FROM {prepared}")
         return [
             *(f"ALTER TABLE {target} ADD COLUMN IF NOT EXISTS {format_column(field)}" for field in transfer.added),
@@ -262,20 +271,22 @@ class StateStore:
         ]
 
     async def _list_scope_statements(self, transfer: Transfer) -> list[str]:
-        """Both tables must have the same columns. Each statement names the prepared table, to stop a frozen writer."""
+        """List the statements for a table that scopes share.
+
+        Both tables must have the same columns. Each statement names the prepared table, to stop a frozen writer.
+        """
         name = transfer.layout + transfer.name
         partition = quote_text(transfer.partition)
         prepared = transfer.prepared
         target = quote_name(name)
+
         tables = await describe_tables(self._db, [prepared, name])
-        lacking = (
-            [column for column in tables[name].native.items() if column[0] not in tables[prepared].native]
-            if len(tables) == 2
-            else []
-        )
-        added = [
-            f"ALTER TABLE {prepared} ADD COLUMN IF NOT EXISTS {quote_name(name)} {native}" for name, native in lacking
-        ]
+        added = []
+        if len(tables) == 2:
+            for column, native in tables[name].native.items():
+                if column not in tables[prepared].native:
+                    added.append(f"ALTER TABLE {prepared} ADD COLUMN IF NOT EXISTS {quote_name(column)} {native}")
+
         if transfer.empties:
             return [*added, f"ALTER TABLE {target} MOVE PARTITION {partition} TO TABLE {prepared}"]
         if transfer.replaces:

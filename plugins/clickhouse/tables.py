@@ -91,8 +91,11 @@ async def find_storage(db: Connection, name: str) -> Table | None:
     for table in tables.values():
         if db.scope and table.partitioned_by == db.scope.column:
             table.rows = await db.count_rows(f"{quote_name(table.name)} WHERE {db.scope_condition}")
+
     visible = tables.get(name)
-    if not (visible.engine == "View" and visible.is_made if visible else name.startswith(INTERNAL_PREFIX)):
+    is_own_view = visible is not None and visible.engine == "View" and visible.is_made
+    is_load = visible is None and name.startswith(INTERNAL_PREFIX)  # a load has no view
+    if not (is_own_view or is_load):
         return visible
     return next((tables[layout + name] for layout in (VERSIONS, COUNTS) if layout + name in tables), None)
 
@@ -108,7 +111,8 @@ def describe_loss(name: str, stored: Table | None, state: State) -> str:
 
 def count_lasting_rows(table: Table) -> int:
     """Return how many rows a table will keep. Merges and TTLs reduce those of other tables than our plain ones."""
-    return (table.rows or 0) if table.is_made and table.engine == "MergeTree" else min(table.rows or 0, 1)
+    rows = table.rows or 0
+    return rows if table.is_made and table.engine == "MergeTree" else min(rows, 1)
 
 
 def _rank_rows(state: State, order: int) -> int:
@@ -128,7 +132,8 @@ def _require_types(stored: Table, fields: Sequence[Field], noun: str) -> None:
     """Raise Permanent if another scope has added a column whose type cannot hold the staged values."""
     columns = stored.schema.index_fields()
     for field in fields:
-        if types.widen_type(column := columns[field.name].type, field.type) != column:
+        column = columns[field.name].type
+        if types.widen_type(column, field.type) != column:
             raise Permanent(
                 f"the field {field.name!r} is {field.type}, but another {noun} has created its column as {column}; "
                 "change the column, or name a type in the sink's `types` and load the table again",
@@ -164,36 +169,42 @@ class TablePreparer:
         if self.context.scope and not write.is_load:
             await self._claim_for_scopes(write, stored)
             return False
+
         if write.layout:
             refuse_user_table(write.name, stored)
         if stored is not None and not write.starts_over:
             self._check_structure(write, stored)
         if write.is_load:
             return False
+
         owners = StateStore(self.db, "", write.name)
         owner = await owners.read_state()
         has_turn = owner.identity == self.store.task and not owner.unfenced
         if has_turn and not owner.is_shared:
             return False
+
         if stored is None:
             await self._refuse_twin(write.name)
         elif stored.rows != 0:
             self._spare_foreign_rows(write, stored, owner.identity)
             if has_turn or not (owner.identity or write.layout):  # an append never rewrites a table of the user
                 return True
+
         if not only_checks:
             await self._take_turn(write.name, owners, owner)
-            await self.claim_table(write, await find_storage(self.db, write.name))
+            await self.claim_table(write, await find_storage(self.db, write.name))  # for the next step
         return True
 
     def _spare_foreign_rows(self, write: StagedWrite, stored: Table, owner: str) -> None:
+        """Make a write keep the rows of other writers. Raises Permanent if it cannot do without replacing them."""
         if is_shared_owner(owner):
             raise Permanent(f"table {write.name!r} belongs to task {owner}; choose another table", code="table-taken")
         if write.replaces and not write.may_merge:
             raise build_foreign_rows_error(f"table {write.name!r}")
         if write.replaces and self.context.options.on_delete == "delete":
             self.context.warn(explain_kept_rows(f"table {write.name!r}"))
-        write.replaces = write.starts_over = False
+        write.replaces = False
+        write.starts_over = False
         self._check_structure(write, stored)
 
     async def _take_turn(self, name: str, owners: StateStore, owner: State) -> None:
@@ -211,6 +222,7 @@ class TablePreparer:
             for task in owner.unfenced:
                 await StateStore(self.db, task, name).fence_writers()
             owner.unfenced = []
+
         if not owner.unfenced:
             stored = await find_storage(self.db, name)
             owner.is_shared = stored is not None and stored.rows != 0
@@ -227,11 +239,15 @@ class TablePreparer:
             raise build_twin_error("table", name, twins[0][0])
 
     async def _claim_for_scopes(self, write: StagedWrite, stored: Table | None) -> None:
+        """Reserve a new table for the scopes of this task. Raises Permanent if it is somebody else's."""
         owners = StateStore(self.db, "", write.name)
         shared = name_shared_owner(self.store.task)
-        while (owner := await owners.read_state()).identity != shared and stored is None:
+        owner = await owners.read_state()
+        while owner.identity != shared and stored is None:
             await self._refuse_twin(write.name)
             await owners.commit_state(replace(owner, identity=shared))
+            owner = await owners.read_state()
+
         if stored is not None and (owner.identity != shared or stored.partitioned_by != self.context.scope.column):
             raise Permanent(
                 f"table {stored.name!r} was not created by the {self.context.scope.noun}s of this task; "
@@ -256,43 +272,68 @@ class TablePreparer:
         """Fill a new table. Also returns the `min_rows` after its transfer. None: there is no column."""
         stored = await find_storage(self.db, write.name)
         staged = await describe_tables(self.db, write.staged)
-        if write.continues and not write.replaces and (loss := describe_loss(write.name, stored, state)):
-            raise Permanent(loss, remedy=("to load it again, ", self.context.refresh), code="sink-behind")
-        is_shared = await self.claim_table(write, stored)
-        if is_shared and (stored := await find_storage(self.db, write.name)) and stored.name != write.name:
-            query = f"SELECT toUInt64(bitShiftRight(max({VERSION}), 88)) FROM {quote_name(stored.name)}"
-            [[newest]] = await self.db.fetch_rows(query)
-            state = replace(state, number=max(state.number, int(newest)))  # see `_rank_rows`
+        if write.continues and not write.replaces:
+            loss = describe_loss(write.name, stored, state)
+            if loss:
+                raise Permanent(loss, remedy=("to load it again, ", self.context.refresh), code="sink-behind")
+
+        if await self.claim_table(write, stored):  # another task may have written there
+            stored = await find_storage(self.db, write.name)
+            if stored and stored.name != write.name:  # our versions must rank above its; see `_rank_rows`
+                query = f"SELECT toUInt64(bitShiftRight(max({VERSION}), 88)) FROM {quote_name(stored.name)}"
+                [[newest]] = await self.db.fetch_rows(query)
+                state = replace(state, number=max(state.number, int(newest)))
+
         write.columns = sorted({name for table in staged.values() for name in table.native})
         await self._protect_added_values(write.visible or write.name, write.columns, state)
         write.kept = await self.choose_kept_columns(write, stored, list(staged.values()), state)
         if self.context.scope and not write.is_load:
             return await self.prepare_partition(write, list(staged.values()), state)
-        if stored is not None and write.starts_over and staged and (stored.is_made or write.layout):
-            stored = None
-        old = stored.schema.index_fields() if stored else {}
-        if not (fields := self._choose_columns(write, stored, list(staged.values()))):
+
+        has_own_columns = stored is not None and (stored.is_made or write.layout)
+        if write.starts_over and staged and has_own_columns:
+            stored = None  # the table is made anew
+        return await self._prepare_table(write, stored, staged, state)
+
+    async def _prepare_table(
+        self, write: StagedWrite, stored: Table | None, staged: dict[str, Table], state: State
+    ) -> tuple[Transfer, int] | None:
+        """Do the work of `prepare_transfer` for a table that no scopes share."""
+        fields = self._choose_columns(write, stored, list(staged.values()))
+        if not fields:
             return None
-        changed = [field for field in fields if old.get(field.name, field) != field]
-        added = [field for field in fields if field.name not in old]
-        replaces = write.replaces or stored is None or bool(changed)
-        layout = stored.name.removesuffix(write.name) if stored else write.layout
-        transfer = Transfer(
-            self.store.name_table(), write.name, layout, replaces, added * (not replaces), write.is_load
-        )
-        if stored is None or any(field.name in stored.schema.key for field in changed):
-            await self._create_table(transfer, fields, write.key or (stored.schema.key if stored else ()))
-        else:
-            await self._copy_structure(transfer.prepared, stored, added, changed)
-        if stored is not None and changed and not write.replaces:
-            await self._copy_rows(stored, transfer, fields, VERSION, "1")
+        transfer = await self._create_prepared_table(write, stored, fields)
         for order, name in enumerate(write.staged):
             await self._copy_staged_rows(write, staged.get(name), transfer, fields, _rank_rows(state, order))
+
         prepared = (await describe_tables(self.db, [transfer.prepared])).get(transfer.prepared)
         if prepared is None:
             raise Retryable(f"rows that were prepared for table {write.name!r} are missing", code="sink-lost")
-        kept = 0 if replaces or stored is None else min(state.min_rows.get(write.name, 0), stored.rows or 0)
+        kept = 0 if transfer.replaces or stored is None else min(state.min_rows.get(write.name, 0), stored.rows or 0)
         return transfer, count_lasting_rows(replace(prepared, rows=(prepared.rows or 0) + kept))
+
+    async def _create_prepared_table(self, write: StagedWrite, stored: Table | None, fields: list[Field]) -> Transfer:
+        """Create the table of a transfer. If a column changes its type, the table gets the stored rows too."""
+        name = self.store.name_table()
+        if stored is None:
+            transfer = Transfer(name, write.name, write.layout, replaces=True, is_load=write.is_load)
+            await self._create_table(transfer, fields, write.key)
+            return transfer
+
+        old = stored.schema.index_fields()
+        changed = [field for field in fields if old.get(field.name, field) != field]
+        added = [field for field in fields if field.name not in old]
+        replaces = write.replaces or bool(changed)
+        layout = stored.name.removesuffix(write.name)
+        transfer = Transfer(name, write.name, layout, replaces, [] if replaces else added, write.is_load)
+
+        if any(field.name in stored.schema.key for field in changed):  # a column of the sorting key cannot be modified
+            await self._create_table(transfer, fields, write.key or stored.schema.key)
+        else:
+            await self._copy_structure(transfer.prepared, stored, added, changed)
+        if changed and not write.replaces:
+            await self._copy_rows(stored, transfer, fields, VERSION, "1")
+        return transfer
 
     async def _protect_added_values(self, name: str, columns: Sequence[str], state: State) -> None:
         """Apply `check_added_values` to the new columns. Into a table with rows from elsewhere, it only appends."""
@@ -321,17 +362,23 @@ class TablePreparer:
             return []
         own = {*state.written[write.name], *stored.computed, *(name for table in staged for name in table.native)}
         others = [field for field in stored.schema.fields if field.name not in own]
-        table = quote_name(stored.name)
-        is_remade = write.layout or self.context.scope or (write.starts_over and stored.is_made)
-        has_key = all(name in stored.native and name in part.native for name in write.key for part in staged)
-        if others and write.key and has_key and not is_remade:
-            key = ", ".join(map(quote_name, write.key))
-            if not await self.db.count_rows(f"(SELECT 1 FROM {table} GROUP BY {key} HAVING count() > 1)"):
-                return [field.name for field in others]
+        if others and await self._can_match_rows(write, stored, staged):
+            return [field.name for field in others]
+
         manual = [field for field in others if field.name not in stored.defaulted]
         if filled := await self._list_filled_columns(stored, manual):
             self.context.warn(explain_lost_values(f"table {write.name!r}", filled))
         return []
+
+    async def _can_match_rows(self, write: StagedWrite, stored: Table, staged: Sequence[Table]) -> bool:
+        """Check that the stored columns stay, and that the key finds at most one stored row for each staged one."""
+        is_remade = write.layout or self.context.scope or (write.starts_over and stored.is_made)
+        has_key = all(name in stored.native and name in part.native for name in write.key for part in staged)
+        if is_remade or not (write.key and has_key):
+            return False
+        key = ", ".join(map(quote_name, write.key))
+        duplicates = f"(SELECT 1 FROM {quote_name(stored.name)} GROUP BY {key} HAVING count() > 1)"
+        return not await self.db.count_rows(duplicates)
 
     async def prepare_partition(
         self, write: StagedWrite, sources: list[Table], state: State
@@ -339,15 +386,19 @@ class TablePreparer:
         """Like `prepare_transfer`, for a shared table. `sources`: the tables of `write.staged`, or a finished load."""
         if (stored := await self._extend_shared_table(write, sources)) is None:
             return None
+
         fields = list(stored.schema.fields)
         partition = self.context.scope.value
         transfer = Transfer(self.store.name_table(), write.name, write.layout, write.replaces, partition=partition)
         await self._copy_structure(transfer.prepared, stored, [], [])
+
         for order, name in enumerate(write.staged):
             staged = next((table for table in sources if table.name == name), None)
             await self._copy_staged_rows(write, staged, transfer, fields, _rank_rows(state, order))
-        for loaded in () if write.staged else sources:
-            await self._copy_rows(loaded, transfer, fields, VERSION, "1")
+        if not write.staged:
+            for loaded in sources:
+                await self._copy_rows(loaded, transfer, fields, VERSION, "1")
+
         rows = await self.db.count_rows(transfer.prepared)
         transfer.empties = write.replaces and not rows
         kept = 0 if write.replaces else min(state.min_rows.get(write.name, 0), stored.rows or 0)
@@ -362,6 +413,8 @@ class TablePreparer:
         }
         name = write.layout + write.name
         turn = f"{self.db.database} {write.name} columns"
+
+        # Each round takes one step, and then looks at the table again.
         while (stored := await find_storage(self.db, write.name)) or columns:
             await self.claim_table(write, stored)
             if stored is None:
@@ -378,6 +431,7 @@ class TablePreparer:
             elif not write.layout or await self._has_current_view(write.name, stored):
                 _require_types(stored, needed, self.context.scope.noun)
                 return stored
+
             if write.layout:
                 await self.claim_table(write, (await describe_tables(self.db, [name])).get(name))
                 await self.db.execute(build_view(write.name, write.layout), query_id=turn)
@@ -388,6 +442,7 @@ class TablePreparer:
         return view is not None and view.native.keys() >= stored.native.keys() - stored.computed
 
     def _choose_columns(self, write: StagedWrite, stored: Table | None, staged: list[Table]) -> list[Field]:
+        """Return the columns for the stored and the staged rows. A table of the user only gets further ones."""
         fields = list(stored.schema.fields) if stored else []
         for table in staged:
             if stored is None or stored.is_made:
@@ -398,6 +453,7 @@ class TablePreparer:
                     *fields,
                     *(replace(field, nullable=True) for field in table.schema.fields if field.name not in known),
                 ]
+
         if stored is not None and not stored.is_made:
             return fields
         return [
@@ -405,10 +461,9 @@ class TablePreparer:
         ]
 
     async def _create_table(self, transfer: Transfer, fields: list[Field], key: Sequence[str]) -> None:
-        columns = [
-            *map(format_column, fields),
-            *([f"{VERSION} UInt128", f"{DELETED} UInt8"] if transfer.layout else []),
-        ]
+        columns = list(map(format_column, fields))
+        if transfer.layout:
+            columns += [f"{VERSION} UInt128", f"{DELETED} UInt8"]
         engine = f"ReplacingMergeTree({VERSION}, {DELETED})" if transfer.layout == VERSIONS else "MergeTree"
         order = [quote_name(name) for name in key if any(field.name == name for field in fields)]
         shared, partition = (
@@ -424,17 +479,21 @@ class TablePreparer:
         alterations = [f"ADD COLUMN {format_column(field)}" for field in added]
         for field in changed:
             column = format_column(field)
-            alterations.append(f"MODIFY COLUMN {column}" + " COMMENT ''" * (not column.endswith("'")))
+            if not column.endswith("'"):  # it has no comment, so an earlier one must go
+                column += " COMMENT ''"
+            alterations.append(f"MODIFY COLUMN {column}")
         if alterations:
             await self.db.execute(f"ALTER TABLE {name} {', '.join(alterations)}")
 
     async def _copy_staged_rows(
         self, write: StagedWrite, staged: Table | None, transfer: Transfer, fields: list[Field], rank: int
     ) -> None:
+        """Copy the committed rows of a staging table, with the values of `write.kept` from the rows they replace."""
         count, end = write.staged[staged.name] if staged else (0, 0)
         where = f"{VERSION} < {end}"
         if staged is None or await self.db.count_rows(f"{staged.name} WHERE {where}") != count:
             raise Retryable(f"rows that were staged for table {write.name!r} are missing", code="sink-lost")
+
         version = f"bitShiftLeft(toUInt128({rank}), 64) + {VERSION}"
         if count and write.kept:
             key = ", ".join(map(quote_name, write.key))
@@ -456,9 +515,10 @@ class TablePreparer:
         join: str = "",
         joined: Sequence[str] = (),
     ) -> None:
-        """`joined`: the columns that are taken from the other table of the `join`."""
+        """Insert rows of a table into the prepared one. `joined`: the columns taken from the table of the `join`."""
         values = {VERSION: version, DELETED: DELETED} if transfer.layout else {}
         values |= {name: name for name in map(quote_name, joined)}
+
         floats = {field.name for field in fields if field.type == types.FLOAT64}
         precise = {field.name for field in fields if format_type(field.type).startswith("DateTime64(9")}
         for field in source.schema.fields:
@@ -469,6 +529,7 @@ class TablePreparer:
             may_round = field.name in floats and field.type.kind in ("int64", "uint64")
             if field.name not in source.computed:
                 values[name] = f"accurateCast({name}, 'Nullable(Float64)')" if may_round else name
+
         await self.db.execute(
             f"INSERT INTO {transfer.prepared} ({', '.join(values)}) "
             f"SELECT {', '.join(values.values())} FROM {quote_name(source.name)} {join} WHERE {where}"
