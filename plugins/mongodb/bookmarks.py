@@ -27,14 +27,20 @@ class BookmarkStore:
         self._publish = publish
 
     async def commit_run(self, run: RunSummary, *, is_staged: bool, replaces: bool = False) -> None:
-        """Raises Permanent if the cursor has moved, or if a newer run may have discarded the staged records."""
+        """Store the bookmarks after a run. `replaces`: it also removes those of the collection's other tasks.
+
+        Raises Permanent if the cursor has moved, or if a newer run may have discarded the staged records.
+        """
         has_cursor = run.bookmark is not None and run.bookmark.after is not None
         pending = msgspec.json.encode(replace(run, bookmark=None)).decode() if is_staged and has_cursor else None
+
         while True:
             state = await self._tasks.find_one(self._own) or {}
             stored = state.get("bookmarks")
-            if (bookmarks := advance_bookmarks(stored or "", run)) == (stored or ""):
+            bookmarks = advance_bookmarks(stored or "", run)
+            if bookmarks == (stored or ""):
                 break
+
             require_current_run((run.generation, run.run), state.get("bookmarked"))
             if not state:
                 await self._tasks.update_one(self._own, {"$setOnInsert": self._fields}, upsert=True)
@@ -43,6 +49,7 @@ class BookmarkStore:
             change = {"$set": {"bookmarks": bookmarks, "bookmarked": [run.generation, run.run], "pending": pending}}
             if (await self._tasks.update_one({**self._own, "bookmarks": stored}, change)).matched_count:
                 break
+
         if replaces:
             others = {**self._fields, "task": {"$ne": run.task}}
             await self._tasks.update_many(others, {"$unset": {"bookmarks": "", "pending": ""}})

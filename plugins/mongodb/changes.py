@@ -84,8 +84,8 @@ class MongoChangesOptions(MongoOptions, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        for option in ("tables", "exclude") if self.collection else ():
-            if getattr(self, option):
+        for option in ("tables", "exclude"):
+            if self.collection and getattr(self, option):
                 raise InvalidOption(option, "cannot be used with collection", remedy="remove one of them")
         if self.stream and not self.collection:
             raise InvalidOption("stream", "would give all collections one name", remedy="remove it, or set collection")
@@ -187,19 +187,27 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         return position
 
     async def _open_stream(self, token: str | None) -> None:
-        """An event with both a large document and its description would exceed the server's limit of 16 MiB."""
-        described = {"$cond": [{"$eq": [{"$type": "$fullDocument"}, "object"]}, "$$REMOVE", "$updateDescription"]}
+        """Open the change stream after a resume token, or else at the time of the position."""
         watched = self._database[self.only_table] if self.only_table else self._database
+        start_after, start_at = (
+            (None, to_timestamp(self._log["time"])) if token is None else (decode_token(token), None)
+        )
+
+        # An event with both a large document and its description would exceed the server's limit of 16 MiB.
+        described = {"$cond": [{"$eq": [{"$type": "$fullDocument"}, "object"]}, "$$REMOVE", "$updateDescription"]}
         stages: list[dict[str, Any]] = [
             {"$unset": "updateDescription"} if self._changes.mirrors else {"$set": {"updateDescription": described}}
         ]
         reads_old_rows = self._changes.needs_old_rows and self._server.has_post_images
+        if reads_old_rows:
+            stages.append(_LIMIT_PRE_IMAGE)
+
         self._stream = await watched.with_options(codec_options=RAW_OPTIONS).watch(
-            [*stages, _LIMIT_PRE_IMAGE] if reads_old_rows else stages,
+            stages,
             full_document_before_change="whenAvailable" if reads_old_rows else None,
             full_document="whenAvailable" if self._server.has_post_images else None,
-            start_after=None if token is None else decode_token(token),
-            start_at_operation_time=to_timestamp(self._log["time"]) if token is None else None,
+            start_after=start_after,
+            start_at_operation_time=start_at,
             max_await_time_ms=AWAIT_MS,
             batch_size=EVENTS_PER_READ,
         )
@@ -227,9 +235,11 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
                 raw = await self._stream.try_next()
             if raw is None:
                 return True
+
             event = parse_event(raw)
             if event.operation == "invalidate":
                 await self._open_stream(event.token)
+            # A stream that was opened at a time also has the events of that very time, which precede the position.
             if self._log["token"] is not None or event.time > self._log["time"]:
                 pending.append(event)
                 size += event.size
@@ -240,39 +250,56 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
     async def _take_events(self, *, is_idle: bool) -> tuple[list[Event], int]:
         """Convert pending events, if possible up to the end of a transaction. The last may have more to come."""
         pending = self._pending
-        count = min(len(pending) - (not is_idle), self._decoder.max_events)
-        ends = (
-            index
-            for index in range(count, 0, -1)
-            if index == len(pending) or pending[index].time != pending[index - 1].time
-        )
-        taken = pending[: (end := next(ends, 0)) or count]
-        if (changes := await self._decoder.decode_events(taken, self._followed)) is None:
+        available = len(pending) if is_idle else len(pending) - 1
+        count = min(available, self._decoder.max_events)
+        end = _find_transaction_end(pending, count)
+        taken = pending[: end or count]
+        changes = await self._decoder.decode_events(taken, self._followed)
+        if changes is None:  # the decoder has lowered `max_events`
             return await self._take_events(is_idle=is_idle)
         del pending[: len(taken)]
+
         events = list[Event]()
         for event, change in zip(taken, changes, strict=True):
             if change is not None:
                 events += [*self._check_new_id(event), change]
             elif event.operation not in CHANGE_KINDS:
                 events += await self._convert_ddl(event)
-        log = self._log
-        if taken:
-            log = {"token": taken[-1].token, "time": taken[-1].time - (not end), "event": taken[-1].time}
-        token = self._stream.resume_token if is_idle and not pending else None
-        if token and (reached := _read_token_time(token["_data"])) > log["time"]:
-            log = {**log, "token": encode_token(token), "time": reached}
-        is_new = log is not self._log or self._is_open
-        self._log = log
-        self._is_open = self._changes.whole_transactions and (
-            bool(taken and not end) or not self._decoder.pass_horizon(log["time"])
-        )
-        if is_new and not self._is_open:
-            events.append(Commit(log, taken[-1].seconds if taken else None))
+
+        if commit := self._advance_log(taken, ends_transaction=bool(end), is_drained=is_idle and not pending):
+            events.append(commit)
         return events, sum(event.size for event in taken) + self._decoder.read_bytes
 
+    def _advance_log(self, taken: Sequence[LogEvent], *, ends_transaction: bool, is_drained: bool) -> Commit | None:
+        """Move the position past these events. Return a `Commit` if it is new, and if the sink may commit there."""
+        log = self._log
+        if taken:
+            last = taken[-1]
+            delivered = last.time if ends_transaction else last.time - 1
+            log = {"token": last.token, "time": delivered, "event": last.time}
+
+        # The token of an idle stream moves on without events.
+        token = self._stream.resume_token if is_drained else None
+        if token:
+            reached = _read_token_time(token["_data"])
+            if reached > log["time"]:
+                log = {**log, "token": encode_token(token), "time": reached}
+
+        is_new = log is not self._log or self._is_open
+        is_within_transaction = bool(taken) and not ends_transaction
+        self._log = log
+        self._is_open = self._changes.whole_transactions and (
+            is_within_transaction or not self._decoder.pass_horizon(log["time"])
+        )
+        if self._is_open or not is_new:
+            return None
+        return Commit(log, taken[-1].seconds if taken else None)
+
     def _check_new_id(self, event: LogEvent) -> list[Event]:
-        """An SQL mirror is loaded again if its key needs another type. It would take `"1"` for `1`, or refuse it."""
+        """Return a `Reload` if an insert gives the key of an SQL mirror another type.
+
+        The mirror would otherwise take `"1"` for `1`, or refuse it.
+        """
         known = self._id_types.get(event.collection)
         if event.operation != "insert" or known is None or len(known) > 1 or not self._changes.whole_transactions:
             return []
@@ -309,11 +336,8 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         """Describe the selected collections. A view counts only if the options name it."""
         entries = await server.list_collections(await self._mongo.get_database())
         named = (self.only_table, *self.options.tables)
-        return {
-            name: entry
-            for entry in entries
-            if selects(name := entry["name"]) and (entry.get("type") != "view" or name in named)
-        }
+        selected = {entry["name"]: entry for entry in entries if selects(entry["name"])}
+        return {name: entry for name, entry in selected.items() if entry.get("type") != "view" or name in named}
 
     async def list_tables(self, selects: Callable[[str], bool], known: Mapping[str, Any]) -> dict[str, TableInfo]:
         """The version of a collection is its UUID."""
@@ -352,6 +376,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         bounds = {
             name: {"_id": from_position(bound)} for name, bound in (("min", low), ("max", high)) if bound is not None
         }
+
         with translate_mongo_errors(self.options):
             async with open_session(await self._mongo.get_database(), self._log.get("time")) as (database, session):
                 cursor: Any = database[table].find_raw_batches(
@@ -366,18 +391,30 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
                 async with cursor:
                     data = await anext(cursor, b"")
                     has_more = cursor.alive
+
         id_types = self._id_types.get(table, ())
-        if not (documents := split_page(data)):
+        documents = split_page(data)
+        if not documents:
             is_unused = context.changes.whole_transactions and not id_types
-            return TablePage([], Schema((Field("_id", TEXT, inferred=True),) * is_unused, KEY))
+            # The mirror of a collection that has never had a document still needs a column for its key.
+            return TablePage([], Schema((Field("_id", TEXT, inferred=True),) if is_unused else (), KEY))
+
         self._page_sizes[table] = max(1, context.batch_bytes * len(documents) // len(data))
         last = decode_native_document(documents[-1])
-        (records, rejected) = decode_records(data, context, self.context)
+        records, rejected = decode_records(data, context, self.context)
         rest = [to_position(last["_id"]), high, True] if has_more or len(documents) == count else None
         fields = () if context.accepts_columns else find_non_json_fields(last).fields
         if len(id_types) > 1 and context.accepts_columns:  # only a text column can hold them all
             fields = (Field("_id", TEXT),)
         return TablePage(records, Schema(fields, KEY), rest, len(data), rejected)
+
+
+def _find_transaction_end(events: Sequence[LogEvent], limit: int) -> int:
+    """Return the most events, up to `limit`, after which a transaction ends; 0 if none does."""
+    for index in range(limit, 0, -1):
+        if index == len(events) or events[index].time != events[index - 1].time:
+            return index
+    return 0
 
 
 def _name_id_type(document: Any) -> str:

@@ -106,6 +106,7 @@ class MongoConnection:
             if self._network is not None:
                 for host, port in parsed["nodelist"]:
                     await self._network.check_host(host, port or 0)
+
             defaults: dict[str, Any] = {
                 "appname": "collect-node",
                 "connectTimeoutMS": CONNECT_TIMEOUT_MS,
@@ -115,6 +116,7 @@ class MongoConnection:
                 "journal": True,
             }
             own = {name: value for name, value in defaults.items() if name not in parsed["options"]}
+
             if self._route.tunnel is not None or is_command(self._network):
                 await _probe_servers(parsed["nodelist"], self._route.tunnel)
             with _build_route_options(self._route, self._network) as routed:
@@ -132,11 +134,10 @@ class MongoConnection:
         """List the collections that the user may read. `views`: the only views to include; by default all."""
         database = (await self.get_client()).get_default_database()
         async with await database.list_collections(nameOnly=True, authorizedCollections=True) as entries:
-            names = [
-                entry["name"]
-                async for entry in entries
-                if views is None or entry["name"] in views or entry.get("type") != "view"
-            ]
+            names = []
+            async for entry in entries:
+                if views is None or entry["name"] in views or entry.get("type") != "view":
+                    names.append(entry["name"])
         return [database[name] for name in sorted(names) if not name.startswith(("system.", INTERNAL_PREFIX))]
 
     async def require_collection(self, name: str = "") -> Collection:
@@ -245,7 +246,9 @@ def _explain_refused_write(error: Exception, options: MongoOptions) -> Permanent
     """Explain why a collection has refused a document of a bulk write, if another attempt would not help."""
     from pymongo.errors import BulkWriteError
 
-    for refusal in error.details.get("writeErrors", ()) if isinstance(error, BulkWriteError) else ():
+    if not isinstance(error, BulkWriteError):
+        return None
+    for refusal in error.details.get("writeErrors", ()):
         if refusal.get("code") in (66, 121, 11000):  # another _id, the validator, a unique index
             reason = f"{options.collection} refused a document: {refusal.get('errmsg')}"
             remedy = "change the collection's rules, or filter such rows out"
@@ -275,8 +278,10 @@ def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
 
     user, _, server = urlsplit(options.url).netloc.rpartition("@")
     text = str(error).partition(", full error: ")[0]
-    if (known := explain_certificate_error(server, text) or _explain_refused_write(error, options)) is not None:
+    known = explain_certificate_error(server, text) or _explain_refused_write(error, options)
+    if known is not None:
         return known
+
     match error:
         case errors.ServerSelectionTimeoutError() if refusal := _REFUSAL.search(str(error).replace("\\", "")):
             return Permanent(f"{server}: {refusal[1]}", code="network")

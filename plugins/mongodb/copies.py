@@ -78,6 +78,7 @@ class CollectionCopy:
                         names = [f"{type(record['_id'])} {record['_id']!r}" for record in records]
                         records = [record for record, name in zip(records, names, strict=True) if name not in seen]
                         seen.update(names)
+
                     if self.scope:
                         records = list(map(restore_id, records))
                     elif self.has_own_ids:
@@ -91,11 +92,13 @@ class CollectionCopy:
         return {name: value for name, value in record.items() if name in self.written}
 
     def _build_queries(self, selection: RowSelection) -> list[dict[str, Any]]:
+        """Return filters that together find at least the selected documents."""
         if (keys := selection.keys) is not None:
             if any(isinstance(value, dict | list) for key in keys for value in key):
                 return [{}]  # MongoDB compares the fields of objects in their order, which a key does not keep
             matches = [self._match_key(key, numbers=True) for key in keys]
             return [{"$or": chunk} for chunk in chunk_by_count(matches, KEYS_PER_QUERY)]
+
         limits = {
             test: bound for test, bound in (("$gt", selection.above), ("$lte", selection.up_to)) if bound is not None
         }
@@ -120,12 +123,15 @@ class CollectionCopy:
         replaced = set[str]().union(
             ["_id"], mark, self.written or (), repair.rows.schema.index_fields(), *repair.rows.records
         )
+
         for key in repair.deleted:
             stored = await self._find_documents(key, session) or await self._find_documents(key, session, numbers=True)
             writes += [
                 UpdateOne(_match_whole(document), {"$set": mark}) if mark else DeleteOne(_match_whole(document))
                 for document in stored
             ]
+
+        # Of the documents with a row's key, one is replaced, if its `_id` can stay. The others are deleted.
         for record, data in zip(repair.rows.records, encoded, strict=True):
             new = RawBSONDocument(data, _RAW)
             key = [new[field] if _is_number(new[field]) else to_json_value(record[field]) for field in self.key]
@@ -135,6 +141,7 @@ class CollectionCopy:
             new = _add_other_fields(new, [kept] if kept is not None else stored, replaced)
             insert = UpdateOne({field: {"$eq": new[field]} for field in self.key}, {"$setOnInsert": new}, upsert=True)
             writes.append(insert if kept is None else ReplaceOne(_match_whole(kept), new))
+
         if digest_rows([batch async for batch in self.read_documents(repair.selection, session)]) != repair.digest:
             return False
         await record_deletions(self.target, sum(isinstance(write, DeleteOne) for write in writes))
@@ -168,10 +175,14 @@ def _list_forms(value: Any, *, numbers: bool) -> list[Any]:
     """List the BSON values that have this JSON form. `numbers`: a text may also spell a decimal."""
     is_wide = isinstance(value, Decimal) or (isinstance(value, int) and not -(2**63) <= value < 2**63)
     forms = [str(value) if is_wide else value]
-    for parse in _PARSERS if isinstance(value, str) else ():
-        with contextlib.suppress(ValueError, OverflowError, BSONError):
-            forms.append(parse(value))
+    if isinstance(value, str):
+        for parse in _PARSERS:
+            with contextlib.suppress(ValueError, OverflowError, BSONError):
+                forms.append(parse(value))
     if is_wide or (numbers and isinstance(value, str | float)):
         with contextlib.suppress(ValueError, ArithmeticError):
-            forms += [bson.Decimal128(str(value)), float(value)][: 2 if numbers else 1]
+            decimal, double = bson.Decimal128(str(value)), float(value)
+            forms.append(decimal)
+            if numbers:
+                forms.append(double)
     return forms

@@ -58,9 +58,8 @@ class LogEvent(NamedTuple):
 def parse_event(raw: Any) -> LogEvent:
     cluster_time = raw["clusterTime"]
     name = raw.get("ns", {}).get("coll", "")
-    seconds = (
-        (raw["wallTime"] - NAIVE_EPOCH).total_seconds() if "wallTime" in raw else cluster_time.time
-    )  # since version 6.0
+    has_wall_time = "wallTime" in raw  # since version 6.0
+    seconds = (raw["wallTime"] - NAIVE_EPOCH).total_seconds() if has_wall_time else cluster_time.time
     token = encode_token(raw["_id"])
     return LogEvent(
         raw["operationType"], name, token, cluster_time.time << 32 | cluster_time.inc, seconds, len(raw.raw), raw
@@ -94,9 +93,12 @@ def decode_records(data: bytes, context: CollectContext, plugin: PluginContext) 
                 new = rename_reserved_field(name, record)
                 record[new] = record.pop(name)
                 plugin.count_changed_values(name, RESERVED_NAME.format(new), 1)
-    for record in records if context.changes.mirrors else ():
-        if isinstance(key := record.get("_id"), dict):
-            record["_id"] = remember_original(to_text(to_json_value(key)), key)
+
+    if context.changes.mirrors:
+        for record in records:
+            key = record.get("_id")
+            if isinstance(key, dict):
+                record["_id"] = remember_original(to_text(to_json_value(key)), key)
     return records, rejected
 
 
@@ -141,6 +143,9 @@ class EventDecoder:
         """Return the change of each event, if it has one. None: call it again with fewer events."""
         self.read_bytes = 0
         mirrors = self._context.changes.mirrors
+
+        # Updates without a document are grouped, to be read at once: those of one transaction, or in a mirror all
+        # between two DDL events, and of these only the last of each document.
         ddl_count = 0
         documents: dict[int, Any] = {}
         groups: dict[tuple[str, int], dict[Any, int]] = {}
@@ -152,6 +157,7 @@ class EventDecoder:
                 if documents[index] is None:
                     group = groups.setdefault((event.collection, ddl_count if mirrors else event.time), {})
                     group[event.raw["documentKey"].raw if mirrors else index] = index
+
         try:
             for group in groups.values():
                 documents |= await self._read_updated({index: events[index] for index in group.values()})
@@ -162,14 +168,16 @@ class EventDecoder:
             return None
         if groups and self.read_bytes < MAX_LOOKUP_BYTES // 4:
             self.max_events = min(MAX_EVENTS, 2 * self.max_events)
+
         return [self._build_change(event, documents[n]) if n in documents else None for n, event in enumerate(events)]
 
     def _build_change(self, event: LogEvent, document: Any) -> Change | None:
-        """`document`: None if a later change replaces this one, or has deleted the document."""
+        """Build the change of an event. `document`: None if a later change replaces this one, or has deleted it."""
         if (description := event.raw.get("updateDescription")) is not None:
             document = _apply_description(document or event.raw["documentKey"], description)
         if document is None:
             return None
+
         data = bson.encode(document, codec_options=RAW_OPTIONS) if isinstance(document, dict) else bytes(document.raw)
         records, rejected = decode_records(data, self._context, self._plugin)
         for record in records:
@@ -201,6 +209,7 @@ class EventDecoder:
             versions = await self._find_documents(last, ids, concern)
             await self._note_late_read(last)
             return versions
+
         for index, event in updates.items():
             if versions[index] is None and event.time < last.time:  # a mirror may keep the last values of a deleted row
                 versions |= await self._read_updated({index: event})
@@ -230,15 +239,18 @@ class EventDecoder:
         name = event.collection
         if name in self._warned or (changes.mirrors and not changes.whole_transactions):
             return
+
         effect = "the row of an update may have later values in the fields that this update did not set"
         if changes.mirrors:
             end = await server.read_cluster_time(self._database)
             effect = "the mirror may show parts of transactions"
-            if (end - event.time) >> 32 < RECENT_SECONDS and self._held_since is None:
+            is_recent = (end - event.time) >> 32 < RECENT_SECONDS  # the high half of a cluster time has the seconds
+            if is_recent and self._held_since is None:
                 self._held_since = time.monotonic()
             if self._held_since is None or time.monotonic() - self._held_since < MAX_HOLD_SECONDS:
                 self._horizon = end
                 return
+
         self._warned.add(name)
         await self._plugin.alert(
             f"collection {name}: the server no longer has its documents as they were at each update, so {effect}; to "

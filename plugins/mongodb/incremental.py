@@ -56,9 +56,11 @@ class WindowFilter:
         self._has_key = None if window.group is None else window.group.build_key_filter()
 
     def filter_batch(self, batch: Batch) -> None:
+        """Keep the documents up to the bound. Those from the future stay only if the sinks have keys."""
         if self._window.group is not None:
             self._keep_group_documents(batch, self._window.group)
             return
+
         kept = list[Record]()
         future = list[Record]()
         values = list[Any]()
@@ -66,12 +68,14 @@ class WindowFilter:
             value = ordering.get_field(record, self._since.field)
             if self._is_future(value):
                 future.append(record)
-                kept += [record] * self._since.keyed
+                if self._since.keyed:
+                    kept.append(record)
             elif not (self._is_above(value) and ordering.to_sort_key(value)):
                 kept.append(record)
                 values.append(value)
         batch.records = kept
-        if future and self._since.keyed:
+
+        if future and self._since.keyed:  # they must not move the cursor
             best = ordering.MaxValue().include_values(values).best
             batch.max_cursor = "" if best is None else best
         elif not self._window.future_apart:
@@ -100,11 +104,14 @@ async def find_highest_value(collection: Collection, user_filter: MongoFilter, s
     steps: list[MongoFilter] = [{"$match": {"$and": candidates}}, by_type]
     async for page in _decode_batches(await collection.aggregate_raw_batches(steps)):
         maxima |= {row["_id"]: row["value"] for row in page}
+
     is_new = ordering.build_cursor_filter(since.value, inclusive=True)
     is_future = ordering.build_cursor_filter(max_time, inclusive=True)
     tracker = ordering.MaxValue().include_values(
         value for kind, value in maxima.items() if kind not in _TEXT_TYPES and is_new(value)
     )
+
+    # Texts are compared here, one by one.
     if not maxima.keys().isdisjoint(_TEXT_TYPES):
         texts = {"$and": [*candidates, {field: {"$type": _TEXT_TYPES}}]}
         async for page in _decode_batches(collection.find_raw_batches(texts, {field: 1})):

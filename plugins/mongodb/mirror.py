@@ -147,6 +147,7 @@ class ChangeCollections:
         for known in (name, target):
             self._names.add_table(known, batch.stream)
         await self._open_visible(name)
+
         if step.action == "begin":
             self._begun.append((name, target))
             await self._begin_load(name, target)
@@ -154,29 +155,39 @@ class ChangeCollections:
             self._expected[target] = name
         elif self.context.mode == "upsert" and "shared" not in await self._get_state(name):
             await self._update_state(name, shared=await self._is_shared(name))
+
         if step.action == "swap":
             self._swaps[name] = step
         elif step.action == "truncate":
-            if not step.load and await self._is_shared(name):
-                raise Permanent(
-                    f"the source has emptied its table, but the collection {name!r} also has documents from elsewhere",
-                    remedy=("drop it, and ", self.plugin.refresh),
-                    code="table-taken",
-                )
-            self._writes[object()] = [_Write(target, None)]
+            await self._add_truncation(name, target, step)
         elif not step.action:
-            key = batch.schema.key if self.context.mode == "upsert" else ()
-            key = ("_id",) if key and self._scope else key
-            await self._create_key_index(target, key)
-            await self._visible[name].claim_fields(
-                batch.records,
-                appends=self.context.mode != "upsert" and not step.load,
+            await self._add_records(name, target, batch, documents, is_load=bool(step.load))
+
+    async def _add_truncation(self, name: str, target: str, step: ChangeStep) -> None:
+        if not step.load and await self._is_shared(name):
+            raise Permanent(
+                f"the source has emptied its table, but the collection {name!r} also has documents from elsewhere",
+                remedy=("drop it, and ", self.plugin.refresh),
+                code="table-taken",
             )
-            for record, data in zip(batch.records, documents, strict=True):
-                self._add_record(target, key, data, is_delete=record.get(CHANGE) == "delete")
-            self.count += len(documents)
+        self._writes[object()] = [_Write(target, None)]
+
+    async def _add_records(
+        self, name: str, target: str, batch: Batch, documents: Sequence[bytes], *, is_load: bool
+    ) -> None:
+        """Buffer the records for `target`: the visible collection `name`, or the hidden one of its load."""
+        key = batch.schema.key if self.context.mode == "upsert" else ()
+        if key and self._scope:  # a scope has its key inside `_id`
+            key = ("_id",)
+        await self._create_key_index(target, key)
+        await self._visible[name].claim_fields(batch.records, appends=self.context.mode != "upsert" and not is_load)
+
+        for record, data in zip(batch.records, documents, strict=True):
+            self._add_record(target, key, data, is_delete=record.get(CHANGE) == "delete")
+        self.count += len(documents)
 
     def _add_record(self, target: str, key: Sequence[str], data: bytes, *, is_delete: bool) -> None:
+        """Buffer the write for one record. It replaces the earlier writes of its key, unless it only marks a delete."""
         from pymongo import DeleteOne, InsertOne, UpdateOne
 
         document = RawBSONDocument(data, RAW_OPTIONS)
@@ -184,6 +195,8 @@ class ChangeCollections:
         if not key and not (is_delete and deletes):
             self._writes[object()] = [_Write(target, InsertOne(document), len(data), is_repeatable=False)]
             return
+
+        # Without a key, a delete matches a document by all its fields.
         query = match_key({field: document[field] for field in key or document})
         identity = (target, bson.encode(query)) if key else object()
         earlier = self._writes.pop(identity, [])
@@ -212,11 +225,13 @@ class ChangeCollections:
         self._swaps = {}
         await self._require_collections()
         swaps = [await self._prepare_swap(name, step) for name, step in loads.items()]
+
+        # Writes that can be repeated go ahead in parts. The others wait for the transaction that moves the position.
         part = list[_Write]()
         last = list[_Write]()
         size = 0
         for write in writes:
-            if write.operation is None:
+            if write.operation is None:  # a truncation
                 await self._store_writes(part)
                 await self._truncate_collection(write.collection)
                 part = []
@@ -231,6 +246,7 @@ class ChangeCollections:
                     size = 0
                 part.append(write)
                 size += write.size
+
         await self._store_writes([*part, *last], advance, swaps)
         self.count = 0
         await self._finish_swaps(swaps)
@@ -305,12 +321,16 @@ class ChangeCollections:
         """Raise Permanent if a collection is gone. The changes alone would make an incomplete one."""
         expected = self._expected
         self._expected = {}
-        existing = (
-            await self._database.list_collection_names(filter={"name": {"$in": list(expected)}}) if expected else []
-        )
-        for name in (name for target, name in expected.items() if self._scope and target == name and name in existing):
-            if (await self._get_state(name)).get("uuid") != await read_collection_id(self._database[name]):
-                existing.remove(name)  # another scope has created it again
+        if not expected:
+            return
+
+        existing = await self._database.list_collection_names(filter={"name": {"$in": list(expected)}})
+        if self._scope:
+            visible = [name for target, name in expected.items() if target == name and name in existing]
+            for name in visible:
+                if (await self._get_state(name)).get("uuid") != await read_collection_id(self._database[name]):
+                    existing.remove(name)  # another scope has created it again
+
         for target in expected.keys() - set(existing):
             with self._names.blame(target):
                 raise Permanent(
@@ -348,9 +368,10 @@ class ChangeCollections:
         hidden = self._database[self._name_hidden(name, step.load)]
         indexes = {index["name"]: index async for index in await hidden.list_indexes()}
         key = list(indexes[KEY_INDEX]["key"]) if KEY_INDEX in indexes else ["_id"]
-        own_id = [] if key == ["_id"] else [{"$unset": "_id"}]
         await self._copy_other_fields(name, hidden.name, key)
-        if is_shared := await self._is_shared(name):
+
+        is_shared = await self._is_shared(name)
+        if is_shared:  # the load will be merged into it
             await self._create_key_index(name, tuple(key))
             await self.plugin.alert(
                 f"the collection {name} also has documents from elsewhere, so its load has deleted none. A later "
@@ -358,25 +379,38 @@ class ChangeCollections:
                 f"exact copy, drop it and {self.plugin.refresh}"
             )
         else:
-            for index in [] if self._scope else await (await visible.list_indexes()).to_list():
-                if index["name"] != KEY_INDEX and all(index["key"] != known["key"] for known in indexes.values()):
-                    await self._database.command("createIndexes", hidden.name, indexes=[index])
+            if not self._scope:  # the collection of a scope stays, with its indexes
+                await self._copy_indexes(visible, hidden, list(indexes.values()))
             has_key = KEY_INDEX in indexes or KEY_INDEX not in await visible.index_information()
             if self.on_delete != "delete" and not step.refreshes and has_key:
-                mark = {field: {"$literal": value} for field, value in build_mark(self.on_delete).items()}
-                mark |= {DELETED_AT: {"$ifNull": [f"${DELETED_AT}", "$$NOW"]}} if DELETED_AT in mark else {}
-                merge = {"$merge": {"into": hidden.name, "on": key, "whenMatched": "keepExisting"}}
-                keyed = (
-                    {self._scope.column: self._scope.value, f"_id.{self._scope.column}": self._scope.value}
-                    if self._scope
-                    else {name: {"$ne": None} for name in key}
-                )
-                await visible.aggregate([{"$match": keyed}, {"$set": mark}, *own_id, merge])
+                await self._copy_deleted_documents(visible, hidden, key)
+
         leftovers = await self._list_hidden(name)
         return {"name": name, "hidden": hidden.name, "key": key, "shared": is_shared, "drop": leftovers}
 
+    async def _copy_indexes(self, visible: Collection, hidden: Collection, existing: Sequence[Any]) -> None:
+        """Give a load the user's indexes, unless one of its `existing` ones has the same fields."""
+        for index in await (await visible.list_indexes()).to_list():
+            if index["name"] != KEY_INDEX and all(index["key"] != known["key"] for known in existing):
+                await self._database.command("createIndexes", hidden.name, indexes=[index])
+
+    async def _copy_deleted_documents(self, visible: Collection, hidden: Collection, key: list[str]) -> None:
+        """Add to a load the visible documents that it lacks, marked as deleted."""
+        mark: dict[str, Any] = {field: {"$literal": value} for field, value in build_mark(self.on_delete).items()}
+        if DELETED_AT in mark:
+            mark[DELETED_AT] = {"$ifNull": [f"${DELETED_AT}", "$$NOW"]}
+
+        keyed: dict[str, Any]
+        if self._scope:
+            keyed = {self._scope.column: self._scope.value, f"_id.{self._scope.column}": self._scope.value}
+        else:
+            keyed = {name: {"$ne": None} for name in key}
+        own_id = [] if key == ["_id"] else [{"$unset": "_id"}]
+        merge = {"$merge": {"into": hidden.name, "on": key, "whenMatched": "keepExisting"}}
+        await visible.aggregate([{"$match": keyed}, {"$set": mark}, *own_id, merge])
+
     async def _finish_swaps(self, swaps: Sequence[dict[str, Any]]) -> None:
-        """Repeating this changes nothing, because the hidden collections are gone."""
+        """Make loads visible. Repeating this changes nothing, because the hidden collections are gone."""
         for swap in swaps:
             name = swap["name"]
             hidden = self._database[swap["hidden"]]
@@ -394,15 +428,17 @@ class ChangeCollections:
             for leftover in swap["drop"]:
                 await self._database.drop_collection(leftover)
             self._indexed = {entry for entry in self._indexed if entry[0] != name}
+
         if swaps:
-            await self._store_writes([])
+            await self._store_writes([])  # it clears the list of swaps in the task's document
 
     async def _replace_scope(self, name: str, hidden: Collection, swaps: Sequence[dict[str, Any]]) -> None:
         """Make the scope's documents those of a load. If that is gone, an earlier writer has done so."""
         from pymongo import DeleteMany
 
         if await read_collection_id(hidden) is not None:
-            await open_collection(visible := self._database[name], self.context.task, self._scope)
+            visible = self._database[name]
+            await open_collection(visible, self.context.task, self._scope)
             await self._update_state(name, uuid=await read_collection_id(visible))
             await hidden.aggregate([{"$merge": {"into": name, "whenMatched": "replace"}}])
             async for query in find_replaced(visible, self._scope, hidden, "_id", {"found": []}):
@@ -418,7 +454,7 @@ def has_own_ids(key: Sequence[str]) -> bool:
 
 
 def move_source_id(record: Record) -> Record:
-    """Raises ValueError if that would overwrite a field."""
+    """Return the record with its `_id` under the name `SOURCE_ID`. Raises ValueError if it has that field too."""
     if "_id" in record and SOURCE_ID in record:
         raise ValueError(f"_id is to be stored as {SOURCE_ID}, which the row has too; rename one of these fields")
     return {SOURCE_ID if name == "_id" else name: value for name, value in record.items()}

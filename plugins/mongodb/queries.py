@@ -40,6 +40,7 @@ def match_range_superset(field: str, low: Any, high: Any = None) -> MongoFilter:
     end = ordering.to_sort_key(high)
     if key is None or (key[0] == ordering.STRING and ordering.is_null_marker(key[1])):
         return {}
+
     limits = {"$gte": _to_bson_bound(*key, -math.inf), "$lte": None if end is None else _to_bson_bound(*end, math.inf)}
     typed = {operator: value for operator, value in limits.items() if value is not None} or {"$exists": True}
     if key[0] != ordering.STRING:

@@ -49,6 +49,7 @@ async def fence_older_runs(target: Collection, context: SinkContext) -> None:
     await tasks.update_one(task, {"$setOnInsert": {"task": context.task, "collection": target.name}}, upsert=True)
     while (opened := await require_newest_run(target, context)) != own:
         await tasks.update_one({**task, "opened": opened}, {"$set": {"opened": own}})
+
     positions = target.database[POSITIONS]
     others = positions.find({**match_run(target, context.task, {"$ne": context.run}), "superseded": None})
     rank = rank_run(context.generation, context.run)
@@ -124,9 +125,11 @@ class SeenKeys:
             overwritten = {**self._owner, "run": {"$ne": run.run}, "overwritten": True}
             if (await self._keys.delete_many(overwritten)).deleted_count:
                 context.warn(explain_kept_rows(f"the collection {self._target.name!r}"))
+
             await self._sweep_documents(run, is_soft=on_delete == "soft_delete")
             state = await tasks.find_one(task) or {}
-            if "min_documents" in state and state.get("on_delete") != on_delete and "refresh" not in state:
+            has_published = "min_documents" in state
+            if has_published and state.get("on_delete") != on_delete and "refresh" not in state:
                 await self._report_missed_deletes(run, on_delete, context)
         await tasks.update_one(task, {"$set": {"on_delete": on_delete}})
 

@@ -69,18 +69,21 @@ async def require_same_history(database: Database, info: ServerInfo, position: C
     """Raise Permanent for another replica set, or one that has lost changes. It would accept the resume token."""
     if any(position.origin.get(name, value) != value for name, value in info.identity.items()):
         raise build_gap_error("this is another replica set than the task has followed", refresh, "collection")
-    if position.log["event"] and info.identity:
-        oplog = database.client.local["oplog.rs"]
-        timestamp = Timestamp(*divmod(position.log["event"], 1 << 32))
-        with _skip_if_refused():
-            if not await oplog.find_one({"ts": timestamp}, {"ts": 1}):
-                first = await oplog.find_one({}, {"ts": 1})
-                if first and first["ts"] < timestamp:
-                    raise build_gap_error(
-                        "the server lacks a change that the task has read, as after a restore from a backup",
-                        refresh,
-                        "collection",
-                    )
+
+    if not (position.log["event"] and info.identity):  # nothing was read yet, or it is a sharded cluster
+        return
+    oplog = database.client.local["oplog.rs"]
+    timestamp = Timestamp(*divmod(position.log["event"], 1 << 32))
+    with _skip_if_refused():
+        if await oplog.find_one({"ts": timestamp}, {"ts": 1}):
+            return
+        first = await oplog.find_one({}, {"ts": 1})
+        if first and first["ts"] < timestamp:  # otherwise the entry may just have expired
+            raise build_gap_error(
+                "the server lacks a change that the task has read, as after a restore from a backup",
+                refresh,
+                "collection",
+            )
 
 
 async def list_collections(database: Database) -> list[dict[str, Any]]:
@@ -137,12 +140,14 @@ async def list_warnings(
             "the user may not read the oplog, so the task cannot notice that the server was restored from a backup; "
             "give the user the role `clusterMonitor`, and `read` on the database `local`"
         )
+
     if info.wire_version < WIRE_VERSION_5:
         warnings += [
             f"collection {name} is capped, and a server before 5.0 does not log which documents it removes there"
             for name in entries
             if options[name].get("capped")
         ]
+
     plain = [name for name, entry in entries.items() if not stores_images(entry)]
     if plain and not changes.mirrors and info.has_post_images:
         warnings.append(

@@ -148,6 +148,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
             self._target = await self._mongo.get_collection()
             self._positions: Collection = self._target.database[POSITIONS]
             self._upserts = UpsertTarget(self._target, context.task, self.context)
+
             await verify.refuse_case_twin(self._target)
             if not context.replaces:
                 await open_bookmarks(self._target, context.task, self.context).finish_pending_run()
@@ -158,6 +159,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
                 await runs.forget_lost_writers(self._target, context.task)
             if scope and not context.changes:
                 await scopes.open_collection(self._target, context.task, self.context.scope)
+
             if context.changes:
                 await self._open_changes()
             elif context.mode == "upsert":
@@ -187,10 +189,12 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
                 with translate_mongo_errors(self.options):
                     await self._changes.add_batch(batch, documents)
             return
+
         if batch.removes:
             await self._add_removals(batch, documents)
             return
         await self._refuse_invalid(batch, documents)
+
         if self._staging is not None:
             with translate_mongo_errors(self.options):
                 await self._refuse_taken_ids(batch, documents)
@@ -198,6 +202,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
                 await self._upserts.claim_fields(batch.records, replaces=replaces, appends=not replaces)
                 await self._staging.write(documents)
             return
+
         upserts = [build_upsert(data, self._list_key_fields(self._context.key)) for data in documents]
         with translate_mongo_errors(self.options):
             await self._refuse_outdated(batch, upserts)
@@ -208,9 +213,10 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         is_soft = self.options.on_delete == "soft_delete"
         with translate_mongo_errors(self.options):
             upserts = [build_upsert(data, self._list_key_fields(self._context.key)) for data in documents]
-            if not self.context.scope and (
+            is_shared = not self.context.scope and (
                 self._has_joined or await verify.has_other_writer(self._target, self._context.task)
-            ):
+            )
+            if is_shared:  # the documents may be another writer's, so they stay
                 if not batch.is_only_version or await self._upserts.may_have_keys(upserts):
                     self.context.warn(explain_kept_rows(f"the collection {self._target.name!r}"))
                 return
@@ -306,18 +312,22 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
             collection = await self._open_copy(copy)
             seeks = await collection.has_key_index()
             is_shared = not self.context.scope and await verify.is_collection_shared(collection.target, copy.task)
-        named = (
-            choose_bson_field(Field(path, NULL), name) for path, name in self.options.types.items() if "." not in path
-        )
+
+        named = []
+        for path, name in self.options.types.items():
+            if "." not in path:
+                field = choose_bson_field(Field(path, NULL), name)
+                named.append(Field(field.name, Type("timestamp")) if field.type.kind == "date" else field)
+        keeps_old_rows = stored.keeps_old_rows
+        if keeps_old_rows and copy.mode != "append":
+            keeps_old_rows = choose_on_delete(self.options.on_delete, changes=False) == "keep"
+
         return msgspec.structs.replace(
             stored,
-            schema=Schema(
-                tuple(Field(field.name, Type("timestamp")) if field.type.kind == "date" else field for field in named)
-            ),
+            schema=Schema(tuple(named)),
             system=NATIVE[0],
             seeks=seeks,
-            keeps_old_rows=stored.keeps_old_rows
-            and (copy.mode == "append" or choose_on_delete(self.options.on_delete, changes=False) == "keep"),
+            keeps_old_rows=keeps_old_rows,
             added_fields=("_id", scopes.SOURCE_ID) if collection.has_own_ids else ("_id",),
             is_shared=is_shared,
             time_unit="ms",
@@ -350,18 +360,22 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         except (RecordError, ValueError) as error:
             reason = error.reason if isinstance(error, RecordError) else error
             raise Permanent(f"a document of the repair is refused: {reason}", code="not-repairable") from None
+
         with translate_mongo_errors(self.options):
             on_delete = choose_on_delete(self.options.on_delete, changes=copy.changes)
             mark = {name: value for name, value in build_mark(on_delete).items() if copy.changes or name == DELETED_AT}
             collection = await self._open_copy(copy)
+
             if self.context.scope:
                 await scopes.claim_collection(collection.target, copy.task, self.context.scope)
             if collection.written is not None:
                 await UpsertTarget(collection.target, copy.task, self.context).claim_fields(records)
-            if encoded and copy.mode == "upsert" and not copy.changes and on_delete != "keep":
+            tracks_keys = copy.mode == "upsert" and not copy.changes and on_delete != "keep"  # see `runs`
+            if encoded and tracks_keys:
                 key = self._list_key_fields(copy.key)
                 seen_keys = runs.SeenKeys(collection.target, copy.task, key)
                 await seen_keys.adopt_keys([build_upsert(data, key) for data in encoded])
+
             write = functools.partial(collection.repair_documents, repair, encoded, mark)
             if not await self._has_transactions():
                 return await write(None)
@@ -435,6 +449,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
                 raise build_shared_expiry_error(f"collection {target.name!r}")
             if erasure.plan:
                 return count
+
             await verify.record_deletions(target, count)
             deleted = (await target.delete_many(wanted)).deleted_count
             await verify.record_deletions(target, deleted)  # again, because a publish may have counted them meanwhile
@@ -516,10 +531,12 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         encoder = DocumentEncoder(batch.schema, batch.records, self._types)
         key = self._context.key if self._changes is None else batch.schema.key
         documents = [self._encode_record(record, encoder, key) for record in batch.records]
-        if self._changes is not None and has_own_ids(key) and (moved := sum("_id" in row for row in batch.records)):
-            self.context.count_changed_values(
-                "_id", f"it is not the key, so it was stored as {scopes.SOURCE_ID}", moved
-            )
+
+        if self._changes is not None and has_own_ids(key):
+            moved = sum("_id" in row for row in batch.records)
+            if moved:
+                reason = f"it is not the key, so it was stored as {scopes.SOURCE_ID}"
+                self.context.count_changed_values("_id", reason, moved)
         for (field, reason), count in encoder.changed.items():
             self.context.count_changed_values(field, reason, count)
         return documents
@@ -535,7 +552,9 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
             data = encoder.encode_record(record if changes is None else changes.convert_record(record, key), finish)
         except ValueError as error:
             raise RecordError(record, str(error), code="value") from None
-        if len(data) > (limit := MAX_DOCUMENT_BYTES if changes is None else MAX_MIRRORED_BYTES):
+
+        limit = MAX_DOCUMENT_BYTES if changes is None else MAX_MIRRORED_BYTES
+        if len(data) > limit:
             raise RecordError(record, f"the row has more than {limit} bytes", code="value")
         if DOLLAR in data and any(name.startswith("$") for name in record):
             raise RecordError(record, "a field name starts with $", code="column")
@@ -553,10 +572,11 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
             await session.with_transaction(lambda session: self._write_batch(session, expected, step))
 
     async def _write_batch(self, session: "AsyncClientSession | None", expected: Position, step: BufferedBatch) -> None:
-        if session is None:
+        if session is None:  # no transaction would take the documents back, so the position is checked first
             await runs.require_newest_run(self._target, self._context)
             if (stored := await self._read_position()) != encode_position(expected):
                 raise PositionMoved(msgspec.json.decode(stored))
+
         upserts = [write for write in step.writes if isinstance(write, Upsert)]
         if step.writes:
             if self._seen_keys is not None and upserts:
@@ -602,7 +622,9 @@ def _build_erase_conditions(erasure: Erasure) -> list[dict[str, Any]]:
     values: list[Any] = list(erasure.values)
     for text in erasure.values:
         with contextlib.suppress(ValueError):
-            values += [int(text)] if str(int(text)) == text and int(text).bit_length() < 64 else []
+            number = int(text)
+            if str(number) == text and number.bit_length() < 64:
+                values.append(number)
         with contextlib.suppress(BSONError):
             values.append(bson.ObjectId(text))
         with contextlib.suppress(ValueError):

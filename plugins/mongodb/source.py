@@ -52,7 +52,7 @@ from plugins.mongodb.values import (
 )
 from plugins.options.kinds import LOGIN
 from plugins.reading.boundary import BoundaryRows, BoundaryState, find_future_limit, plan_boundary
-from plugins.reading.selection import build_record_filter, check_field_exists, slice_range
+from plugins.reading.selection import RecordFilter, build_record_filter, check_field_exists, slice_range
 from plugins.reading.snapshots import ShardSnapshot, SnapshotOption, assign_snapshot, read_shard, wants_snapshot
 
 MAX_SHARDS = 1024
@@ -120,7 +120,10 @@ class MongoSource(Source[MongoSourceOptions]):
 
     async def check_connection(self) -> None:
         with translate_mongo_errors(self.options):
-            await (self._mongo.require_collection() if self.options.collection else self.list_streams())
+            if self.options.collection:
+                await self._mongo.require_collection()
+            else:
+                await self.list_streams()
 
     async def list_streams(self) -> list[str]:
         with translate_mongo_errors(self.options):
@@ -144,6 +147,7 @@ class MongoSource(Source[MongoSourceOptions]):
                 "set collection, or remove combine_streams and [range]",
                 code="options",
             )
+
         with translate_mongo_errors(self.options):
             collection = await self._mongo.require_collection(request.stream)
             if (selector := request.range or request.since) is not None:
@@ -152,11 +156,13 @@ class MongoSource(Source[MongoSourceOptions]):
             if request.range is not None:
                 slices = enumerate(slice_range(request))
                 return [ShardPlan(key=f"{index:04d}", covers=covers) for index, covers in slices]
+
             windows = [None] if request.since is None else await self._plan_windows(collection, request, request.since)
             snapshot = await self._plan_snapshot(collection) if wants_snapshot(self.context, request) else None
             last = await find_max_id(collection)  # after the bound, or documents below it could lie beyond the end
             shards = min(int(request.hints.get("shards") or 1), MAX_SHARDS)
             cuts = await find_split_points(collection, shards, last)
+
         ends = [*cuts, None if last is None else to_position(last)]
         spans = [(start, [end, windows[0]]) for start, end in zip([None, *cuts], ends, strict=True)]
         spans += [(None, [None, window]) for window in windows[1:]]
@@ -217,37 +223,30 @@ class MongoSource(Source[MongoSourceOptions]):
         window = _parse_window(context.shard)
         since = context.request.since
         within = None if window is None or since is None else WindowFilter(window, since)
-        grouped = window is not None and window.group is not None
-        selection = None if grouped else build_record_filter(context, reports=context.shard.key == FIRST_SHARD)
+        is_group = window is not None and window.group is not None
+        is_first_shard = context.shard.key == FIRST_SHARD
+        selection = None if is_group else build_record_filter(context, reports=is_first_shard)
         position = context.resume
         stream = context.request.stream or self.options.stream
-        schema = mark_native_fields(context.request.schema) if context.accepts_columns else context.request.schema
-        # Documents are selected by their JSON forms, whichever form the sinks get.
-        selects = within is not None or (selection is not None and selection.keep is not None)
-        if snapshot is not None and snapshot.last:
+        if snapshot is not None and snapshot.last:  # the last shard of a snapshot has no upper end
             context = msgspec.structs.replace(context, shard=msgspec.structs.replace(context.shard, end=None))
+        decoder = _PageDecoder(context, stream, selection, within)
+
         async with open_session(collection, snapshot.id if snapshot else "") as session:
-            if selection is not None and selection.keep and position is None and context.shard.key == FIRST_SHARD:
+            # The first shard begins by reporting the documents that no shard selects. That batch needs a position.
+            if selection is not None and selection.keep and position is None and is_first_shard:
                 position = to_position(MinKey())
                 missing = await _count_missing_values(
                     collection, selection.field, expected=context.request.range is None
                 )
                 yield Batch(stream=stream, records=[], start=None, end=position, dropped=missing)
+
             start = context.shard.start if position is None else position
             low = None if start is None else from_position(start)
             build_filter = functools.partial(self._build_filter, context)
             async for page, last in read_pages(collection, build_filter, low, context, session):
                 end = to_position(last["_id"])
-                is_typed = context.accepts_columns and not selects
-                decoded, rejected = decode_documents(page, TYPED_OPTIONS if is_typed else JSON_OPTIONS)
-                kept, dropped = (decoded, ()) if selection is None else selection.filter_records(decoded)
-                known = schema if schema.fields else find_non_json_fields(last)
-                batch = Batch(stream, kept, position, end, len(page), rejected, dropped, schema=known)
-                if within is not None:
-                    within.filter_batch(batch)
-                if context.accepts_columns and selects and batch.records:
-                    batch.records = _decode_typed_documents(page, decoded, batch.records)
-                yield batch
+                yield decoder.build_batch(page, last, position, end)
                 position = end
 
     def _build_filter(self, context: CollectContext, low: Any) -> MongoFilter:
@@ -268,6 +267,34 @@ class MongoSource(Source[MongoSourceOptions]):
     def _user_filter(self) -> MongoFilter:
         parsed: MongoFilter = json_util.loads(json.dumps(self.options.filter))
         return parsed
+
+
+class _PageDecoder:
+    """Turns the pages of a shard into batches of the documents that it selects."""
+
+    def __init__(
+        self, context: CollectContext, stream: str, selection: RecordFilter | None, within: WindowFilter | None
+    ) -> None:
+        self._stream = stream
+        self._selection = selection
+        self._within = within
+        self._is_typed = context.accepts_columns
+        self._schema = mark_native_fields(context.request.schema) if self._is_typed else context.request.schema
+        self._selects = within is not None or (selection is not None and selection.keep is not None)
+
+    def build_batch(self, page: bytes, last: dict[str, Any], start: Any, end: Any) -> Batch:
+        # Documents are selected by their JSON forms, whichever form the sinks get.
+        options = TYPED_OPTIONS if self._is_typed and not self._selects else JSON_OPTIONS
+        decoded, rejected = decode_documents(page, options)
+        kept, dropped = (decoded, ()) if self._selection is None else self._selection.filter_records(decoded)
+        schema = self._schema if self._schema.fields else find_non_json_fields(last)
+        batch = Batch(self._stream, kept, start, end, len(page), rejected, dropped, schema=schema)
+        if self._within is not None:
+            self._within.filter_batch(batch)
+
+        if self._is_typed and self._selects and batch.records:
+            batch.records = _decode_typed_documents(page, decoded, batch.records)
+        return batch
 
 
 def _parse_window(shard: ShardPlan) -> CursorWindow | None:
@@ -293,6 +320,7 @@ async def read_pages(
     count = 0
     wanted = min(max_records, FIRST_BATCH_SIZE)
     rest = b""
+
     while count != wanted:
         count = wanted
         rest = b""
@@ -309,10 +337,13 @@ async def read_pages(
                     low = last["_id"]
                     offset = page.end
                 rest = rest[offset:]
+
                 fitting = max(1, min(max_records, size * count // len(data)))
-                if cursor.alive and not count // 2 <= fitting <= count * 2:
+                is_close = count // 2 <= fitting <= count * 2
+                if cursor.alive and not is_close:
                     wanted = fitting
                     break
+
     if rest:
         yield rest, decode_native_document(rest[_find_page_bounds(rest, 0, max_records, size).last :])
 
@@ -383,7 +414,8 @@ async def _sample_schema(collection: Collection, user_filter: MongoFilter) -> Sc
         cursor = await collection.aggregate_raw_batches(steps, batchSize=FIRST_BATCH_SIZE, allowDiskUse=True)
     async with cursor:
         async for data in cursor:
-            if len(sample := sample + data) > SAMPLE_BYTES:
+            sample += data
+            if len(sample) > SAMPLE_BYTES:
                 break
     return infer_schema(decode_documents(sample, TYPED_OPTIONS)[0], ("_id",))
 

@@ -61,12 +61,11 @@ class StagingCollection:
 
         context = self._context
         runs = self._target.database[RUNS]
-        if (
-            context.mode == "replace"
-            and not is_shared
-            and (other := await _find_other_task(self._target, context.task))
-        ):
-            raise build_taken_error(f"the collection {self._target.name!r}", other, context.task)
+        if context.mode == "replace" and not is_shared:
+            other = await _find_other_task(self._target, context.task)
+            if other:
+                raise build_taken_error(f"the collection {self._target.name!r}", other, context.task)
+
         run = match_run(self._target, context.task, context.run)
         stored: Any = await runs.find_one_and_update(
             {"_id": _format_run_id(self._target, context.task, context.run)},
@@ -125,31 +124,34 @@ async def _publish_staged_records(
     plugin: PluginContext,
     bookmarks: BookmarkStore | None,
 ) -> None:
+    """Take a run through the states that the module describes, and then discard the older runs."""
     scope = plugin.scope
     runs = target.database[RUNS]
     if run_document["state"] == "dropped":
         if run.replaces:
             return
         raise build_superseded_error(run.run)
+
     others = match_run(target, run.task, {"$ne": run.run})
     before = await runs.find_one({**others, "state": {"$in": PUBLISHED_STATES}}, sort=[("generation", -1), ("run", -1)])
     publication = decide_publication(run, None if before is None else (before["generation"], before["run"]))
     if publication is Publication.DEFER or (publication is Publication.LATE and run.replaces):
         return  # a late run that only appends can still be added
+
     replaces = publication is Publication.REPLACE
     is_first = before is None and run_document["state"] == "open"
     if replaces and not scope and await _has_foreign_documents(target, run.task, is_first=is_first):
         raise build_foreign_rows_error(f"the collection {target.name!r}")
+
     if bookmarks:
         await bookmarks.commit_run(run, is_staged=True, replaces=replaces and not scope)
     await runs.update_one({"_id": run_document["_id"], "state": "open"}, {"$set": {"state": "begun"}})
     has_own_documents = before is not None and before["run"] != "0"  # that run stands for a collection taken over
     kept = await _plan_kept_values(target, run, plugin) if replaces and has_own_documents else []
-    if (
-        not await _move_staged_records(target, run, run_document, scope, replaces=replaces, kept=kept)
-        or not run.complete
-    ):
+    is_moved = await _move_staged_records(target, run, run_document, scope, replaces=replaces, kept=kept)
+    if not (is_moved and run.complete):
         return
+
     await runs.update_one({"_id": run_document["_id"]}, {"$set": {"state": "complete"}})
     await get_staging_collection(target, run.task, run.run).drop()
     async for older in runs.find(others):
@@ -166,7 +168,7 @@ async def _find_other_task(target: Collection, task: str) -> str:
 
 
 async def _has_foreign_documents(target: Collection, task: str, *, is_first: bool) -> bool:
-    """Before the task's first staged run, only its upserts can have written documents."""
+    """Check for documents that the task has not written. Before its first staged run, only its upserts count."""
     if not (is_first or await _find_other_task(target, task)):
         return False
     states = await target.database[TASKS].find({"collection": target.name}).to_list()
@@ -185,6 +187,7 @@ async def _plan_kept_values(target: Collection, run: RunSummary, plugin: PluginC
     sample = await get_staging_collection(target, run.task, run.run).find_one()
     if not (others and sample):
         return []
+
     indexes = (await target.index_information()).values()
     unique = [index["key"][0][0] for index in indexes if index.get("unique") and len(index["key"]) == 1]
     key = next((name for name in (*unique, "_id") if name in sample["record"]), None)
@@ -207,11 +210,16 @@ async def _move_staged_records(
     replaces: bool,
     kept: Sequence[dict[str, Any]],
 ) -> bool:
-    """Return False if another node has published this run, or a newer one. `kept`: see `_plan_kept_values`."""
+    """Publish the committed records with one aggregation. `kept`: see `_plan_kept_values`.
+
+    Returns False if another node has published this run, or a newer one.
+    """
     from pymongo.errors import OperationFailure
 
     commit_ids = await _list_commit_ids(target, run)
     staged = get_staging_collection(target, run.task, run.run)
+
+    # If a run matches `late`, converting its `_id` to a number fails, and so does the whole aggregation.
     newer = {
         "state": {"$in": PUBLISHED_STATES},
         "$expr": {"$gt": [["$generation", "$run"], [run_document["generation"], run.run]]},
@@ -233,6 +241,7 @@ async def _move_staged_records(
         if error.code == CONVERSION_FAILURE:
             return False
         raise
+
     if scope and replaces:
         await staged.create_index("record._id")
         async for query in find_replaced(target, scope, staged, "record._id", {"found.mark": {"$nin": commit_ids}}):
@@ -242,7 +251,10 @@ async def _move_staged_records(
 
 
 async def _delete_unless_late(target: Collection, query: dict[str, Any], run_id: str, late: dict[str, Any]) -> bool:
-    """The update of the run makes the transaction conflict with a node that completes it."""
+    """Delete documents, unless the run is `late`; return whether it was not.
+
+    The update of the run makes the transaction conflict with a node that completes it.
+    """
     runs = target.database[RUNS]
 
     async def delete(session: Any) -> bool:

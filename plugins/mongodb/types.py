@@ -177,9 +177,9 @@ class DocumentEncoder:
         self.changed: Counter[tuple[str, str]] = Counter()
 
     def encode_record(self, record: Record, finish: Callable[[Record], Record] | None = None) -> bytes:
-        """Raises ValueError if MongoDB cannot hold the record, or if a value does not fit the option `types`.
+        """Encode a record. `finish` changes the document after its values have their BSON types.
 
-        `finish` changes the document after its values have their BSON types.
+        Raises ValueError if MongoDB cannot hold the record, or if a value does not fit the option `types`.
         """
         if self._types:
             record = self._convert_named_values(record)
@@ -193,9 +193,13 @@ class DocumentEncoder:
         record = given
         for path, name in self._types.items():
             record = _convert_at_path(record, path.split("."), functools.partial(convert_named_value, path, name))
+
+        # Parsing a JSON text keeps only the last value of a repeated key.
         for name in self._named_json:
             count = count_duplicate_keys(iter_json_texts([given.get(name)]))
-            if count and (lost := count - count_duplicate_keys(iter_json_texts([record[name]]))):
+            if not count:
+                continue
+            if lost := count - count_duplicate_keys(iter_json_texts([record[name]])):
                 self.changed[name, DUPLICATE_KEY] += lost
         return record
 
@@ -207,10 +211,13 @@ class DocumentEncoder:
                 continue
             if name in self._types:
                 stored = convert_named_value(name, self._types[name], value)
+
+            # Encode the value on trial: whether that counts a change shows whether it is stored exactly.
             changes = self.changed.copy()
             stored = self._encode_field(name, stored)
             is_cut = isinstance(stored, DatetimeMS | None) and self.changed != changes
             self.changed = changes
+
             is_respelled = type(value) is str and not isinstance(stored, str | None) and self._respells_key(name, value)
             if is_cut or (is_respelled and type(stored) in (int, Int64)):
                 problem = f"the key {name} is {to_json_value(value)!r}, which would be stored like another key"
@@ -219,17 +226,22 @@ class DocumentEncoder:
                 self.changed[name, RESPELLED_KEY] += 1
 
     def _respells_key(self, name: str, text: str) -> bool:
-        """MongoDB compares numbers by value, so a decimal has the same standard spelling at any scale."""
+        """Check whether a key that is text would be stored in another spelling.
+
+        MongoDB compares numbers by value, so a decimal has the same standard spelling at any scale.
+        """
         named = self._types.get(name)
         if named == OBJECT_ID:
             return text != text.lower()
         field = self._fields.get(name)
         target = parse_type(named) if named else self._declared[name].type
         value = convert_named_value(name, named, text) if named else convert_value(text, target)
-        value = int(value) if type(value) is Int64 else value
+        if type(value) is Int64:
+            value = int(value)
         return is_respelled_key(text, value, field, Type("decimal") if target.kind == "decimal" else target)
 
     def _encode_field(self, name: str, value: Any) -> Any:
+        """Return the value of a top-level field for BSON, converted to its declared type if it has one."""
         field = self._declared.get(name)
         if field is None or value is None:
             return value if type(value) in _PLAIN_CLASSES else self._encode_value(name, value)
@@ -239,8 +251,10 @@ class DocumentEncoder:
             return None
         if field.null_texts and is_number_like_code(value, field.type):
             return value
+
+        declared = field.type
         try:
-            typed = convert_value(value, declared := field.type)
+            typed = convert_value(value, declared)
         except ValueError:  # a document can hold the value as it is
             return self._encode_value(name, value)
         if isinstance(typed, str) and declared.kind in ("date", "datetime", "timestamp"):
@@ -250,6 +264,7 @@ class DocumentEncoder:
         return self._encode_value(name, _INTEGER_CLASSES.get(declared.kind, _keep_value)(typed))
 
     def _encode_value(self, name: str, value: Any) -> Any:
+        """Return a value of any depth in the types of BSON. `name`: the field under which changes are counted."""
         match value:
             case BsonText() | BsonObject():
                 return self._encode_value(name, value.original)
@@ -317,7 +332,9 @@ def convert_named_value(path: str, name: str, value: Any) -> Any:
 
 
 def _convert_at_path(value: Any, path: Sequence[str], convert: Callable[[Any], Any]) -> Any:
-    value = to_json_value(value) if path and isinstance(value, JsonText) else value
+    """Return a value with its part at `path` converted. In a list, the path applies to each item."""
+    if path and isinstance(value, JsonText):
+        value = to_json_value(value)
     if isinstance(value, list):
         return [_convert_at_path(item, path, convert) for item in value]
     if path and isinstance(value, dict) and path[0] in value:

@@ -105,7 +105,9 @@ class UpsertTarget:
         stored = {name async for document in sample for name in document}
         new = {name.casefold(): name for name in names if name not in stored}
         twins = {name for name in stored if name.casefold() in new and name not in names}
-        if twins and (twins := twins - (await self.read_written_fields() or set())):
+        if twins:
+            twins -= await self.read_written_fields() or set()
+        if twins:
             raise build_twin_error("field", new[min(twins).casefold()], min(twins))
 
     async def _protect_added_values(self, names: Names[str]) -> None:
@@ -114,18 +116,21 @@ class UpsertTarget:
         if not is_own:
             states = await self.collection.database[TASKS].find({"collection": self.collection.name}).to_list()
             own = next((state for state in states if state["task"] == self.task), {})
-            if not (own.get("min_documents") or own.get("mirrored")):
+            if not (own.get("min_documents") or own.get("mirrored")):  # the task has not written here before
                 return
             is_own = len(states) == 1 and not (own.get("joined") or own.get("shared"))
+
         written = await self.read_written_fields()
         if written is None and (self.context.scope or not is_own):
             return
+
         new = set(names) - (written or set())
         documents = self.collection.with_options(codec_options=RAW_OPTIONS)
         scope = match_scope(self.context.scope)
-        while (
-            new and (document := await documents.find_one({**scope, "$or": list(map(_match_filled, new))})) is not None
-        ):
+        while new:
+            document = await documents.find_one({**scope, "$or": list(map(_match_filled, new))})
+            if document is None:
+                return
             written = await self.read_written_fields() or set()  # another shard may have begun to write them
             filled = {name for name in new - written if name in document and document[name] is not None}
             check_added_values(f"the collection {self.collection.name!r}", filled, self.context.warn, is_own=is_own)

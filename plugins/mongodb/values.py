@@ -85,7 +85,9 @@ def split_page(data: bytes) -> list[bytes]:
     documents = []
     offset = 0
     while offset < len(data):
-        documents.append(data[offset : (offset := offset + read_document_size(data, offset)[0])])
+        end = offset + read_document_size(data, offset)[0]
+        documents.append(data[offset:end])
+        offset = end
     return documents
 
 

@@ -53,11 +53,8 @@ async def read_content(target: Collection, task: str) -> SinkContent:
     known = documents if state.get("shared") is False else state.get("min_documents", 0)
     other = await target.database[RUNS].find_one({"collection": target.name, "task": {"$ne": task}})
     history = await read_history(target, task)
-    return SinkContent(
-        history=history,
-        has_records=bool(documents or state.get("pending")),
-        is_foreign=other is not None or documents > known or bool(documents and state.get("joined")),
-    )
+    is_foreign = other is not None or documents > known or bool(documents and state.get("joined"))
+    return SinkContent(history=history, has_records=bool(documents or state.get("pending")), is_foreign=is_foreign)
 
 
 async def is_collection_shared(target: Collection, task: str) -> bool:
@@ -74,7 +71,12 @@ async def has_joined_collection(target: Collection, task: str) -> bool:
     """Tell whether the collection had documents before the task's first run, and has not been emptied since."""
     stored = (await _read_state(target, task)).get("joined")
     has_documents = await target.find_one({}, {"_id": 1}) is not None
-    is_joined = has_documents and (not (await read_history(target, task)).run if stored is None else stored)
+    if not has_documents:
+        is_joined = False
+    elif stored is None:
+        is_joined = not (await read_history(target, task)).run
+    else:
+        is_joined = stored
     if is_joined != stored:
         await _update_state(target, task, {"$set": {"joined": is_joined}})
     return bool(is_joined)
@@ -138,7 +140,9 @@ async def verify_published(target: Collection, task: str, scope: Scope, *, accep
         return ""
     expected = (await _read_state(target, task)).get("min_documents", 0)
     if documents < expected:
-        count = format_count(documents, "document") + f" of this {scope.noun}" * bool(scope)
+        count = format_count(documents, "document")
+        if scope:
+            count += f" of this {scope.noun}"
         return f"the collection {target.name!r} has {count}, but had at least {expected:,}"
     return ""
 
@@ -149,11 +153,9 @@ async def restart_emptied_upsert(target: Collection, context: SinkContext, scope
     Call it before each shard, because the next commit fills the collection again and hides the loss. A wrong alarm only
     repeats upserts.
     """
-    if (
-        context.mode == "upsert"
-        and not (context.consumed or context.changes)
-        and not await target.find_one(match_scope(scope), {"_id": 1})
-    ):
+    if context.mode != "upsert" or context.consumed or context.changes:
+        return
+    if not await target.find_one(match_scope(scope), {"_id": 1}):
         committed = {**match_run(target, context.task, context.run), "records": {"$gt": 0}}
         await target.database[POSITIONS].delete_many(committed)
 
@@ -161,9 +163,11 @@ async def restart_emptied_upsert(target: Collection, context: SinkContext, scope
 async def verify_shards(
     target: Collection, context: SinkContext, shards: Sequence[str], *, discard: bool
 ) -> dict[str, Position]:
+    """Return the positions of the shards that still have all their staged records."""
     run = match_run(target, context.task, context.run)
     positions = target.database[POSITIONS]
     stored = await positions.find({**run, "shard": {"$in": list(shards)}}).to_list()
+
     damaged = []
     if marks := [mark for shard in stored for mark in shard["marks"]]:
         steps: list[dict[str, Any]] = [
@@ -175,6 +179,7 @@ async def verify_shards(
         # Look at the run afterwards: a publish that is complete has dropped the staging collection.
         if not await target.database[RUNS].find_one({**run, "state": "complete"}):
             damaged = [shard["shard"] for shard in stored if staged.get(shard["shard"], 0) < shard["records"]]
+
     if damaged and discard:  # their staged records lose their marks, and are never published
         await positions.delete_many({**run, "shard": {"$in": damaged}})
     return {shard["shard"]: msgspec.json.decode(shard["position"]) for shard in stored if shard["shard"] not in damaged}
