@@ -190,7 +190,8 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         """Yield the items from the beginning of the topic up to these offsets, with a second consumer."""
         first = (await self._list_offsets("first"))[: len(limits)]
         async with self._sampling:
-            reader = self._sampler = self._sampler or await self._create_reader()
+            self._sampler = self._sampler or await self._create_reader()
+            reader = self._sampler
             await reader.seek(first, limits)
             try:
                 while not _has_passed(reader.offsets, limits):
@@ -211,6 +212,7 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
                     events.append(item.content)
                 if len(events) >= count or len(reasons) >= SAMPLE_MESSAGES:
                     break
+
         if is_strict and reasons and not events:
             raise Permanent(
                 f"no change events can be read from the topic {self._topic}: {reasons[0]}",
@@ -222,14 +224,18 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
     # ---- the table
 
     async def list_tables(self, selects: Callable[[str], bool], known: Mapping[str, Any]) -> dict[str, TableInfo]:
-        """The table exists once the topic has had an event."""
+        """Describe the topic's table. It exists once the topic has had an event."""
         origin = self._position.origin
-        if self._layout is None and self._topic not in known and (events := await self._sample_events(1)):
-            self._layout = events[0].layout
-            origin["keyless"] = not (self._layout and self._layout.schema.key)
-        if "keyless" not in origin and self._changes.starts_over:
+        if self._layout is None and self._topic not in known:
+            events = await self._sample_events(1)
+            if events:
+                self._layout = events[0].layout
+                origin["keyless"] = not (self._layout and self._layout.schema.key)
+
+        has_had_event = "keyless" in origin
+        if not has_had_event and self._changes.starts_over:
             self.context.warn(f"the topic {self._topic} has no change events yet, so the copy stays as it is")
-        if "keyless" not in origin or not selects(self._topic):
+        if not has_had_event or not selects(self._topic):
             return {}
         if origin["keyless"]:
             return {self._topic: TableInfo([], keyless=True, warning=_KEYLESS)}
@@ -249,7 +255,8 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
 
     async def read_page(self, table: str, part: Any, context: CollectContext) -> TablePage:
         del part, context
-        if not (schema := await self.read_schema(table)).fields:
+        schema = await self.read_schema(table)
+        if not schema.fields:
             raise Permanent(f"the topic {table} has no change events", code="expired", remedy=self._gap_remedy)
         return TablePage([], schema)
 
@@ -275,7 +282,10 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         return {"offsets": offsets if state is not None and state.phase == "live" else []}
 
     def has_reached(self, position: Any, end: Any) -> bool:
-        """An end that will never be read counts as reached: that of a stopped table, or of an abandoned load."""
+        """Check whether a position has passed an end.
+
+        An end that will never be read counts as reached: that of a stopped table, or of an abandoned load.
+        """
         state = self._position.tables.get(self._topic)
         if state is None or state.phase not in ("loading", "live"):
             return True
@@ -289,25 +299,27 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         if state is None or is_preparing or state.phase not in ("loading", "live"):
             await asyncio.sleep(timeout)
             return (), 0
+
+        # A new load reads the topic from its beginning.
         if state.load and state.load != self._log.load:
             state.live = False  # the visible copy must not go back to the beginning
             await self._rewind(TopicPosition(load=state.load, offsets=[]))
         self._position.origin["loaded"] = self._position.origin.get("loaded") or state.live
-        if len(self._reader.offsets) < self._partitions:
+        if len(self._reader.offsets) < self._partitions:  # at first, and when the topic has got more partitions
             await self._reader.seek([*self._log.offsets, *[0] * (self._partitions - len(self._log.offsets))])
+
         events = list[Event]()
         items = await self._reader.read_items(timeout)
         for item in items:
-            if await self._add_item(item, events, is_loading=bool(state.load)):
+            is_rewound = await self._add_item(item, events, is_loading=bool(state.load))
+            if is_rewound:
                 break
         else:
-            if (
-                not items
-                and self._log.offsets == self._reader.offsets
-                and self._position.log.get("load") == self._log.load
-            ):
+            has_moved = self._log.offsets != self._reader.offsets or self._position.log.get("load") != self._log.load
+            if not (items or has_moved):
                 return (), 0
             self._log.offsets = self._reader.offsets
+
         committed = self._log.newest[0] / 1e9 if items and self._log.newest[0] else None
         return [*events, Commit(msgspec.to_builtins(self._log), committed)], sum(item.size for item in items)
 
@@ -348,7 +360,7 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         return item.order < log.truncated or (item.order == log.truncated and event.operation == "t")
 
     async def _truncate_table(self, item: TopicItem, events: list[Event]) -> bool:
-        """If later events of other partitions have overtaken the truncation, they are read again."""
+        """Add a truncation. Returns whether the topic is read again, because later events have overtaken it."""
         log = self._log
         partitions = list(range(len(log.offsets)))
         events.append(Truncate(self._topic))
@@ -362,8 +374,10 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         return False
 
     async def _get_schema(self) -> Schema:
-        if self._layout is None and (events := await self._sample_events(1, is_strict=False)):
-            self._layout = events[0].layout
+        if self._layout is None:
+            events = await self._sample_events(1, is_strict=False)
+            if events:
+                self._layout = events[0].layout
         return self._layout.schema if self._layout else Schema()
 
     async def _delete_key(self, tombstone: Tombstone) -> list[Change]:
@@ -380,6 +394,7 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
     async def _build_changes(
         self, event: ChangeEvent, schema: Schema, previous: Event | None, *, is_loading: bool
     ) -> list[Change]:
+        """Turn an event into changes. An update of a table without a key becomes a delete and an insert."""
         row = event.row
         is_snapshot = event.operation == "r" and self._changes.mirrors  # a mirror takes "read" only in whole pages
         marks = {CHANGE: "insert" if is_snapshot else _KINDS[event.operation], CHANGED_AT: event.changed_at}
@@ -387,6 +402,7 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
             fill_omitted_values(row, event.old)
             deleted = Change(self._topic, schema, event.old | marks | {CHANGE: "delete"}, event.old)
             return [deleted, Change(self._topic, schema, row | marks | {CHANGE: "insert"})]
+
         if self._known is not None:
             self._known.complete_row(event)
         if UNCHANGED in row and not await self._complete_row(event, previous, is_loading=is_loading):
@@ -405,6 +421,7 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         sink_has_values = not (needs_full_rows or is_loading)
         if sink_has_values and event.operation == "u":
             return True
+
         if self._known is None:
             self._known = KnownValues()
             async with contextlib.aclosing(self._scan_topic(list(self._log.offsets))) as items:
@@ -412,6 +429,7 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
                     if isinstance(item.content, ChangeEvent):
                         self._known.complete_row(item.content)
             self._known.complete_row(event)
+
         if UNCHANGED not in event.row:
             return True
         # Only the last resort: if the connector repeats a key change after a crash, the sink no longer has the old row.
@@ -432,6 +450,7 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         origin = self._position.origin
         if layout is self._noted and origin.get("columns"):
             return
+
         key = list(layout.schema.key)
         if origin.get("key") is not None and set(origin["key"]) != set(key):
             keys = f"from ({', '.join(origin['key'])}) to ({', '.join(key)})"
@@ -440,13 +459,18 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
                 code="key",
                 remedy="let the connector write a new snapshot to a new topic, and copy that",
             )
+
         before = origin.get("columns")
         columns = list(layout.schema.index_fields())
         self._layout = layout
         self._noted = layout
         origin |= {"columns": columns, "key": key}
-        dropped = [name for name in before or () if name not in columns]
-        added = [name for name in columns if before and name not in before and (dropped or name in layout.filled)]
+        if not before:
+            return
+
+        dropped = [name for name in before if name not in columns]
+        # NULL in the older rows is right for a new column, unless it is `filled`, or may be a renamed one.
+        added = [name for name in columns if name not in before and (dropped or name in layout.filled)]
         if dropped:
             await self.context.alert(
                 f"table {self._topic}: "
@@ -460,6 +484,7 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
             )
 
     async def _report_doubts(self, event: ChangeEvent) -> None:
+        """Raise an alert for each of an event's `suspects`, once in the life of the task."""
         for name, kind in event.suspects:
             doubts = self._position.origin.setdefault("doubts", [])
             if [name, kind] in doubts or (kind == "array" and [name, "large"] not in doubts):

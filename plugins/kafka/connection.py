@@ -154,6 +154,7 @@ class KafkaConnection:
             while (await self.call(wait, futures, POLL_INTERVAL)).not_done:
                 self._admin.poll(0)
                 self.raise_permanent_fault()
+                # A command does not wait for brokers that have refused its first connection.
                 is_impatient = is_command(self._context.network) and not self._has_answered
                 if (is_impatient and self._faults.have_all_failed(self._brokers)) or time.monotonic() > deadline:
                     raise self._build_unreachable_error()

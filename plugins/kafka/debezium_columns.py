@@ -73,7 +73,7 @@ class EventColumn(NamedTuple):
 
 
 def describe_column(schema: dict[str, Any], connector: str) -> EventColumn:
-    """`connector`: the `source.connector` of the event."""
+    """Choose the type and the parser of a column. `connector`: the `source.connector` of the event."""
     own, parse, declaration = _choose_type(schema, connector)
     native = ("postgresql", declaration) if declaration else None
     return EventColumn(Field(schema.get("field", "item"), own, native=native), parse)
@@ -93,7 +93,8 @@ def _choose_type(schema: dict[str, Any], connector: str) -> tuple[Type, Parser |
         return types.TEXT, None, _NATIVE_TEXTS[name] if is_postgresql else ""
     if name in _CLOCKS:
         kind, unit = _CLOCKS[name]
-        kind = "duration" if kind == "time" and connector in ("mysql", "mariadb") else kind
+        if kind == "time" and connector in ("mysql", "mariadb"):  # their TIME may be negative, or exceed a day
+            kind = "duration"
         return *_choose_clock(kind, unit), ""
     return *(_choose_logical_type(name, parameters) or _choose_stored_type(schema, connector)), ""
 
@@ -186,13 +187,17 @@ def _parse_datetime(length: int, count: int) -> dt.datetime | str:
 
 
 def convert_avro_schema(schema: Any, named: dict[str, dict[str, Any]], namespace: str = "") -> dict[str, Any]:
-    """Return the schema of Kafka Connect from which an Avro converter has made this one."""
-    if isinstance(schema, list):
+    """Return the schema of Kafka Connect from which an Avro converter has made this one.
+
+    `named`: the named types so far, by their full names. It adds those that the schema defines.
+    """
+    if isinstance(schema, list):  # a union
         branches = [convert_avro_schema(branch, named, namespace) for branch in schema if branch != "null"]
         return (branches[0] if len(branches) == 1 else {"type": "json"}) | {"optional": "null" in schema}
-    if isinstance(schema, str):
+    if isinstance(schema, str):  # the name of a type
         known = named.get(qualify_type_name(schema, namespace))
         return known or {"type": _AVRO_PRIMITIVES.get(schema, schema)}
+
     result = {"type": schema.get("connect.type") or _AVRO_PRIMITIVES.get(schema["type"], schema["type"])}
     result |= {
         part: schema[f"connect.{part}"] for part in ("name", "parameters", "default") if f"connect.{part}" in schema
@@ -206,6 +211,7 @@ def convert_avro_schema(schema: Any, named: dict[str, dict[str, Any]], namespace
         result = {"name": full_name} | result | {"type": "struct", "fields": fields}
     elif schema["type"] == "array":
         result["items"] = convert_avro_schema(schema["items"], named, namespace)
+
     if "name" in schema:
         named[full_name] = result
     return result

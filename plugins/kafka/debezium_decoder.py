@@ -75,32 +75,37 @@ class EventLayout:
 
     def __init__(self, row: dict[str, Any], key: tuple[str, ...], connector: str, placeholder: str) -> None:
         parts = {part["field"]: part for part in row["fields"]}
-        if lacking := [name for name in key if name not in parts]:
-            raise Permanent(
-                f"the keys of the messages have the field {lacking[0]}, which their rows lack",
-                code="key",
-                remedy="let the connector write each table to a topic of its own",
-            )
-        if taken := [name for name in (*CHANGE_FIELDS, TABLE, SEQUENCE) if name in parts]:
-            raise Permanent(
-                f"the column {taken[0]} has the name of a field that the task adds to each change",
-                code="column",
-                remedy="add it to column.exclude.list in the connector",
-            )
+        _check_column_names(parts, key)
+
         self.columns = [describe_column(part, connector) for part in parts.values()]
         self.key_columns = [column for name in key for column in self.columns if column.field.name == name]
         self.schema = Schema(tuple(column.field for column in self.columns), key)
-        marks = {name: names.list_placeholders(part, placeholder) for name, part in parts.items() if name not in key}
-        self.placeholders = {name: values for name, values in marks.items() if values and connector == "postgresql"}
-        self.defaults = {name: part["default"] for name, part in parts.items() if _has_nullable_default(part)}
-        self.filled = {name for name, part in parts.items() if "default" in part or not part.get("optional")}
-        self.unmarked = [name for name, values in marks.items() if parts[name]["type"] == "array" and not values]
+
+        self.placeholders: dict[str, list[Any]] = {}
+        self.defaults: dict[str, Any] = {}
+        self.filled: set[str] = set()
+        self.unmarked: list[str] = []
+        for name, part in parts.items():
+            if _has_nullable_default(part):
+                self.defaults[name] = part["default"]
+            if "default" in part or not part.get("optional"):
+                self.filled.add(name)
+            if name not in key:
+                marks = names.list_placeholders(part, placeholder)
+                if marks and connector == "postgresql":
+                    self.placeholders[name] = marks
+                if not marks and part["type"] == "array":
+                    self.unmarked.append(name)
 
     def parse_image(self, stored: dict[str, Any], exact: Record | None, *, may_omit: bool) -> Record:
-        """Parse a row. The columns that have a placeholder are left out, and named in `UNCHANGED`."""
+        """Parse a row. The columns that have a placeholder are left out, and named in `UNCHANGED`.
+
+        `exact`: the values from `EXACT_HEADER`, which take precedence.
+        """
         omitted = [name for name, marks in self.placeholders.items() if stored.get(name) in marks] if may_omit else []
         if exact:
             omitted += exact.pop(UNCHANGED, ())
+
         row = parse_row(self.columns, stored | dict.fromkeys(omitted) if omitted else stored)
         if exact:
             fields = self.schema.index_fields()
@@ -108,6 +113,30 @@ class EventLayout:
         for name in omitted:
             del row[name]
         return row | {UNCHANGED: omitted} if omitted else row
+
+    def list_suspects(self, after: dict[str, Any], *, may_omit: bool) -> list[tuple[str, str]]:
+        """Return `ChangeEvent.suspects` for a stored row. `may_omit`: the log may have left out unchanged values."""
+        suspects = [(name, "default") for name, default in self.defaults.items() if after.get(name) == default]
+        suspects += [(name, "large") for name in self.unmarked if len(after.get(name) or ()) >= LARGE_ARRAY]
+        if may_omit:
+            suspects += [(name, "array") for name in self.unmarked if after.get(name) is None]
+        return suspects
+
+
+def _check_column_names(columns: dict[str, Any], key: tuple[str, ...]) -> None:
+    """Raise Permanent if the rows lack a field of the key, or have a field with a reserved name."""
+    if lacking := [name for name in key if name not in columns]:
+        raise Permanent(
+            f"the keys of the messages have the field {lacking[0]}, which their rows lack",
+            code="key",
+            remedy="let the connector write each table to a topic of its own",
+        )
+    if taken := [name for name in (*CHANGE_FIELDS, TABLE, SEQUENCE) if name in columns]:
+        raise Permanent(
+            f"the column {taken[0]} has the name of a field that the task adds to each change",
+            code="column",
+            remedy="add it to column.exclude.list in the connector",
+        )
 
 
 def _has_nullable_default(part: dict[str, Any]) -> bool:
@@ -187,10 +216,12 @@ class DebeziumDecoder:
         own, body = await self._split_value(value)
         if own.row is None:
             raise UnreadableMessage("it is not a change event of a table")
+
         key_fields: tuple[str, ...] = ()
         if key is not None:
             key_format, key_body = await self._split_message(key, "key")
             key_fields = key_format.fields if key_format else tuple(self._read_key(None, key_body))
+
         try:
             payload = msgspec.convert(own.read(body), _Payload)
             source = payload.source
@@ -198,11 +229,14 @@ class DebeziumDecoder:
             order = (payload.ts_ns or (payload.ts_ms or 0) * 10**6, position if type(position) is int else 0)
             if payload.op in ("t", "m"):
                 return ChangeEvent(payload.op, order)
-            if (layout := own.layouts.get((key_fields, source.connector))) is None:
+
+            layout = own.layouts.get((key_fields, source.connector))
+            if layout is None:
                 layout = EventLayout(own.row, key_fields, source.connector, self._placeholder)
                 if source.version == names.OWN_VERSION:  # our schemas do not tell which columns have defaults
                     layout.filled = set(layout.schema.index_fields())
                 own.layouts[key_fields, source.connector] = layout
+
             if payload.op == "d" and key is not None and payload.before is None:
                 payload.before = self._read_key(key_format, key_body)
             return self._build_event(payload, order, layout, dict(headers))
@@ -229,10 +263,13 @@ class DebeziumDecoder:
     def _build_event(
         self, payload: _Payload, order: Order, layout: EventLayout, headers: dict[str, Any]
     ) -> ChangeEvent:
+        """Parse the rows of an event with one of the `ROW_OPERATIONS`. Raises one of `_VALUE_ERRORS`."""
         if payload.op not in ROW_OPERATIONS:
             raise ValueError(f"the operation {payload.op!r} is unknown")
         exact = from_json(headers[names.EXACT_HEADER]) if names.EXACT_HEADER in headers else {}
         changed_at = self._format_time(payload.source)
+
+        # Without a key, only the whole old row tells which row has changed.
         old = None
         if not layout.schema.key and payload.op in ("u", "d"):
             if payload.before is None:
@@ -241,22 +278,23 @@ class DebeziumDecoder:
         if payload.op == "d":
             row = old or parse_row(layout.key_columns, payload.before)  # type: ignore[arg-type]  # see the caller
             return ChangeEvent("d", order, layout, changed_at, row)
+
         if payload.after is None:
             raise ValueError("it has no row")
         row = layout.parse_image(payload.after, exact.get("after"), may_omit=payload.op != "r")
+
+        # After a key change, the omitted values are those of the row with the old key.
         old_key = None
         if UNCHANGED in row and names.OLD_KEY_HEADER in headers:
             stored = from_json(headers[names.OLD_KEY_HEADER])
             old_key = parse_row(
                 layout.key_columns, stored["payload"] if set(stored) == {"schema", "payload"} else stored
             )
+
         suspects = []
         if (layout.defaults or layout.unmarked) and payload.source.version != names.OWN_VERSION:
-            after = payload.after
-            suspects = [(name, "default") for name, default in layout.defaults.items() if after.get(name) == default]
-            suspects += [(name, "large") for name in layout.unmarked if len(after.get(name) or ()) >= LARGE_ARRAY]
-            if (payload.op == "u" and payload.before is None) or names.OLD_KEY_HEADER in headers:
-                suspects += [(name, "array") for name in layout.unmarked if after.get(name) is None]
+            may_omit = (payload.op == "u" and payload.before is None) or names.OLD_KEY_HEADER in headers
+            suspects = layout.list_suspects(payload.after, may_omit=may_omit)
         return ChangeEvent(payload.op, order, layout, changed_at, row, old, old_key, suspects)
 
     def _format_time(self, source: _Source) -> str | None:
@@ -290,6 +328,7 @@ class DebeziumDecoder:
         start = self._last[side]
         if message.startswith(start) and start in self._formats:
             return self._formats[start], message if is_avro(start) else message[len(start) : message.rfind(b"}")]
+
         if is_avro(message):
             start = message[:HEADER_BYTES]
             body = message
@@ -300,6 +339,7 @@ class DebeziumDecoder:
                 return None, message
             start = _SCHEMA_START + bytes(document.schema) + _PAYLOAD_START
             body = bytes(document.payload)
+
         if start not in self._formats:
             if len(self._formats) >= MAX_SCHEMAS:
                 self._formats.clear()

@@ -112,12 +112,15 @@ class _Layout:
             for name, spelling in self.spellings.items()
             if (marks := names.list_placeholders(spelling.schema, names.UNAVAILABLE))
         }
+
         self.row_class = _define_row(list(self.spellings))
         self.key_class = _define_row(table.key)
         key = self._describe_struct(table.key, "Key", optional=False)
         self.key_head, self.key_end = _frame_payload(key, has_schema=table.format.key_schema)
         head, self.value_end = _frame_payload(self._describe_envelope(), has_schema=table.format.value_schema)
         self.value_head = head + b'{"before":'
+
+        # The template for `render_source`, with the parts that never change filled in.
         origin = table.origin
         texts = (names.OWN_VERSION, origin.system, table.prefix, origin.database, origin.schema, origin.table)
         self._source = (
@@ -212,18 +215,21 @@ class DebeziumEncoder:
         key = batch.change.key
         required = frozenset({*origin.required, *key})
         table = _Table(origin, topic, self._prefix or origin.database, fields, key, required, event_format)
+
         self._written_at = max(self._written_at + 1, time.time_ns())
         records = batch.records
         if not records:
             return Messages(topic, [], [])
-        if not isinstance(records, Columns) and records[0][CHANGE] not in _OPERATIONS:
+        if not isinstance(records, Columns) and records[0][CHANGE] not in _OPERATIONS:  # "truncate" or "reload"
             return self._encode_truncation(self._layouts.get(batch.stream) or _get_layout(table), topic)
+
         columns = {field.name: _list_values(records, field.name) for field in fields}
         layout = _get_layout(table._replace(required=_list_required(table, columns, records)))
         self._layouts[batch.stream] = layout
         for field in fields:
             if field.type.children and may_hold_json_text(field):
                 self._report_duplicate_keys(f"{batch.stream}.{field.name}", field, columns[field.name])
+
         images = self._encode_images(layout, columns, records, batch.stream)
         if batch.change.is_page:
             return self._encode_page(layout, images, topic)
@@ -233,12 +239,18 @@ class DebeziumEncoder:
         if count := count_duplicate_keys(iter_parsed_texts(field.type, values)):
             self._context.count_changed_values(label, DUPLICATE_KEY, count)
 
+    def _report_inexact_values(self, label: str, reasons: Counter[str]) -> None:
+        for reason, count in reasons.items():
+            text = f"{reason} does not fit Debezium's format; the header {names.EXACT_HEADER} has the value"
+            self._context.count_changed_values(label, text, count)
+
     def _render_tail(self, layout: _Layout, operation: bytes) -> bytes:
-        self._written_at = now = self._written_at + 1
+        now = self._written_at + 1
+        self._written_at = now
         return _TAIL % (operation, now // 10**6, now // 1000, now, layout.value_end)
 
     def _encode_truncation(self, layout: _Layout, topic: str) -> Messages:
-        """A new load of the table begins in the same way, because it has no deletes for the rows that are gone."""
+        """Encode a truncation. A new load begins with one too, because it has no deletes for the rows that are gone."""
         source = layout.render_source(self._written_at, b"false", None)
         value = b"".join((layout.value_head, b'null,"after":null', source, self._render_tail(layout, b"t")))
         return Messages(topic, [None], [value], {}, to_all_partitions=True)
@@ -252,12 +264,18 @@ class DebeziumEncoder:
         return Messages(topic, keys or [None] * len(values), values, headers)
 
     def _encode_changes(self, layout: _Layout, images: _Images, batch: Batch, topic: str) -> Messages:
+        """Encode the inserts, updates and deletes of a batch.
+
+        An update may arrive as a delete and an insert. If it has changed the key, both are sent, and each has the key
+        of the other in a header. In a table without a key they become one update again.
+        """
         records = batch.records
         olds = self._encode_old_rows(layout, records)
         keys: list[bytes | None] = []
         values: list[bytes | None] = []
         all_headers: dict[int, Headers] = {}
         origins: list[int] = []
+
         for index, record in enumerate(records):
             kind = record[CHANGE]
             position = record.get(LOG_POSITION)
@@ -265,6 +283,7 @@ class DebeziumEncoder:
             after = images.rows[index]
             after_exact = images.exact.get(index)
             headers = []
+
             if kind == "delete":
                 before = after
                 before_exact = after_exact
@@ -280,12 +299,14 @@ class DebeziumEncoder:
                     headers.append((names.OLD_KEY_HEADER, images.keys[index - 1]))
                 else:
                     kind = "update"
+
             if before_exact or after_exact:
                 headers.append(
                     (names.EXACT_HEADER, to_json({"before": before_exact or {}, "after": after_exact or {}}))
                 )
             if headers:
                 all_headers[len(keys)] = headers
+
             changed_at = record.get(CHANGED_AT)
             instant = _parse_commit_time(changed_at) if changed_at else self._written_at
             source = layout.render_source(instant, b"false", position)
@@ -293,6 +314,8 @@ class DebeziumEncoder:
             key = layout.key_head + images.keys[index] + layout.key_end if images.keys else None
             keys.append(key)
             values.append(b"".join((layout.value_head, before, b',"after":', after, source, tail)))
+
+            # A tombstone follows a delete, so that compaction can remove the key.
             if kind == "delete" and key is not None:
                 if headers:
                     all_headers[len(keys)] = [own for own in headers if own[0] == names.NEW_KEY_HEADER]
@@ -313,7 +336,10 @@ class DebeziumEncoder:
     def _encode_images(
         self, layout: _Layout, columns: dict[str, list[Any]], records: Sequence[Record], stream: str
     ) -> _Images:
-        """`stream`: the table under which inexact values are reported; "" if they have been reported before."""
+        """Spell and encode rows and their keys.
+
+        `stream`: the table under which inexact values are reported; "" if they have been reported before.
+        """
         exact: dict[int, Record] = {}
         spelled = {}
         for name, values in columns.items():
@@ -325,14 +351,12 @@ class DebeziumEncoder:
                     "become one; cast the column to text, or set format to json",
                     code="key",
                 )
-            for reason, count in reasons.items() if stream else ():
-                self._context.count_changed_values(
-                    f"{stream}.{name}",
-                    f"{reason} does not fit Debezium's format; the header {names.EXACT_HEADER} has the value",
-                    count,
-                )
+            if stream:
+                self._report_inexact_values(f"{stream}.{name}", reasons)
             if name in layout.table.required and None in spelled[name]:
                 spelled[name] = [spelling.zero if value is None else value for value in spelled[name]]
+
+        # An omitted value gets its placeholder. If its type has none, our header names the column.
         if not isinstance(records, Columns):
             for index, record in enumerate(records):
                 for name in record.get(UNCHANGED, ()):
@@ -340,6 +364,7 @@ class DebeziumEncoder:
                         spelled[name][index] = layout.placeholders[name]
                     else:
                         exact.setdefault(index, {}).setdefault(UNCHANGED, []).append(name)
+
         key = [spelled[name] for name in layout.table.key]
         rows = _encode_rows(layout.row_class, list(spelled.values()), len(records))
         return _Images(rows, _encode_rows(layout.key_class, key, 0), exact)
@@ -375,7 +400,8 @@ def _spell_column(
     try:
         return [None if value is None else spell(value) for value in values], reasons
     except (InexactValue, ValueError):
-        spelled = []
+        spelled = []  # begin again, one value at a time
+
     for index, value in enumerate(values):
         try:
             spelled.append(None if value is None else spell(value))

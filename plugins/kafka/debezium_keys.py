@@ -42,7 +42,8 @@ def choose_key_spelling(field: Field, origin: TableOrigin) -> Spelling:
 
 def _adapt_to_mysql(field: Field, spelling: Spelling) -> Spelling:
     """Debezium's MySQL connector has other types for some integers, and no trailing zeros in a timestamp."""
-    if field.type.kind == "timestamp" and (spell := spelling.spell):
+    spell = spelling.spell
+    if field.type.kind == "timestamp" and spell:
         return spelling._replace(spell=lambda value: re.sub(r"\.?0*Z$", "Z", spell(value)))
     _, declaration = field.native or ("", "")
     kind = _MYSQL_INTEGERS.get((re.split(r"\W", declaration)[0], field.type.kind))

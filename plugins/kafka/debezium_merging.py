@@ -172,12 +172,14 @@ class MergedReader:
         own.fetched = max(own.fetched, int(min(offset, limit)))
 
     async def _add_message(self, message: "Message") -> None:
+        """Decode a message, and queue it in its partition. The tombstone that follows a delete is left out."""
         number = message.partition() or 0
         offset = message.offset() or 0
         own = self._partitions[number]
         is_wanted = offset >= own.fetched and (self._limits is None or offset < self._limits[number])
         key = message.key()
         value = message.value()
+
         content: ChangeEvent | Tombstone | Rejected | None = None
         if is_wanted and value is not None:
             try:
@@ -187,6 +189,7 @@ class MergedReader:
                 content = Rejected(value.decode(errors="replace"), f"partition {number}, offset {offset}: {error}")
         elif is_wanted and key is not None and key != own.deleted:
             content = Tombstone(key)
+
         self._advance_partition(number, offset + 1)
         if content is not None:
             own.deleted = key if isinstance(content, ChangeEvent) and content.operation == "d" else None
@@ -194,11 +197,13 @@ class MergedReader:
             own.size += own.items[-1].size
 
     def _release_items(self) -> list[TopicItem]:
+        """Take the waiting items in order, for as long as no partition without items can still have an earlier one."""
         partitions = self._partitions
         heads = [(own.items[0].order, number) for number, own in enumerate(partitions) if own.items]
         heapq.heapify(heads)
         empty = [number for number, own in enumerate(partitions) if not own.items]
         is_behind = any(partitions[number].fetched < self._ends[number] for number in empty)
+
         released: list[TopicItem] = []
         while heads and not is_behind and len(released) < MESSAGES_PER_READ:
             number = heads[0][1]

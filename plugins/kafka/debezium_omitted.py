@@ -29,10 +29,12 @@ class KnownValues:
         if layout is None or event.operation == "d":
             return
         key = layout.schema.key
-        if UNCHANGED in row and (earlier := row if event.operation == "u" else event.old_key):
+        earlier = row if event.operation == "u" else event.old_key  # it has the key of the row's last version
+        if UNCHANGED in row and earlier:
             stored = self._database.execute("SELECT row FROM known WHERE key = ?", [_pack_key(earlier, key)]).fetchone()
             known = self._codec.decode(stored[0]) if stored else {}
             fill_omitted_values(row, known)
+
         values = {name: row[name] for name in (*layout.placeholders, *layout.unmarked) if name in row}
         self._database.execute("REPLACE INTO known VALUES (?, ?)", [_pack_key(row, key), self._codec.encode(values)])
 

@@ -81,6 +81,7 @@ def _name_schema(kind: str, name: str, **more: Any) -> dict[str, Any]:
 
 
 def _choose_by_type(own: Type, declaration: str) -> Spelling:
+    """Return the spelling of a type. `declaration`: its name in PostgreSQL; "" for another system."""
     if own.kind == "list":
         item = _choose_by_type(own.children[0].type, declaration)
         schema = {"type": "array", "items": item.schema | {"optional": True}}
@@ -94,6 +95,7 @@ def _choose_by_type(own: Type, declaration: str) -> Spelling:
         return _choose_temporal(own)
     if own.kind in ("text", "null"):
         return _choose_text(declaration)
+
     convert = build_converter(types.JSON if own.kind in types.NESTED_KINDS else own)
     plain = {
         "boolean": Spelling({"type": "boolean"}, _build_checked_converter(own, bool), zero=False),
@@ -146,7 +148,8 @@ def _spell_single(number: float) -> float | str:
     packed = struct.pack("f", number)
     for digits in (6, 7, 8):
         with contextlib.suppress(OverflowError):
-            if struct.pack("f", short := float(f"{number:.{digits}g}")) == packed:
+            short = float(f"{number:.{digits}g}")
+            if struct.pack("f", short) == packed:
                 return short
     return float(f"{number:.9g}")
 
@@ -252,7 +255,8 @@ def _spell_timestamp(moment: dt.datetime | str) -> str:
     if moment in names.INFINITE_INSTANTS:
         return moment
     whole, _, fraction = times.format_instant(_parse_instant(moment)).partition(".")
-    return f"{'+' * whole[:5].isdigit()}{whole}.{fraction:0<6}Z"
+    sign = "+" if whole[:5].isdigit() else ""  # a year with more than four digits
+    return f"{sign}{whole}.{fraction:0<6}Z"
 
 
 def _spell_interval(text: str) -> int:
@@ -271,8 +275,10 @@ def _spell_interval(text: str) -> int:
 
 
 def _choose_text(declaration: str) -> Spelling:
+    """Return the spelling of a text column by its type in PostgreSQL, such as `bit(8)` or `public.hstore`."""
     name = re.sub(r"\(\d+\)|^\w+\.", "", declaration)
     length = int(re.sub(r"\D", "", declaration) or names.UNLIMITED_BITS)
+
     if name == "bit" and length == 1:
         return Spelling({"type": "boolean"}, "1".__eq__, zero=False)
     if name in ("bit", "bit varying"):
@@ -285,6 +291,7 @@ def _choose_text(declaration: str) -> Spelling:
         return Spelling(schema, _spell_point, _spell_point("(0,0)"))
     if name in _NAMED_TEXTS:
         return Spelling(_name_schema("string", _NAMED_TEXTS[name]), None, "")
+
     special = {
         "time with time zone": Spelling(
             _name_schema("string", "io.debezium.time.ZonedTime"), _spell_zoned_time, "00:00:00Z"

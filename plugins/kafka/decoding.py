@@ -47,8 +47,11 @@ class MessageDecoder:
         self._builds_columns = accepts_columns and message_format == "json" and bool(schema.fields)
 
     async def decode(self, values: Sequence[bytes]) -> Decoded:
-        if values and self._builds_columns and (columns := self._decode_columns(values)) is not None:
-            return Decoded(columns, {}, self._schema)
+        if values and self._builds_columns:
+            columns = self._decode_columns(values)
+            if columns is not None:
+                return Decoded(columns, {}, self._schema)
+
         items = [decode_message(value, self._format) for value in values]
         schema = self._schema
         if self._registry is not None and self._format == "json" and any(map(is_avro, values)):

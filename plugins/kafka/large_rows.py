@@ -36,9 +36,10 @@ def _omit_large_values(row: Record, key: Collection[str]) -> Record:
 def drop_large_messages(messages: Messages, max_bytes: int) -> Messages:
     """Return the messages that fit. A tombstone stays even if its delete does not."""
     kept = [index for index, size in enumerate(messages.list_sizes()) if size <= max_bytes]
+    headers = {new: messages.headers[old] for new, old in enumerate(kept) if old in messages.headers}
     return messages._replace(
         keys=[messages.keys[index] for index in kept],
         values=[messages.values[index] for index in kept],
-        headers={new: messages.headers[old] for new, old in enumerate(kept) if old in messages.headers},
+        headers=headers,
         origins=(),
     )

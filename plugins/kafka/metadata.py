@@ -39,10 +39,9 @@ class MetadataFields:
 
     def report_omissions(self, sample: "Sequence[Message]") -> None:
         """Warn if a sample of the messages has headers, or keys that their values lack, and no field takes them."""
-        present: dict[Property, bool] = {
-            "key": any((message.key() or b"") not in (message.value() or b"") for message in sample),
-            "headers": any(message.headers() for message in sample),
-        }
+        has_keys = any((message.key() or b"") not in (message.value() or b"") for message in sample)
+        has_headers = any(message.headers() for message in sample)
+        present: dict[Property, bool] = {"key": has_keys, "headers": has_headers}
         for name, is_present in present.items():
             if is_present and name not in self.fields.values():
                 plural = "keys" if name == "key" else name
@@ -71,6 +70,7 @@ class MetadataFields:
                 for name, values in columns.items():
                     table = table.append_column(name, pa.array(values, to_arrow_type(_TYPES[self.fields[name]])))
                 return Columns(table)
+
         records = list(records)
         for name, values in columns.items():
             if replaced := sum(name in record for record in records):

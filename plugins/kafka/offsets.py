@@ -49,14 +49,17 @@ def choose_range(stored: TopicOffsets | None, first: TopicOffsets, end: TopicOff
     """Continue at the stored offsets as far as the topic allows it. `first`, `end`: the offsets that it has now."""
     if stored is None:
         return TopicRange(first, end, [])
+
     went_back = [partition for partition, offset in stored.offsets.items() if offset > end.offsets.get(partition, -1)]
-    has_ids = bool(stored.id and end.id)
-    if stored.id != end.id if has_ids else went_back:
+    has_ids = bool(stored.id and end.id)  # before Kafka 2.8, only lower offsets reveal a new topic
+    is_new_topic = stored.id != end.id if has_ids else bool(went_back)
+    if is_new_topic:
         gap = (
             f"the topic {end.topic} was created anew (its id is now {end.id or 'unknown'}): messages that were unread "
             "in the old one are missing, and all messages of the new one are added to the copy"
         )
         return TopicRange(first, end, [gap])
+
     start = {}
     expired = {}
     for partition, oldest in first.offsets.items():
@@ -64,13 +67,15 @@ def choose_range(stored: TopicOffsets | None, first: TopicOffsets, end: TopicOff
         start[partition] = min(max(offset, oldest), end.offsets[partition])
         if offset < oldest:
             expired[partition] = range(offset, oldest)
+
     gaps = [explain_expiry(end.topic, expired)] if expired else []
-    gaps += [explain_truncation(end.topic, went_back[0], end.offsets.get(went_back[0], 0))] if went_back else []
+    if went_back:
+        gaps.append(explain_truncation(end.topic, went_back[0], end.offsets.get(went_back[0], 0)))
     return TopicRange(TopicOffsets(end.topic, end.id, start), end, gaps)
 
 
 def explain_expiry(topic: str, expired: dict[int, range]) -> str:
-    """`expired`: the offsets that each partition has lost."""
+    """Describe the messages that have expired unread. `expired`: the offsets that each partition has lost."""
     partition, offsets = next(iter(expired.items()))
     others = ", and others" if len(expired) > 1 else ""
     return (
@@ -94,6 +99,8 @@ def plan_shards(ranges: Sequence[TopicRange], max_shards: int) -> list[ShardPlan
         unread = sum(map(bool, sizes.values()))
         if not unread:
             continue
+
+        # The largest partitions come first, and each goes to the shard that has the least so far.
         count = max(1, min(max_shards, unread, sum(sizes.values()) // MIN_SHARD_OFFSETS))
         groups: list[list[int]] = [[] for _ in range(count)]
         weights = [0] * count
@@ -101,6 +108,7 @@ def plan_shards(ranges: Sequence[TopicRange], max_shards: int) -> list[ShardPlan
             lightest = weights.index(min(weights))
             groups[lightest].append(partition)
             weights[lightest] += sizes[partition]
+
         for group, weight in zip(groups, weights, strict=True):
             shards.append(
                 ShardPlan(

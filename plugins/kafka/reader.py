@@ -134,15 +134,18 @@ class OffsetReader:
         for event in events:
             partition = int(event.partition() or 0)
             offset = int(event.offset() or 0)
-            if (error := event.error()) is not None and error.name() != "_PARTITION_EOF":
+            error = event.error()
+            if error is not None and error.name() != "_PARTITION_EOF":
                 errors.append(error)
             elif partition not in self._open:
-                has_surplus |= error is None
+                if error is None:
+                    has_surplus = True
             elif error is None and offset < self._end.offsets[partition]:
                 messages.append(event)
                 self._advance_partition(partition, offset + 1)
-            else:
+            else:  # the end of the partition, or a message beyond the range
                 self._advance_partition(partition, max(offset, self._received[partition]))
+
         for error in errors:
             await self._handle_error(error)
         if has_surplus and self._open:  # a busy partition would crowd out the others
@@ -175,27 +178,33 @@ class OffsetReader:
         """Report and skip the offsets that the topic has lost since the plan. Returns whether there are any."""
         if not await self._has_same_topic():
             return True
+
         topic = self._end.topic
         partitions = sorted(self._open)
         firsts = await self._kafka.list_offsets(topic, partitions, "first")
         ends = await self._kafka.list_offsets(topic, partitions, "end")
+
         expired = {}
         before = dict(self._received)
         for partition, first, end in zip(partitions, firsts, ends, strict=True):
             planned_end = self._end.offsets[partition]
             if end < planned_end:
                 await self._report_gap(explain_truncation(topic, partition, end))
-            if end < planned_end and end <= self._received[partition]:
+            if end < planned_end and end <= self._received[partition]:  # nothing is left to read
                 self._advance_partition(partition, planned_end)
             elif first > self._received[partition]:
                 expired[partition] = range(self._received[partition], min(first, planned_end))
                 self._advance_partition(partition, first)
+
         if expired:
             await self._report_gap(explain_expiry(topic, expired))
         return before != self._received
 
     async def _has_same_topic(self) -> bool:
-        """The driver goes on at the same offsets in a new topic of that name. End the range instead."""
+        """Check that the topic was not created anew, and otherwise end the range.
+
+        The driver would go on at the same offsets in the new topic.
+        """
         topic = await self._kafka.describe_topic(self._end.topic)
         if not (topic.id and self._end.id) or topic.id == self._end.id:
             return True

@@ -65,7 +65,7 @@ def is_avro(message: bytes) -> bool:
 
 
 def read_avro_record(reader: AvroSchema, message: bytes) -> Record:
-    """Raises UnreadableMessage."""
+    """Decode a message in Confluent's wire format. Raises UnreadableMessage."""
     stream = io.BytesIO(message)
     stream.seek(HEADER_BYTES)
     try:
@@ -96,7 +96,8 @@ class SchemaRegistry:
             if len(self._schemas) >= MAX_SCHEMAS:
                 self._schemas.clear()
             self._schemas[header] = await self._fetch_schema(int.from_bytes(header))
-        if isinstance(schema := self._schemas[header], str):
+        schema = self._schemas[header]
+        if isinstance(schema, str):
             raise UnreadableMessage(schema)
         return schema
 
@@ -122,7 +123,8 @@ class SchemaRegistry:
             if reference["name"] in definitions:
                 continue
             path = f"subjects/{quote(reference['subject'], safe='')}/versions/{int(reference['version'])}"
-            if len(definitions) >= MAX_SCHEMAS or (other := await self._fetch_document(path)) is None:
+            other = await self._fetch_document(path) if len(definitions) < MAX_SCHEMAS else None
+            if other is None:
                 raise ValueError(f"it refers to {reference['name']}, which cannot be fetched")
             definitions[reference["name"]] = json.loads(other["schema"])
             references += other.get("references", ())

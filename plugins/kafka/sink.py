@@ -157,13 +157,16 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
     async def write(self, batch: Batch) -> None:
         if not (batch.records or batch.schema.fields):
             return
-        if self.options.on_truncate == "alert" and (action := _find_restart(batch)):
-            await self._report_restart(batch.stream, action)
+        restart = _find_restart(batch) if self.options.on_truncate == "alert" else ""
+        if restart:
+            await self._report_restart(batch.stream, restart)
             return
+
         for start, part in _split_changes(batch):
             messages, sizes = await self._prepare_messages(part)
             if max(sizes, default=0) > self._rules[messages.topic].max_bytes:
                 messages = await self._fit_changes(batch, start, part, messages)
+
             size = sum(sizes)
             if messages.values:
                 self._pending.append(messages)
@@ -231,9 +234,8 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         try:
             yield
         except MessagesRefused as refused:
-            if (rules := self._rules.get(refused.topic)) and rules != await read_topic_rules(
-                self._kafka, refused.topic
-            ):
+            rules = self._rules.get(refused.topic)
+            if rules and rules != await read_topic_rules(self._kafka, refused.topic):
                 raise Retryable(f"the settings of the topic {refused.topic} have changed", code="busy") from None
             with blame_table(self._streams.get(refused.topic, "") if self._shard.changes else ""):
                 raise
@@ -254,14 +256,18 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         """Return messages that the topic accepts for the `part` of a batch that begins at `start`."""
         assert part.change is not None
         topic = messages.topic
-        rules = self._rules[topic] = await read_topic_rules(self._kafka, topic)  # the limit may have been raised
-        if not (large := find_large_records(messages, rules.max_bytes)):
+        rules = await read_topic_rules(self._kafka, topic)  # the limit may have been raised
+        self._rules[topic] = rules
+        large = find_large_records(messages, rules.max_bytes)
+        if not large:
             return messages
-        if not part.change.is_page:
+
+        if not part.change.is_page:  # the rows of a load have no old row to shorten
             key = (*part.change.key, *self._shard.key)
             records = [shorten_change(own, key) if index in large else own for index, own in enumerate(part.records)]
             messages, _ = await self._prepare_messages(replace(part, records=records))
             large = find_large_records(messages, rules.max_bytes)
+
         for index, size in large.items():
             reason = str(_explain_refusal(topic, rules, b"", size))
             self._refused.append(RecordError(batch.records[start + index], reason, code="too-large"))
@@ -277,12 +283,14 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         return EventFormat(self.options.key_schema, self.options.value_schema, topic in self._old_key_topics)
 
     def _encode(self, batch: Batch) -> Messages:
-        """Raise RecordsRefused for the records that have no message."""
+        """Encode a batch in the format of the task. Raises RecordsRefused for the records that have no message."""
         stream = batch.stream or self._shard.stream
         topic = (self.options.topic or STREAM_PLACEHOLDER).replace(STREAM_PLACEHOLDER, stream)
-        if self.options.format != "json" and batch.change and (origin := batch.change.origin):
+        origin = batch.change.origin if batch.change else None
+        if origin and self.options.format != "json":
             topic = _ILLEGAL_CHARACTER.sub("_", topic if self.options.topic else self._encoder.name_topic(origin))
             return self._encoder.encode_batch(batch, topic, self._choose_format(topic))
+
         self._require_plain_format(batch)
         records = to_json_batch(_drop_event_details(batch), self.context.count_changed_values).records
         key = self._shard.key or (batch.change and batch.change.key) or batch.schema.key
@@ -317,8 +325,10 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         needs_keys = "compact" in rules.policy
         if needs_keys and messages.to_all_partitions:
             messages = messages._replace(keys=[self._choose_format(messages.topic).truncation_key])
+
         sizes = messages.list_sizes()
-        if (not batch.change and max(sizes, default=0) > rules.max_bytes) or (needs_keys and None in messages.keys):
+        has_large_row = not batch.change and max(sizes, default=0) > rules.max_bytes
+        if has_large_row or (needs_keys and None in messages.keys):
             refusals = [
                 (index, refusal)
                 for index, (key, size) in enumerate(zip(messages.keys, sizes, strict=True))
@@ -338,7 +348,11 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
             raise Permanent("the source does not name its table", code="options", remedy="add a topic to the sink")
         if not TOPIC_NAME.fullmatch(topic) or topic == self.options.state_topic:
             raise Permanent(f"{topic!r} cannot be the name of a topic", code="topic", remedy="choose another name")
-        if not self._shares_topic and (other := self._streams.setdefault(topic, stream)) != stream:
+        if self._shares_topic:
+            return topic
+
+        other = self._streams.setdefault(topic, stream)
+        if other != stream:
             raise Permanent(
                 f"the tables {other} and {stream} would share the topic {topic}",
                 code="topic",
@@ -381,6 +395,7 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         for run, stored in _list_positions(state):
             if stored.generation > shard.generation:
                 raise build_superseded_error(shard.run, run)
+
         published = _list_published_runs(state)
         newer = [run for run in published if run > (shard.generation, shard.run)]
         may_be_forgotten = len(newer) >= KEPT_RUNS
@@ -399,7 +414,10 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         entries: dict[Key, bytes | None] = {("published", run.generation, run.run): b"{}"}
         entries |= {key: None for key, _ in state.iter_entries("position") if key[1] in names}
         entries |= {("published", *other): None for other in old}
-        if (bookmarks := advance_bookmarks(stored := _get_text(state, "bookmarks"), run)) != stored:
+
+        stored = _get_text(state, "bookmarks")
+        bookmarks = advance_bookmarks(stored, run)
+        if bookmarks != stored:
             entries["bookmarks",] = bookmarks.encode() or None
         await state.write_entries(entries)
 
@@ -481,7 +499,8 @@ def _split_changes(batch: Batch) -> Iterator[tuple[int, Batch]]:
         if isinstance(records, Columns):
             yield start, replace(batch, records=Columns(records.table.slice(start, MAX_ENCODED_CHANGES)))
         else:
-            if end < len(records) and records[end - 1].get(CHANGE) == "delete" != records[end].get(CHANGE):
+            ends_with_delete = end < len(records) and records[end - 1].get(CHANGE) == "delete"
+            if ends_with_delete and records[end].get(CHANGE) != "delete":
                 end += 1
             yield start, replace(batch, records=records[start:end])
         start = end

@@ -120,7 +120,11 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
         return not options.topic
 
     async def check_connection(self) -> None:
-        await (self._kafka.describe_topic(self.options.topic) if self.options.topic else self.list_streams())
+        if self.options.topic:
+            await self._kafka.describe_topic(self.options.topic)
+        else:
+            await self.list_streams()
+
         if self.options.detect_changes and self.options.topic:
             [topic] = await self._choose_ranges("", {})
             values = await self._read_first_values(topic, DETECTION_MESSAGES)
@@ -185,7 +189,8 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
             self.source_state = {topic.end.topic: topic.end.to_json() for topic in ranges}
             self.gaps = [gap for topic in ranges for gap in topic.gaps]
             if not (self.options.initial_snapshot or self.options.topic in request.source_state):
-                return []
+                return []  # the first run only stores the end of the topic
+
         shards = plan_shards(ranges, 1 if request.needs_order else int(request.hints.get("shards", 1)))
         offsets = sum(shard.weight for shard in shards)
         infers_types = request.needs_schema and len(ranges) == 1 and offsets >= MIN_SAMPLED_OFFSETS
@@ -236,12 +241,14 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
         decoder = MessageDecoder(
             self.options.format, request.schema, accepts_columns=context.accepts_columns, registry=self._registry
         )
+
         while not reader.is_done:
             offsets = reader.offsets
             messages = await reader.read_messages(context.batch_records, context.batch_bytes)
             if reader.offsets != offsets:
                 batch = await self._build_batch(messages, decoder, Batch(end.topic, [], position, None))
-                position = batch.end = replace(end, offsets=reader.offsets).to_json()
+                position = replace(end, offsets=reader.offsets).to_json()
+                batch.end = position
                 if batch.dropped and request.needs_order:
                     self.context.warn(f"the tombstones of {end.topic} delete no rows, because they have no fields")
                 yield batch
@@ -256,6 +263,7 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
             batch.dropped = [Dropped(TOMBSTONE, tombstones, expected=True)]
         if self.options.detect_changes:
             await self._detect_changes(batch.stream, values[:1])
+
         batch.bytes = sum(map(len, values))
         batch.records, rejected, batch.schema = await decoder.decode(values)
         batch.rejected = [
@@ -265,6 +273,7 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
             )
             for index, item in rejected.items()
         ]
+
         if self.options.metadata:
             accepted = [message for index, message in enumerate(messages) if index not in rejected]
             batch.records = self._metadata.extend_records(batch.records, accepted)

@@ -218,6 +218,7 @@ class StateTopic:
             self._consumers[isolation] = await self._kafka.create_consumer(settings)
         consumer = self._consumers[isolation]
         await self._kafka.call(consumer.assign, [TopicPartition(self.name, 0, start)])
+
         offset = start
         moved_at = time.monotonic()
         while offset < end:
@@ -242,12 +243,16 @@ class StateTopic:
         """Pass on the records that have arrived, in a thread. Returns the offset after them; 0 if there are none."""
         reached = 0
         for _ in range(MAX_MESSAGES_PER_CALL):
-            if reached >= end or (message := consumer.poll(POLL_INTERVAL)) is None:
+            message = consumer.poll(POLL_INTERVAL) if reached < end else None
+            if message is None:
                 break
+
             offset = message.offset() or 0
-            if (error := message.error()) is None:
+            error = message.error()
+            if error is None:
                 reached = offset + 1
-                if (key := message.key() or b"").startswith(self._prefix):
+                key = message.key() or b""
+                if key.startswith(self._prefix):
                     take(tuple(msgspec.json.decode(key)[len(self.scope) :]), offset, message.value())
             elif error.name() == "_PARTITION_EOF":  # transaction markers and aborted records have offsets too
                 reached = offset

@@ -189,15 +189,17 @@ class TransactionalWriter:
     def _queue_messages(
         self, producer: "Producer", batches: Sequence[Messages], limits: Mapping[str, int], partitions: dict[str, int]
     ) -> None:
+        """Hand messages to the driver. `partitions`: their number, for each topic that gets a truncation."""
         produce = producer.produce
         queued = Counter[str]()
         for messages in batches:
             topic, keys, values, headers, to_all_partitions, _ = messages
             is_small = limits[topic] < MAX_BATCH_BYTES
-            if not (is_small or headers or to_all_partitions or None in keys):
+            if not (is_small or headers or to_all_partitions or None in keys):  # the common case, which is faster
                 for key, value in zip(keys, values, strict=True):
                     produce(topic, value, key)
                 continue
+
             for index, (key, value, size) in enumerate(zip(keys, values, messages.list_sizes(), strict=True)):
                 if is_small and queued[topic] + size > limits[topic]:  # the limit applies to the driver's batches too
                     producer.flush(TRANSACTION_TIMEOUT)
@@ -241,6 +243,7 @@ class TransactionalWriter:
         return ""
 
     async def _explain_failure(self, error: CollectError) -> CollectError:
+        """Close the writer after a failed transaction, and return the error to raise. Raises WriterFenced."""
         name = get_error_name(error)
         names = {name, await self._abort_transaction()}
         await self.close()

@@ -76,7 +76,8 @@ class RabbitSource(Source[RabbitSourceOptions]):
         self._arrived: asyncio.Queue[DeliveredMessage | None] = asyncio.Queue()
         self._session = uuid.uuid4().hex[:12]
         self._consumer = ""
-        self._prefetch = self._unacked = 0
+        self._prefetch = 0
+        self._unacked = 0
 
     async def check_connection(self) -> None:
         """Connect, and look for the queue."""
@@ -94,26 +95,25 @@ class RabbitSource(Source[RabbitSourceOptions]):
         count = int(str(position).partition(".")[0]) if position else 0
         with translate_amqp_errors(self.options):
             channel = await self._rabbit.get_channel()
+
+            # None in `_arrived` says that the server has stopped delivering.
             channel.on_consumer_cancel_callbacks.add(lambda _: self._arrived.put_nowait(None))
             channel.closing.add_done_callback(lambda _: self._arrived.put_nowait(None))
             await self._set_prefetch(INITIAL_PREFETCH)
             if position is None and self.options.idle_timeout == "never":
                 position = CONNECTED
                 yield Batch(self.options.stream, [], None, position)
+
             while messages := await self._take_messages(context, count):
                 count += len(messages)
                 self._unacked += len(messages)
                 size = sum(len(message.body) for message in messages)
                 end = f"{count}.{self._session}.{messages[-1].delivery_tag}"
                 items = [self._message_to_record(message) for message in messages]
-                yield Batch(
-                    stream=self.options.stream,
-                    records=[item for item in items if not isinstance(item, Rejected)],
-                    start=position,
-                    end=end,
-                    bytes=size,
-                    rejected=[item for item in items if isinstance(item, Rejected)],
-                )
+                records = [item for item in items if not isinstance(item, Rejected)]
+                rejected = [item for item in items if isinstance(item, Rejected)]
+                yield Batch(self.options.stream, records, position, end, size, rejected=rejected)
+
                 position = end
                 await self._set_prefetch(max(1, min(MAX_PREFETCH, MAX_UNACKED_BYTES * len(messages) // (size + 1))))
 
@@ -155,6 +155,7 @@ class RabbitSource(Source[RabbitSourceOptions]):
         max_records = context.batch_records if limit is None else min(context.batch_records, limit - count)
         if max_records <= 0:
             return []
+
         try:
             async with asyncio.timeout(None if idle == "never" else float(idle)):
                 messages = [await self._next_message()]
@@ -164,6 +165,7 @@ class RabbitSource(Source[RabbitSourceOptions]):
             if self._arrived.empty():
                 return []
             messages = [await self._next_message()]
+
         if self._arrived.qsize() < max_records:
             await asyncio.sleep(LINGER_SECONDS)
         size = len(messages[0].body)

@@ -53,17 +53,12 @@ class RedisSource(RedisBaseSource[RedisKeysOptions]):
                     redis, list(dict.fromkeys(keys)), build_decoder(self.context), json=self.options.json
                 )
                 records = [item for item in items if isinstance(item, dict)]
+                rejected = [item for item in items if isinstance(item, Rejected)]
+                dropped = [item for item in items if isinstance(item, Dropped)]
                 size = len(msgspec.json.encode(records))
                 end = str(cursor) if cursor else END_POSITION
-                yield Batch(
-                    stream=self.options.stream,
-                    records=records,
-                    start=position,
-                    end=end,
-                    bytes=size,
-                    rejected=[item for item in items if isinstance(item, Rejected)],
-                    dropped=[item for item in items if isinstance(item, Dropped)],
-                )
+                yield Batch(self.options.stream, records, position, end, size, rejected=rejected, dropped=dropped)
+
                 position = end
                 count = max(1, min(context.batch_records, context.batch_bytes * (len(keys) + 1) // size))
 
@@ -89,6 +84,7 @@ async def _read_keys(
             if kind in _COMMANDS:
                 _COMMANDS[kind](pipeline, key)
         values = iter(await pipeline.execute())
+
     items: list[Record | Rejected | Dropped] = []
     for key, kind in kinds.items():
         if kind in _COMMANDS:

@@ -76,7 +76,9 @@ class RedisList(RedisBaseSource[RedisListOptions]):
             if position is None and options.idle_timeout == "never":
                 position = CONNECTED
                 yield Batch(options.stream, [], None, position)
-            count = self._stored = start_count
+
+            self._stored = start_count
+            count = start_count
             last_item_at = clock()
             max_records = context.batch_records
             while clock() - last_item_at < to_idle_seconds(options.idle_timeout):
@@ -84,18 +86,15 @@ class RedisList(RedisBaseSource[RedisListOptions]):
                 if not bodies:
                     cancellation.raise_if_cancelled()
                     continue
+
                 items = [decode_message(body, options.format) for body in bodies]
+                records = [item for item in items if isinstance(item, dict)]
+                rejected = [item for item in items if isinstance(item, Rejected)]
                 count += len(bodies)
                 size = sum(map(len, bodies))
                 end = f"{count}.{self._reader}"
-                yield Batch(
-                    stream=options.stream,
-                    records=[item for item in items if isinstance(item, dict)],
-                    start=position,
-                    end=end,
-                    bytes=size,
-                    rejected=[item for item in items if isinstance(item, Rejected)],
-                )
+                yield Batch(options.stream, records, position, end, size, rejected=rejected)
+
                 position = end
                 last_item_at = clock()
                 max_records = max(1, min(context.batch_records, context.batch_bytes * len(bodies) // (size + 1)))

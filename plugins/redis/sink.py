@@ -114,17 +114,24 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
 
     async def write(self, batch: Batch) -> None:
         options = self.options
-        writes = [*map(self._encode_record if options.list is None else to_json, batch.records)]
-        if (key := options.stream if options.list is None else options.list) is not None:
-            key = key.replace(STREAM_PLACEHOLDER, batch.stream)
-            writes = [(key, write[1] if options.list is None else write) for write in writes]
+        writes: list[tuple[str, Any]]
+        if options.list is not None:
+            key = options.list.replace(STREAM_PLACEHOLDER, batch.stream)
+            writes = [(key, element) for element in map(to_json, batch.records)]
+        elif options.stream is not None:
+            key = options.stream.replace(STREAM_PLACEHOLDER, batch.stream)
+            writes = [(key, fields) for _, fields in map(self._encode_record, batch.records)]
+        else:
+            writes = list(map(self._encode_record, batch.records))
+
         if self.context.scope and any(str(write[0]).startswith("_collect:") for write in writes):
             raise Permanent("keys that begin with _collect: are reserved; rename the table", code="options")
         self._buffer.add(batch.end, writes, batch.bytes)
 
     async def check_batch(self, batch: Batch) -> None:
-        for record in batch.records if self.options.list is None else ():
-            self._encode_record(record)
+        if self.options.list is None:
+            for record in batch.records:
+                self._encode_record(record)
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         steps = self._buffer.take_batches()
@@ -141,7 +148,8 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
         """Record the run, and nothing more: records are visible once they are committed."""
         key = self._build_state_key(run.task, "published")
         async with self._connection as redis, redis.pipeline() as pipeline:
-            stored: Any = await redis.get(bookmarks_key := self._build_state_key(run.task, "bookmarks")) or b""
+            bookmarks_key = self._build_state_key(run.task, "bookmarks")
+            stored: Any = await redis.get(bookmarks_key) or b""
             if stored or run.bookmark:
                 pipeline.set(bookmarks_key, advance_bookmarks(stored.decode(), run))
             # A sorted set that keeps its greatest member, so that a late publish cannot replace a newer one.
@@ -196,12 +204,11 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
         erased_keys = set()
         async with self._connection as redis:
             async for key in redis.scan_iter(_build_key_pattern(template), count=1000, _type="hash"):
-                value: Any = None if key.startswith(b"_collect:") else await redis.hget(key, erasure.field)
-                if (
-                    value is not None
-                    and erasure.matches_value(decode_value(value))
-                    and await _matches_key_template(redis, key, template)
-                ):
+                if key.startswith(b"_collect:"):
+                    continue
+                value: Any = await redis.hget(key, erasure.field)
+                is_erased = value is not None and erasure.matches_value(decode_value(value))
+                if is_erased and await _matches_key_template(redis, key, template):
                     erased_keys.add(key)
                     if not erasure.plan:
                         await redis.delete(key)
@@ -242,6 +249,7 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
             stored: Any = await pipeline.hget(self._checkpoint_key, "position") or b"null"
             if stored != encode_position(expected).encode():
                 raise PositionMoved(msgspec.json.decode(stored))
+
             pipeline.multi()  # type: ignore[no-untyped-call]  # the driver lacks the type
             self._queue_writes(pipeline, step.writes)
             total = self._records + len(step.writes)
@@ -252,6 +260,7 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
             }
             pipeline.hset(self._checkpoint_key, mapping=checkpoint)
             self._queue_expiry(pipeline)
+
             try:
                 await pipeline.execute()
             except WatchError:
@@ -260,7 +269,10 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
         self._records = total
 
     def _queue_expiry(self, pipeline: "Pipeline") -> None:
-        """The newest position of a scope never expires: its next delivery continues from it, however late that is."""
+        """Set when positions expire.
+
+        The newest position of a scope never does: its next delivery continues from it, however late that is.
+        """
         if not self.context.scope:
             pipeline.expire(self._checkpoint_key, CHECKPOINT_TTL)
         elif self._previous_key != self._checkpoint_key.encode():

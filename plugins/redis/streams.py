@@ -72,21 +72,26 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
         clock = asyncio.get_running_loop().time
         position = context.resume
         cancellation = CancellationWatch()
+
         async with self._connection as redis:
             last, count = await self._read_stream_info(redis)
             removed = last.number - count
             start = _StreamPosition("0-0", removed) if options.initial_snapshot else last
             current = _StreamPosition(*checkpoint) if checkpoint else start
+
             if _parse_id(last.id) < _parse_id(current.id):  # deleting entries never lowers the last id
                 self.context.warn(
                     "the source went back: the stream was restored or created anew, and its entries up to the id "
                     f"{current.id} are missed; to copy all entries again, {self.context.refresh}"
                 )
+
+            # An empty batch stores where a first run begins, or reports the entries that were removed since the last.
             if checkpoint is None or removed > current.number:
                 lost = [Dropped(REMOVED, removed - current.number, expected=True)]
                 current = current._replace(number=max(removed, current.number))
                 yield Batch(options.stream, [], position, list(current), dropped=lost if checkpoint else [])
                 position = list(current)
+
             last_entry_at = clock()
             max_records = context.batch_records
             while clock() - last_entry_at < to_idle_seconds(options.idle_timeout):
@@ -109,9 +114,10 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
         decode = build_decoder(self.context)
         entries = reply[0][1] if reply else []
         records = [{"_id": decode_value(name), **decode_fields(fields, decode)} for name, fields in entries]
+
         last_id = _parse_id(decode_value(info["last-generated-id"]))
         missed = 0
-        if "entries-added" not in info:
+        if "entries-added" not in info:  # before version 7
             first_id = _parse_id(decode_value(info["first-entry"][0])) if info["first-entry"] else last_id
             if [0, 0] < _parse_id(start.id) < first_id:
                 self.context.warn(
@@ -123,6 +129,7 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
             missed = max(0, int(info["entries-added"]) - start.number - read)
         else:
             missed = max(0, int(info["entries-added"]) - int(info["length"]) - start.number)
+
         end_id = decode_value(entries[-1][0]) if entries else start.id
         end = _StreamPosition(end_id, start.number + len(records) + missed)
         return records, end, [Dropped(REMOVED, missed, expected=True)] if missed else []
