@@ -86,26 +86,37 @@ class FieldComparer:
 
     def convert_column(self, values: "pa.ChunkedArray | list[Any]", *, is_source: bool) -> ColumnPair:
         """Convert an Arrow column, or values in either form."""
-        typed = None
-        if self.is_parsed if is_source else self.holds_json_text:
+        has_json_texts = self.is_parsed if is_source else self.holds_json_text
+        if has_json_texts:
             values = _mark_json_texts(values)
-        classes = set(map(type, values)) - {type(None)} if isinstance(values, list) and not self._is_text else {object}
-        with contextlib.suppress(UnicodeError, OverflowError, pa.ArrowException):
-            if classes <= {str}:
-                values = pa.chunked_array([pa.array(values, pa.string())])
-            elif classes <= {float, int} and self.type.kind == "decimal":  # from JSON: the shortest text is exact
-                typed = self._cast_column(pa.chunked_array([pa.array(values, pa.float64()).cast(pa.string())]))
+
+        # Arrow converts a whole column faster. What it cannot convert exactly is converted value by value.
+        typed = None
+        if isinstance(values, list) and not self._is_text:
+            classes = set(map(type, values)) - {type(None)}
+            with contextlib.suppress(UnicodeError, OverflowError, pa.ArrowException):
+                if classes <= {str}:
+                    values = pa.chunked_array([pa.array(values, pa.string())])
+                elif classes <= {float, int} and self.type.kind == "decimal":  # from JSON: the shortest text is exact
+                    typed = self._cast_column(pa.chunked_array([pa.array(values, pa.float64()).cast(pa.string())]))
         if not isinstance(values, list):
             if self.null_texts and values.type == pa.string():
                 values = arrow.replace_with_nulls(values, self.null_texts)
-            if (typed := self._cast_column(values)) is None:
+            typed = self._cast_column(values)
+            if typed is None:
                 values = arrow.list_python_values(values)
+
         if typed is None:
             typed, others = self._convert_values(values, is_source=is_source)
         else:
             typed = typed.combine_chunks()
             others = pa.nulls(len(typed), pa.string())
-        typed = typed.storage if isinstance(typed, pa.ExtensionArray) else typed
+        return self._normalize_column(typed, is_source=is_source), others
+
+    def _normalize_column(self, typed: pa.Array, *, is_source: bool) -> pa.Array:
+        """Remove the differences that the copy cannot store: padding, other kinds of null, and finer times."""
+        if isinstance(typed, pa.ExtensionArray):
+            typed = typed.storage
         if self.is_padded:
             typed = pc.utf8_rtrim(typed, " ")
         if self._is_json and (self.is_dynamic or self.copy.null_text is not None):
@@ -113,15 +124,19 @@ class FieldComparer:
             typed = arrow.replace_with_nulls(typed, nulls)
         if self.type.kind in ("binary", "text") and self.copy.null_text == "":
             typed = pc.if_else(pc.equal(pc.binary_length(typed), 0), None, typed)
-        return self._cut_times(typed) if is_source and pa.types.is_timestamp(typed.type) else typed, others
+        if is_source and pa.types.is_timestamp(typed.type):
+            typed = self._cut_times(typed)
+        return typed
 
     def _cast_column(self, column: pa.ChunkedArray) -> pa.ChunkedArray | None:
+        """Cast a column to the type of the comparison. None: Arrow cannot do that exactly."""
         own = arrow.from_arrow_type(column.type)
         if self._is_text:
             is_kept = own.kind == "json" if self._is_json else own.kind == "text"
             return column.cast(pa.string()) if is_kept or (self.is_spelled and own.kind == "text") else None
         if self.type == types.TEXT and own.kind != "text":
             return None
+
         if own.kind == self.type.kind == "decimal":
             with contextlib.suppress(pa.ArrowException):
                 return column.cast(arrow.to_arrow_type(self.type))  # it checks each value
@@ -152,11 +167,15 @@ class FieldComparer:
         return arrow.build_array(values, self.type), pa.array(others, pa.string())
 
     def _convert_value(self, value: Any, *, is_source: bool) -> tuple[Any, str | None]:
-        if not (self.is_dynamic and self.type == types.TEXT and not isinstance(to_json_value(value), str)):
+        """Return a value in the type of the comparison and None, or else None and its JSON."""
+        # A copy with a type for each value tells 1 from "1", so there a number must not become text.
+        keeps_type = self.is_dynamic and self.type == types.TEXT and not isinstance(to_json_value(value), str)
+        if not keeps_type:
             try:
                 return self._convert(value), None
             except ValueError:
                 pass
+
         if self.type.kind in NUMBER_KINDS:
             with contextlib.suppress(ValueError):
                 value = convert_value(value, types.DECIMAL)
@@ -177,6 +196,7 @@ class FieldComparer:
         return None if is_zero_date and "zero date" in self.copy.nulled_values else value
 
     def _cut_times(self, instants: pa.Array) -> pa.Array:
+        """Round times down to the unit of the copy, except for the infinite ones, and count those that change."""
         step = types.NANOSECONDS[self.copy.time_unit] // types.NANOSECONDS[self.type.unit]
         if step <= 1:
             return instants
@@ -198,10 +218,12 @@ class FieldComparer:
         if self.type == types.JSON and is_json_text and value.startswith(("{", "[")):
             with contextlib.suppress(ValueError, ArithmeticError, RecursionError):  # the same, but faster
                 return _ENCODER.encode(_DECODER.decode(value.encode())).decode()
+
         if self.is_spelled and self._is_json:
             value = _unwrap_text(value)
-        with contextlib.suppress(ValueError, RecursionError):
-            value = value if self.type == types.JSON else self._convert(value)
+        if self.type != types.JSON:
+            with contextlib.suppress(ValueError, RecursionError):
+                value = self._convert(value)
         if self._is_json:
             return spell_json(value, self.copy if is_source else _EXACT_COPY)
         return spell_json(value).strip('"')
@@ -257,7 +279,8 @@ class FieldComparer:
         typed, others = pair
         if self._is_text:
             values = self._normalize_texts(typed).to_pylist()
-            values = [text and from_json(text) for text in values] if self._is_json else values
+            if self._is_json:
+                values = [text and from_json(text) for text in values]
         else:
             is_uuid = self.type.kind == "uuid"
             values = arrow.list_json_values(pa.ExtensionArray.from_storage(pa.uuid(), typed) if is_uuid else typed)
@@ -342,7 +365,7 @@ def _unwrap_text(value: Any) -> Any:
 
 
 def _spell_interval(value: Any) -> str:
-    """Months, days and the time are kept apart, because a day is not always 24 hours."""
+    """Return one text for equal intervals. Months, days and the time are kept apart: a day is not always 24 hours."""
     text = str(to_json_value(value))
     if match := _INTERVAL.fullmatch(text):
         years, months, days, hours, minutes, seconds = (Decimal(part or 0) for part in match.groups())

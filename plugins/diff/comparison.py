@@ -63,15 +63,18 @@ async def compare_batches(
     first = await read_first_batch(source)
     layout = RowLayout(first, copy, key, ignored)
     keys = None if selection.keys is None else layout.spell_selected_keys(selection.keys)
+
     with contextlib.closing(_Comparison(layout, copy, limit)) as comparison:
         sides = _Side(layout, source, selection, keys, first), _Side(layout, stored, selection, keys, None)
         while all([await side.fill_window() for side in sides]):
             sides[0].rows, sides[1].rows = comparison.cancel_windows(sides[0].rows, sides[1].rows)
+        # One side has ended, so the rest of the other has no partner left.
         for side, spill in zip(sides, comparison.unmatched, strict=True):
             while await side.fill_window():
                 spill.add_rows(side.rows)
                 side.rows = side.rows.slice(0, 0)
         await comparison.compare_unmatched()
+
     result = comparison.result
     result.source_rows = sides[0].count
     result.stored_rows = sides[1].count
@@ -88,7 +91,8 @@ async def read_first_batch(batches: AsyncIterator[Batch]) -> Batch:
     async for batch in batches:
         if batch.records:
             return batch
-        empty = batch if batch.schema.fields else empty
+        if batch.schema.fields:
+            empty = batch
     return empty
 
 
@@ -116,12 +120,18 @@ class _Side:
         tables = [self.rows]
         count = self.rows.num_rows
         size = self.rows.nbytes
-        while count < WINDOW_ROWS and size < WINDOW_BYTES and (batch := await anext(self._batches, None)) is not None:
-            if (rows := self._convert_batch(batch)).num_rows:
+        while count < WINDOW_ROWS and size < WINDOW_BYTES:
+            batch = await anext(self._batches, None)
+            if batch is None:
+                break
+            rows = self._convert_batch(batch)
+            if rows.num_rows:
                 tables.append(rows)
-                count = count + rows.num_rows
-                size = size + rows.nbytes
-        self.rows = pa.concat_tables(tables).combine_chunks() if len(tables) > 1 else self.rows
+                count += rows.num_rows
+                size += rows.nbytes
+
+        if len(tables) > 1:
+            self.rows = pa.concat_tables(tables).combine_chunks()
         return bool(count)
 
     def _convert_batch(self, batch: Batch) -> pa.Table:
@@ -166,6 +176,8 @@ class _Comparison:
         if layout.find_differences(*heads, layout.list_key_indexes()) is None:
             self._cancel_pairs(*heads)
             return source.slice(count), stored.slice(count)
+
+        # Pair the rows by key. Those before the last paired one that have no partner are spilled.
         indexes = _pair_rows(layout.spell_keys(source), layout.spell_keys(stored))
         if len(indexes[0]):
             self._cancel_pairs(source.take(indexes[0]), stored.take(indexes[1]))
@@ -177,7 +189,7 @@ class _Comparison:
         return source.slice(ends[0]), stored.slice(ends[1])
 
     def _cancel_pairs(self, source: pa.Table, stored: pa.Table) -> None:
-        """The rows in the same places have the same keys."""
+        """Cancel the equal ones of rows that have the same keys in the same places, and spill the others."""
         layout = self._layout
         indexes = range(layout.key_count, len(layout.comparers)) if layout.key_count else ()
         matched = source if self._has_versions else source.select(range(2 * layout.key_count))
@@ -200,6 +212,7 @@ class _Comparison:
                 self._compare_rows(*(spill.read_rows(partition) for spill in spills))
             await asyncio.sleep(0)
             return
+
         with contextlib.ExitStack() as stack:
             parts = [stack.enter_context(contextlib.closing(Spill(self._layout.spell_keys, level))) for _ in spills]
             for spill, part in zip(spills, parts, strict=True):
@@ -213,31 +226,43 @@ class _Comparison:
     def _compare_rows(
         self, source: Iterable[pa.Table], stored: Iterable[pa.Table], matched: Iterable[pa.Table]
     ) -> None:
+        """Report the differences among rows that fit into memory. `matched`: the rows that have cancelled before."""
         layout = self._layout
         empty = layout.convert_batch(Batch("", [], None, None), is_source=False)
         sides = [pa.concat_tables([empty, *tables]).combine_chunks() for tables in (source, stored)]
         compared = [index for index, comparer in enumerate(layout.comparers) if layout.is_compared(comparer.name)]
+
+        # Arrow cancels the equal pairs. The other rows are grouped by key, and compared in Python.
         keys = [layout.spell_keys(rows) for rows in sides]
         indexes = _pair_rows(*keys)
         differs = layout.find_differences(sides[0].take(indexes[0]), sides[1].take(indexes[1]), compared)
         equal = indexes if differs is None else [side.filter(pc.invert(differs)) for side in indexes]
         matched = itertools.chain([sides[0].take(equal[0])], matched)
         sides = [_drop_rows(rows, paired) for rows, paired in zip(sides, equal, strict=True)]
+
         groups: dict[bytes, tuple[list[_Row], list[_Row]]] = {}
         for side, rows in enumerate(sides):
             for key, row in zip(layout.spell_keys(rows).to_pylist(), self._list_rows(rows, compared), strict=True):
                 groups.setdefault(key, ([], []))[side].append(row)
         if not groups:
             return
-        wanted = pa.array(groups, pa.binary())
+
+        known = self._collect_matched_values(matched, pa.array(groups, pa.binary()), compared)
+        for key, group in groups.items():
+            self._compare_group(*group, compared, known.get(key, set()))
+
+    def _collect_matched_values(
+        self, matched: Iterable[pa.Table], wanted: pa.Array, compared: Sequence[int]
+    ) -> dict[bytes, set[_Values]]:
+        """Map each `wanted` key that has cancelled rows to their values. Without `_has_versions`, these are empty."""
+        layout = self._layout
         known = dict[bytes, set[_Values]]()
         for table in matched:
             rows = table.filter(pc.is_in(layout.spell_keys(table), wanted))
             values = [row.values for row in self._list_rows(rows, compared)] if self._has_versions else [()] * len(rows)
             for key, row_values in zip(layout.spell_keys(rows).to_pylist(), values, strict=True):
                 known.setdefault(key, set()).add(row_values)
-        for key, group in groups.items():
-            self._compare_group(*group, compared, known.get(key, set()))
+        return known
 
     def _list_rows(self, rows: pa.Table, compared: Sequence[int]) -> list["_Row"]:
         layout = self._layout
@@ -260,35 +285,49 @@ class _Comparison:
             source = _remove_rows(source, equal)
             stored = _remove_rows(stored, equal)
             seen = {*seen, *equal}
-        if is_keyed and copy.merges_keys and (merged := len(source) - (not seen)) > 0:
+
+        # A copy that merges keys has one row for a key. If that has cancelled, all further rows were replaced by it.
+        merged = len(source) if seen else len(source) - 1
+        if is_keyed and copy.merges_keys and merged > 0:
             message = "a row was replaced by another one with the same key"
             self._layout.substitutes[Substitute("merged-row", "", message)] += merged
             source = source[merged:]
-        is_in_source = bool(seen or source)
+
+        has_source_key = is_keyed and bool(seen or source)
         for given, kept in itertools.zip_longest(source, reversed(stored)):
             if given and kept:
                 self._add_difference("changed", given, kept, self._hash_columns(given, kept, compared))
             elif given:
                 self._add_difference("missing", given, None)
-            elif not copy.keeps_old_rows:
-                self._add_difference("duplicate" if is_keyed and is_in_source else "extra", None, kept)
-            elif (copy.merges_keys and seen) or (self._has_versions and kept.values in seen):
-                self._add_difference("duplicate", None, kept)
-            elif seen:
-                self.result.superseded += 1
             else:
-                self.result.kept += 1
-                self.result.kept_keys += [kept.flatten_key()] * (self.result.kept <= MAX_KEPT_KEYS)
+                self._count_surplus_row(kept, seen, has_source_key=has_source_key)
             if kept:
                 seen.add(kept.values)
+
+    def _count_surplus_row(self, row: "_Row", seen: set[_Values], *, has_source_key: bool) -> None:
+        """Judge a row that only the copy has. `seen`: the values of the copy's other rows with its key."""
+        copy = self._copy
+        if not copy.keeps_old_rows:
+            self._add_difference("duplicate" if has_source_key else "extra", None, row)
+        elif (copy.merges_keys and seen) or (self._has_versions and row.values in seen):
+            self._add_difference("duplicate", None, row)
+        elif seen:
+            self.result.superseded += 1
+        else:
+            self.result.kept += 1
+            if self.result.kept <= MAX_KEPT_KEYS:
+                self.result.kept_keys.append(row.flatten_key())
 
     def _hash_columns(self, given: "_Row", kept: "_Row", compared: Sequence[int]) -> dict[str, tuple[int, int]]:
         """Return the columns that differ, with the hashes of both values."""
         pairs: dict[str, tuple[Any, Any]] = {}
         for index, first, second in zip(compared, given.values, kept.values, strict=True):
-            if first != second and (name := self._layout.comparers[index].name) != OTHER_FIELDS:
+            if first == second:
+                continue
+            name = self._layout.comparers[index].name
+            if name != OTHER_FIELDS:
                 pairs[name] = first, second
-            elif first != second:
+            else:
                 own, copied = (from_json(text[1:] or b"{}") for text in (first, second))
                 pairs |= {name: (spell_json(own.get(name)), spell_json(copied.get(name))) for name in own | copied}
         return {name: (hash(first), hash(second)) for name, (first, second) in pairs.items() if first != second}
@@ -303,6 +342,7 @@ class _Comparison:
         result.counts[kind] = result.counts.get(kind, 0) + 1
         for name in columns:
             result.columns[name] = result.columns.get(name, 0) + 1
+
         if len(result.differences) < self._limit:
             values = [side and sorted(filter(None, side.values)) for side in (given, kept)]
             digest = hashlib.blake2b(repr(values).encode(), digest_size=8).hexdigest()

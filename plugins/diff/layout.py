@@ -37,6 +37,7 @@ class RowLayout:
         self._fold = str.lower if copy.ignores_case else str
         self._is_dynamic = not copy.has_columns and copy.null_text is None
         self.substitutes = Counter[Substitute]()
+
         given = self._index_fields([*(Field(name, types.NULL) for name in _list_names(first)), *first.schema.fields])
         stored = self._index_fields(copy.schema.fields)
         self._ignored = set(map(self._fold, ignored)) | (
@@ -44,6 +45,7 @@ class RowLayout:
         )
         self._ignored -= set(map(self._fold, key))
         self._stored = stored
+
         names = {self._fold(name): name for name in key}
         for folded, field in (*given.items(), *stored.items()):
             if folded not in self._ignored:
@@ -56,12 +58,13 @@ class RowLayout:
         self.comparers.append(others)
         self._known = names.keys() | self._ignored
         self.key_count = len(key)
+
         declared = [field for field in first.schema.fields if field.type != types.NULL and not field.inferred]
-        self.missing_columns = [
-            field.name
-            for field in (declared if copy.has_columns else ())
-            if self._fold(field.name) not in stored.keys() | self._ignored
-        ]
+        self.missing_columns: list[str] = []
+        if copy.has_columns:
+            present = stored.keys() | self._ignored
+            self.missing_columns = [field.name for field in declared if self._fold(field.name) not in present]
+
         self._is_open = not first.schema.fields or any(map(_is_from_documents, first.schema.fields))
         is_bson = any(field.native == _BSON for field in first.schema.fields)
         self._keeps_classes = is_bson and copy.system == _BSON[0]
@@ -72,22 +75,29 @@ class RowLayout:
         return {self._fold(field.name): field for field in fields}
 
     def _build_comparer(self, name: str, given: Field | None, stored: Field | None) -> FieldComparer:
+        """Choose how a field is compared, from its declarations in the source and in the copy."""
         copy = self._copy
         given = given or Field(name, types.NULL)
         column = stored.type if stored and copy.null_text is None else types.NULL
         compared = _choose_type(given, column)
+
         holds_json_text = column.kind == "text" and compared.kind in ("json", *types.NESTED_KINDS)
-        is_text = "text" in (column.kind, compared == types.JSON and given.type.kind)
+        is_text = column.kind == "text" or (compared == types.JSON and given.type.kind == "text")
         is_parsed = column.kind == "json" and holds_plain_text(given) and not given.null_texts
-        null_texts = () if copy.null_text is None else (copy.null_text,)
+        is_spelled = copy.null_text is not None or (is_text and not (holds_json_text or is_parsed))
+
+        null_texts: tuple[str, ...] = () if copy.null_text is None else (copy.null_text,)
+        if compared != types.TEXT:
+            null_texts += given.null_texts
+        is_padded = compared == types.TEXT and bool(stored and stored.is_padded)
         return FieldComparer(
             name,
             compared,
             copy,
             self.substitutes,
-            null_texts=null_texts + (() if compared == types.TEXT else given.null_texts),
-            is_padded=compared == types.TEXT and bool(stored and stored.is_padded),
-            is_spelled=copy.null_text is not None or (is_text and not (holds_json_text or is_parsed)),
+            null_texts=null_texts,
+            is_padded=is_padded,
+            is_spelled=is_spelled,
             holds_json_text=holds_json_text,
             is_parsed=is_parsed,
             is_dynamic=self._is_dynamic,
@@ -101,11 +111,8 @@ class RowLayout:
     def list_foreign_columns(self) -> list[str]:
         """List the columns of the copy that were not compared because the source lacks them, after it has ended."""
         own = set(map(self._fold, (*CHANGE_FIELDS, DELETED_AT, SITE))) | self._given
-        return [
-            field.name
-            for name, field in self._stored.items()
-            if name not in own and (name in self._ignored or not self.is_compared(name))
-        ]
+        others = {name: field for name, field in self._stored.items() if name not in own}
+        return [field.name for name, field in others.items() if name in self._ignored or not self.is_compared(name)]
 
     def convert_batch(self, batch: Batch, *, is_source: bool) -> pa.Table:
         """Return the records of a batch as a table of this layout."""
@@ -114,28 +121,35 @@ class RowLayout:
         spellings = group_by(names, self._fold)
         others = [name for name in names if self._fold(name) not in self._known]
         if is_source:
-            self._given |= {*spellings, *[OTHER_FIELDS] * bool(others)}
+            self._given.update(spellings)
+            if others:
+                self._given.add(OTHER_FIELDS)
+
         columns: list[pa.Array] = []
         for index, comparer in enumerate(self.comparers[:-1]):
             values = _get_values(records, spellings.get(self._fold(comparer.name), []))
             if comparer.type == types.JSON:
                 values = self._adapt_bson(values, is_source=is_source, is_key=index < self.key_count)
             columns += comparer.convert_column(values, is_source=is_source)
+
+        # The last comparer gets all unknown fields of a row, as one object.
         rest: Any = pa.chunked_array([pa.nulls(len(records), pa.json_())])
         if others:
-            rest = [{name: row[name] for name in others if row.get(name) is not None} or None for row in records]
+            objects = ({name: row[name] for name in others if row.get(name) is not None} for row in records)
+            rest = [fields or None for fields in objects]
             rest = self._adapt_bson(rest, is_source=is_source, is_key=False)
         columns += self.comparers[-1].convert_column(rest, is_source=is_source)
         return pa.table(columns, names=list(map(str, range(len(columns)))))
 
     def _adapt_bson(self, values: Any, *, is_source: bool, is_key: bool) -> Any:
-        if self._keeps_classes and not is_key and isinstance(values, list):
+        """Prepare the values of MongoDB for a copy that keeps their classes, or that holds their JSON forms."""
+        if not isinstance(values, list):
+            return values
+        if self._keeps_classes and not is_key:
             return _map_values(values, _name_class)
-        return (
-            _map_values(values, _spell_bson)
-            if self._holds_bson_text and is_source and isinstance(values, list)
-            else values
-        )
+        if self._holds_bson_text and is_source:
+            return _map_values(values, _spell_bson)
+        return values
 
     def get_pair(self, rows: pa.Table, index: int) -> ColumnPair:
         typed, others = (rows.column(2 * index + offset) for offset in (0, 1))
@@ -149,7 +163,8 @@ class RowLayout:
 
     def spell_keys(self, rows: pa.Table, indexes: Sequence[int] | None = None) -> pa.Array:
         """Return bytes for each row that are equal exactly if the keys are."""
-        indexes = self.list_key_indexes() if indexes is None else indexes
+        if indexes is None:
+            indexes = self.list_key_indexes()
         parts = [self.comparers[index].spell_column(self.get_pair(rows, index)) for index in indexes]
         if len(parts) <= 1:
             return parts[0] if parts else pa.repeat(b"", len(rows))
@@ -184,6 +199,8 @@ class RowLayout:
             return (above is None or value > above) and (up_to is None or value <= up_to)
 
         pair = self.get_pair(rows, 0)
+
+        # The lowest and the highest key may decide for all rows at once.
         if pa.types.is_integer(pair[0].type) and not pair[0].null_count:
             low, high = pc.min_max(pair[0]).as_py().values()
             if is_selected(low) and is_selected(high):
@@ -215,7 +232,7 @@ def _spell_bson(value: Any) -> Any:
 
 
 def _to_integer(value: Any) -> Any:
-    """A decimal without a fraction has other JSON forms too."""
+    """Return a whole number in any JSON form as an int, such as the decimal "7.0". Other values stay as they are."""
     is_whole = not isinstance(value, bool) and re.fullmatch(r"-?\d{1,30}(\.0*)?", str(value))
     return int(str(value).partition(".")[0]) if is_whole else value
 
@@ -251,12 +268,17 @@ def _choose_type(given: Field, column: Type) -> Type:
     """Choose the type of the source if it declares one. Otherwise the sink has converted the values to its own."""
     chosen = given.type
     if column == types.NULL:
-        chosen = types.JSON if chosen == types.NULL or given.native == _BSON else chosen
-    elif (
-        given.inferred
-        or chosen.kind in ("null", "text")
-        or (chosen.kind == "decimal" and chosen.precision is None and column.kind == "decimal")
-        or (chosen.kind, column.kind) in (("float64", "float32"), ("duration", "interval"), ("time", "interval"))
-    ):
+        if chosen == types.NULL or given.native == _BSON:
+            chosen = types.JSON
+    elif given.inferred or _is_converted(chosen, column):
         chosen = column
     return types.TEXT if chosen.kind == "text" else chosen
+
+
+def _is_converted(declared: Type, column: Type) -> bool:
+    """Check whether values of a declared type are compared in the type of the copy's column."""
+    if declared.kind in ("null", "text"):
+        return True
+    if declared.kind == "decimal":
+        return declared.precision is None and column.kind == "decimal"
+    return (declared.kind, column.kind) in (("float64", "float32"), ("duration", "interval"), ("time", "interval"))

@@ -44,6 +44,7 @@ async def repair_rows(
     selection = RowSelection(keys=keys)
     if copy.repair_obstacle or not isinstance(sink, Repairable):
         raise Permanent(f"the sink cannot be repaired: {copy.repair_obstacle}", code="not-repairable")
+
     stored = [batch async for batch in sink.read_copy(context, selection)]
     rows = await _select_records(read_source(selection), copy, context.key, keys)
     sides = _yield_batches([rows]), _yield_batches(stored)
@@ -51,14 +52,15 @@ async def repair_rows(
     differences = [row for row in result.differences if not (copy.is_shared and row.kind == "extra")]
     if not differences:
         return []
-    written, deleted = (
-        [list(difference.key.values()) for difference in differences if (difference.kind == "extra") == is_extra]
-        for is_extra in (False, True)
-    )
+
+    written = [list(row.key.values()) for row in differences if row.kind != "extra"]
+    deleted = [list(row.key.values()) for row in differences if row.kind == "extra"]
     records = await _select_records(_yield_batches([rows]), copy, context.key, written)
     repair = Repair(rows=records, deleted=deleted, selection=selection, digest=digest_rows(stored))
     if await sink.repair_copy(context, repair):
         return differences
+
+    # The task has changed some of these rows meanwhile. Try again without them.
     again = sink.read_copy(context, selection)
     changes = await compare_batches(_yield_batches(stored), again, StoredCopy(), context.key, limit=sys.maxsize)
     rest = _drop_keys(differences, changes.differences, rows, copy, context.key)

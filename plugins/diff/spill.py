@@ -22,7 +22,8 @@ class Spill:
         self._spell_keys = spell_keys
         self._level = level
         self._held: list[pa.Table] = []
-        self._held_bytes = self.rows = 0
+        self._held_bytes = 0
+        self.rows = 0
         self._file: IO[bytes] | None = None
         self._blocks: dict[int, list[tuple[int, int]]] = {}
         """Partition -> the offsets and lengths of its tables in the file."""
@@ -46,6 +47,7 @@ class Spill:
         if self._spell_keys is None:
             self._write_block(0, rows)
             return
+
         hashes = pa.array(list(map(hash, self._spell_keys(rows).to_pylist())), pa.int64())
         numbers = pc.bit_wise_and(pc.shift_right(hashes, self._level * PARTITION_BITS), PARTITIONS - 1)
         order = pc.sort_indices(numbers)
@@ -56,7 +58,8 @@ class Spill:
             start += group["counts"]
 
     def _write_block(self, partition: int, rows: pa.Table) -> None:
-        with pa.ipc.new_stream(data := pa.BufferOutputStream(), rows.schema) as stream:
+        data = pa.BufferOutputStream()
+        with pa.ipc.new_stream(data, rows.schema) as stream:
             stream.write_table(rows)
         try:
             self._file = self._file or tempfile.TemporaryFile()  # noqa: SIM115 -- see `close`
