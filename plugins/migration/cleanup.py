@@ -61,7 +61,10 @@ async def list_created_objects(db: Database, record: MigrationRecord) -> list[st
         is_unrecorded = not created or statement.startswith("DROP EVENT")  # events are created last
         return is_unrecorded and re.search(rf"\b{re.escape(name)}(?!\w)", script) is not None
 
-    return [text for text in present if text in created or (text not in existing and is_planned(text))]
+    def is_created(statement: str) -> bool:
+        return statement in created or (statement not in existing and is_planned(statement))
+
+    return list(filter(is_created, present))
 
 
 def name_dropped_object(statement: str) -> str:

@@ -72,11 +72,11 @@ async def describe_structure(db: Database, exclude: Sequence[str]) -> list[str]:
     if db.name != "SQLite":
         parts += [(entry.table, f"{entry.kind} {entry.subject} {entry.definition}") for entry in await read_catalog(db)]
         parts += await _digest_definitions(db)
-    return sorted(
-        line.strip()
-        for table, line in parts
-        if not (is_own_table(table) or (table and any(matches_name(pattern, table) for pattern in exclude)))
-    )
+
+    def is_left_out(table: str) -> bool:
+        return is_own_table(table) or (bool(table) and any(matches_name(pattern, table) for pattern in exclude))
+
+    return sorted(line.strip() for table, line in parts if not is_left_out(table))
 
 
 async def _digest_definitions(db: Database) -> list[tuple[str, str]]:
@@ -92,5 +92,6 @@ async def _digest_definitions(db: Database) -> list[tuple[str, str]]:
             schema, relation, kind, name, text = (item.decode() if isinstance(item, bytes) else item for item in row)
             table = db.qualify_table(schema, relation) if schema and relation else relation
             digest = hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
-            parts.append((table, f"{kind} {f'{table}.' * bool(table)}{name} in the version {digest}"))
+            subject = f"{table}.{name}" if table else name
+            parts.append((table, f"{kind} {subject} in the version {digest}"))
     return parts

@@ -194,7 +194,7 @@ class RecordTable:
         await self.db.execute(f"DROP TABLE IF EXISTS {self._quoted}")
 
     async def read_record(self) -> MigrationRecord | None:
-        """Raises Permanent if another version has written it."""
+        """Return the record; None if there is none. Raises Permanent if another version has written it."""
         if (text := await self._read_row("record")) is None:
             return None
         if msgspec.json.decode(text).get("format") != RECORD_FORMAT:

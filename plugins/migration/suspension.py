@@ -127,14 +127,17 @@ async def validate_rules(db: Database, record: MigrationRecord) -> list[Finding]
 
 
 async def _rename_tables(db: Database, tables: Sequence[TablePair], *, for_load: bool) -> None:
+    """Give the sink's tables and columns the source's spelling `for_load`, or else their own again."""
     for table in tables:
         schema, usual = locate_sink_table(db, table)
         loaded = locate_loaded_table(db, table)[1]
         old, new = (usual, loaded) if for_load else (loaded, usual)
         if old != new and new not in await db.catalog.list_tables(schema):
             await db.editor.rename_table(schema, old, new)
+
         pairs = [pair for pair in table.columns.items() if db.fold_case(pair[0]) != db.fold_case(pair[1])]
-        if not pairs or (described := await db.catalog.describe_table(schema, new)) is None:
+        described = await db.catalog.describe_table(schema, new) if pairs else None
+        if described is None:
             continue
         for pair in pairs:
             before, after = reversed(pair) if for_load else pair
@@ -162,10 +165,12 @@ async def _list_active_rules(db: Database, plan: StructurePlan) -> list[Suspende
 
 
 async def _list_mysql_keys(db: Mysql, tables: set[str]) -> list[SuspendedRule]:
+    """List the foreign keys from or to these tables, each with its clause from SHOW CREATE TABLE."""
     rules = []
     for table, name, parent in await db.fetch_rows(_MYSQL_KEYS):
         if tables.isdisjoint((table, parent)):
             continue
+
         quoted = db.quote_name(table)
         _, text, *_ = (await db.catalog.fetch_definition("TABLE", quoted)).values()
         start = f"CONSTRAINT {db.quote_name(name)} FOREIGN KEY "
@@ -176,6 +181,7 @@ async def _list_mysql_keys(db: Mysql, tables: set[str]) -> list[SuspendedRule]:
                 "drop it, and add it after the migration",
                 code="query",
             )
+
         columns = clauses[0].removeprefix(start).partition(" REFERENCES ")[0]
         indexes = re.findall(rf"^  KEY `(.*)` {re.escape(columns)},?$", text, re.MULTILINE)
         rule = SuspendedRule(

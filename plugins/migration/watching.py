@@ -140,6 +140,7 @@ class LogWatch:
             await asyncio.sleep(0)
 
     async def _read_events(self) -> None:
+        """Note the rows of the next events. A change that names no key marks its whole table."""
         events, _ = await self._source.read_events(READ_SECONDS)
         for event in events:
             if isinstance(event, Commit):
@@ -152,10 +153,12 @@ class LogWatch:
             elif event.table in self._tables:
                 self._has_uncommitted = True
                 self.logged_tables.add(event.table)
-                if isinstance(event, Change) and (row := _identify_changed_row(event)):
+                row = _identify_changed_row(event) if isinstance(event, Change) else None
+                if row:
                     self.changes.add_row(event.table, row)
                 else:
                     self.changes.add_table(event.table)
+
         if events and isinstance(events[-1], Commit):
             if self._confirms:
                 await self._source.confirm_position(self._position.log)
@@ -163,7 +166,7 @@ class LogWatch:
                 await self._read_catalog()
 
     async def _read_catalog(self) -> None:
-        """The catalogue shows the changes that the log does not describe row by row."""
+        """Mark the tables whose definitions have changed, which the log does not describe row by row."""
         self._needs_catalog = False
         states = self._position.tables
         known = {name: state.version for name, state in states.items()}

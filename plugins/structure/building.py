@@ -74,7 +74,9 @@ class _Builder:
 
     def __init__(self, db: Database, *, waits: bool) -> None:
         self._db = db
-        self._settings = POSTGRESQL_SETTINGS + "; SET LOCAL lock_timeout = 0" * waits
+        self._settings = POSTGRESQL_SETTINGS
+        if waits:
+            self._settings += "; SET LOCAL lock_timeout = 0"
 
     async def run_batch(self, batch: Sequence[DdlStatement]) -> None:
         if len(batch) > 1 and self._db.transactional_ddl:
@@ -102,6 +104,7 @@ class _Builder:
             await db.execute_definition(statement.sql)
 
     def _is_done(self, statement: DdlStatement, error: Permanent) -> bool:
+        """Check whether an error only says that an earlier attempt has carried out the statement."""
         cause = error.__cause__
         if not isinstance(self._db, Postgresql):
             number = cause.args[0] if cause is not None and cause.args else 0

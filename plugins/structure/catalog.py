@@ -21,7 +21,8 @@ async def read_catalog(db: Database) -> list[CatalogEntry]:
     for statement in _MYSQL:
         for row in await db.fetch_rows(statement):
             kind, table, name = (value.decode() if isinstance(value, bytes) else value for value in row)
-            entries += [] if is_own_table(table) else [CatalogEntry(kind, table, name)]
+            if not is_own_table(table):
+                entries.append(CatalogEntry(kind, table, name))
     return entries
 
 

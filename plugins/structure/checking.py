@@ -24,8 +24,11 @@ async def check_structure(source: Database, sink: Database, plan: StructurePlan)
             message = f"this {noun} is disabled, or has not been validated or filled"
         else:
             continue
-        remedy = f"restore it in the sink{f' as `{expected.definition}`' if expected.definition else ''}"
+        remedy = "restore it in the sink"
+        if expected.definition:
+            remedy += f" as `{expected.definition}`"
         findings.append(Finding("obstacle", expected.kind, expected.subject, message, remedy))
+
     for lagging in await find_lagging_sequences(source, sink, plan):
         message = f"the sink's next value is {lagging.state.next_value}, but must be {lagging.wanted} or past it"
         remedy = "make sure that nothing writes to the source, and cut over again"

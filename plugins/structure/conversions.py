@@ -101,9 +101,11 @@ def choose_conversion(given: Field, target: Field) -> Conversion | None:
         is_known = own in ("binary", *_NUMBER_KINDS)
     else:
         is_known = "binary" in (own, kind) or {own, kind} <= set(_FRACTION_KINDS)
+
     is_mixed = given.inferred and own == "text"
     if not is_mixed and (not is_known or holds_type(given, target)):
         return None
+
     is_padded = given.native and given.native[1].startswith("binary(") and not given.inferred
     return Conversion(
         column=given.name,
@@ -155,6 +157,7 @@ class ValueConverter:
             return _INTERVAL_UNIT, False
         if self._given.type.kind not in TIME_KINDS and self._target.kind not in (*TIME_KINDS, *_NUMBER_KINDS):
             return "", False
+
         shown = Counter[str]()
         guesses = set[str]()
         for value in filter(None, values):
@@ -163,10 +166,17 @@ class ValueConverter:
                 if self._is_time_to_encode(decoded):
                     has_fraction = self._target.kind in ("int64", "uint64") and _count_nanoseconds(decoded) % 10**9
                     guesses.add("milliseconds" if has_fraction else self._default_unit)
-                elif self._target.kind in TIME_KINDS and (number := _parse_number(decoded)):
-                    shown.update(filter(None, [_find_usual_unit(number)]))
+                elif self._target.kind in TIME_KINDS:
+                    number = _parse_number(decoded)
+                    if not number:
+                        continue
+                    if usual := _find_usual_unit(number):
+                        shown[usual] += 1
                     guesses.add("seconds" if -(10**10) < number < 10**10 else "milliseconds")
-        return (shown.most_common(1)[0][0], True) if shown else (max(guesses, key=UNITS.index, default=""), False)
+
+        if shown:
+            return shown.most_common(1)[0][0], True
+        return max(guesses, key=UNITS.index, default=""), False
 
     @property
     def _default_unit(self) -> str:
@@ -180,9 +190,11 @@ class ValueConverter:
         own = self._given.type
         if own.kind == "float32":
             return shorten_float32(float(value))
-        value = convert_value(value, own) if own.kind == "binary" and type(value) is not bytes else value
+        if own.kind == "binary" and type(value) is not bytes:
+            value = convert_value(value, own)
         if type(value) is not bytes or self._target.kind == "binary":
             return value
+
         if self._target.kind == "uuid" and len(value) == _UUID_BYTES:
             self._report(_PACKED_UUID)
             return str(uuid.UUID(bytes=value))
@@ -202,9 +214,11 @@ class ValueConverter:
             return self._convert_exactly(times.format_clock(self._round_time(clock, self._conversion.time_digits)))
         if kind == "interval" and (self._given.type.kind in _NUMBER_KINDS or not isinstance(value, str)):
             return self._decode_interval(value)
+
         if self._is_time_to_encode(value):
             value = self._encode_time(value)
-            value = value.encode() if kind == "binary" else value
+            if kind == "binary":
+                value = value.encode()
         if kind == "binary":
             return value if type(value) is bytes else self._encode_text(value)
         return self._round_number(value) if kind in _NUMBER_KINDS else value
@@ -222,6 +236,7 @@ class ValueConverter:
         except ValueError:
             if target.kind not in _FRACTION_KINDS:
                 raise
+
         number = convert_value(value, types.DECIMAL)
         self._report(_ROUNDED)
         if target.kind == "decimal":
@@ -245,6 +260,7 @@ class ValueConverter:
             value = self._read_number(number, str(value))
         if isinstance(value, str) and (value.endswith("infinity") or ZERO_DATE.fullmatch(value)):
             return value
+
         if self._target.kind == "datetime" and TIME_OFFSET.changes(value):
             self._report(TIME_OFFSET.finding)
         nanoseconds = value if isinstance(value, int) else _count_nanoseconds(value)
@@ -261,11 +277,13 @@ class ValueConverter:
         usual = DIGITS if digits and len(text) == 14 else _find_usual_unit(number)
         unit = self._conversion.unit or usual or "seconds"
         self._report(_describe_unit(unit, "a time that is written as {}", is_certain=unit == usual or not number))
+
         if unit == DIGITS:
             if digits is None:
                 raise ValueError("it does not have 14 digits")
             return "{}-{}-{}T{}:{}:{}".format(*digits.groups())
-        if (nanoseconds := round(number * _NANOSECONDS[unit])) not in _POSSIBLE_TIMES:
+        nanoseconds = round(number * _NANOSECONDS[unit])
+        if nanoseconds not in _POSSIBLE_TIMES:
             raise ValueError(f"as {_UNIT_NAMES[unit]}, it is not between the years 1 and 9999")
         return nanoseconds
 
@@ -275,14 +293,17 @@ class ValueConverter:
         return self._target.kind in _NUMBER_KINDS and isinstance(value, str) and _DATE.match(value) is not None
 
     def _encode_time(self, value: Any) -> str:
-        """Only a column that is too small for any other unit shows which one the application expects."""
+        """Return a time as the text of a number in the unit of the conversion."""
         target = self._target
         unit = self._conversion.unit or self._default_unit
+        # Only a column that is too small for any other unit shows which one the application expects.
         is_certain = unit == self._default_unit and (target.kind in ("int32", "uint32") or target.length == 14)
         self._report(_describe_unit(unit, "a time that arrives as {}", is_certain=is_certain))
+
         nanoseconds = _count_nanoseconds(value)
         if unit == DIGITS:
-            if (nanoseconds := self._round_time(nanoseconds, 0)) not in _POSSIBLE_TIMES:
+            nanoseconds = self._round_time(nanoseconds, 0)
+            if nanoseconds not in _POSSIBLE_TIMES:
                 raise ValueError("it is not between the years 1 and 9999")
             return re.sub(r"\D", "", times.format_instant(nanoseconds))
         if target.kind not in _FRACTION_KINDS:
@@ -333,11 +354,13 @@ def convert_batch(
         reasons |= {index: f"{name} cannot be converted: {why}" for index, why in converted.misfits.items()}
         for finding in converted.findings:
             report(name, finding)
+
     kept = [index for index in range(len(records)) if index not in reasons]
-    rows = None if reasons else _replace_columns(records, columns, fields)
+    table = None if reasons else _replace_columns(records, columns, fields)
+    rows = table or [_replace_values(records[index], columns, index) for index in kept]
     return replace(
         batch,
-        records=rows or [_replace_values(records[index], columns, index) for index in kept],
+        records=rows,
         origins=None if batch.origins is None else kept,
         rejected=[Rejected(records[index], reason, "field") for index, reason in sorted(reasons.items())],
         schema=replace(batch.schema, fields=tuple(fields.values())),

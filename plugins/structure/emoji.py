@@ -63,10 +63,14 @@ async def restore_members(source: Mysql, inventory: Inventory) -> list[Finding]:
 def _list_wide_columns(inventory: Inventory, table: str) -> Iterator[tuple[ParsedField, Column]]:
     """List the columns that may have such a character. The default of a TEXT column is an expression."""
     sql = inventory.definitions[table]
-    for field in parse_table(sql, is_mysql=True).columns if "?" in sql else ():
+    if "?" not in sql:
+        return
+    for field in parse_table(sql, is_mysql=True).columns:
         column = inventory.tables[table].columns.get(field.name)
-        is_short = column is not None and find_type_name(column.declaration) in ("char", "varchar", "enum", "set")
-        if column is not None and is_short and _get_charset(column) in WIDE_CHARSETS:
+        if column is None:
+            continue
+        is_short = find_type_name(column.declaration) in ("char", "varchar", "enum", "set")
+        if is_short and _get_charset(column) in WIDE_CHARSETS:
             yield field, column
 
 
@@ -75,7 +79,10 @@ def _get_charset(column: Column) -> str:
 
 
 async def _read_default(source: Mysql, table: str, column: str) -> str | None:
-    """For a NOT NULL column of an empty table, the first statement gives NULL. Each server has its own way then."""
+    """Let the server evaluate the default of a column. None: it does not tell.
+
+    For a NOT NULL column of an empty table, the first statement gives NULL. Each server has its own way then.
+    """
     single_row = "(SELECT 1) AS _collect"
     statements = [f"SELECT DEFAULT({column}) FROM {single_row} LEFT JOIN {table} ON true LIMIT 1"]
     if source.is_mariadb:

@@ -110,7 +110,8 @@ class ExpressionTranslator:
         if operator := reader.accept(*_COMPARISONS):
             return _compare_terms(left, _COMPARISONS[operator], self._read_sum(reader))
         if test := reader.accept("IS NULL", "IS NOT NULL", "ISNULL", "NOTNULL", "NOT NULL"):
-            return Term(f"({left.sql} IS {'NOT ' * ('NOT' in test)}NULL)", "boolean")
+            check = "IS NOT NULL" if "NOT" in test else "IS NULL"
+            return Term(f"({left.sql} {check})", "boolean")
         if test := reader.accept("IS TRUE", "IS FALSE", "IS NOT TRUE", "IS NOT FALSE"):
             return Term(f"({_to_condition(left)} {test})", "boolean")
         if test := reader.accept("IS NOT", "IS", "<=>"):
@@ -159,11 +160,12 @@ class ExpressionTranslator:
         return term
 
     def _calculate(self, left: Term, operator: str, right: Term) -> Term:
-        """Both engines calculate with 64 bits, and give NULL for a division by zero."""
+        """Translate an arithmetic operator. Both engines calculate with 64 bits, and give NULL for a division by 0."""
         left, right = (convert_term(term, "integer") if term.kind == "boolean" else term for term in (left, right))
         kinds = {left.kind, right.kind}
         if not kinds <= _NUMBERS or (operator in ("%", "MOD", "DIV") and kinds != {"integer"}):
             raise NotUnderstood(f"{operator} for {left.kind} and {right.kind}")
+
         kind = next(kind for kind in ("float", "decimal", "integer") if kind in kinds)
         if operator == "/" and kind == "integer" and self._is_mysql:
             kind = "decimal"
@@ -186,13 +188,16 @@ class ExpressionTranslator:
         return min(_list_folds(terms), default="") if self._is_mysql else ""
 
     def _read_operand(self, reader: TokenReader) -> Term:
+        """Read a group, a prefix operator with its operand, a CASE, a call, a column or a literal."""
         token = reader.take()
         word = token.keyword
         if token.kind == "group":
             return self.translate(token.items)
-        if word in ("-", "+") and (term := self._read_operand(reader)).kind in _NUMBERS:
-            literal = term.literal and (word + term.literal).removeprefix("+").removeprefix("--")
-            return Term(f"({word}{term.sql})", term.kind, literal)
+        if word in ("-", "+"):
+            term = self._read_operand(reader)
+            if term.kind in _NUMBERS:
+                literal = term.literal and (word + term.literal).removeprefix("+").removeprefix("--")
+                return Term(f"({word}{term.sql})", term.kind, literal)
         if word == "!":
             return _negate_term(self._read_operand(reader))
         if word == "CASE":
@@ -201,13 +206,25 @@ class ExpressionTranslator:
             term = _read_literal(reader.take())
             if word.startswith("_UTF8") or word == "_BINARY" or (term.literal or "").isascii():
                 return convert_term(term, "binary" if word == "_BINARY" else "text")
-        if token.kind == "word" and (reader.peek().kind == "group" or (word in _CLOCKS and "_" in word)):
-            return self._call_function(word, split_commas(reader.take_group()) if reader.peek().kind == "group" else [])
-        if token.kind in ("word", "name") and reader.accept("."):  # the name of the table
-            return self._read_operand(reader)
-        if token.kind in ("word", "name") and word != "NULL" and token.value.lower() in self._columns:
-            return self._columns[token.value.lower()]
-        return _read_literal(token._replace(kind="text") if token.kind == "name" and not self._is_mysql else token)
+        return self._read_name_or_literal(reader, token)
+
+    def _read_name_or_literal(self, reader: TokenReader, token: Token) -> Term:
+        """Translate the call, the column or the literal that begins with a token which was just taken."""
+        word = token.keyword
+        has_arguments = token.kind == "word" and reader.peek().kind == "group"
+        is_bare_clock = token.kind == "word" and word in _CLOCKS and "_" in word  # such as CURRENT_DATE
+        if has_arguments or is_bare_clock:
+            return self._call_function(word, split_commas(reader.take_group()) if has_arguments else [])
+
+        if token.kind in ("word", "name"):
+            if reader.accept("."):  # the name of the table
+                return self._read_operand(reader)
+            if word != "NULL" and token.value.lower() in self._columns:
+                return self._columns[token.value.lower()]
+
+        if token.kind == "name" and not self._is_mysql:  # SQLite takes a quoted name that is no column for a text
+            token = token._replace(kind="text")
+        return _read_literal(token)
 
     def _read_case(self, reader: TokenReader) -> Term:
         subject = None if reader.peek().keyword == "WHEN" else self._read_or(reader)
@@ -247,18 +264,17 @@ class ExpressionTranslator:
         literals = [text.lower() if text and text.lower() in ("now", "localtime") else text for text in literals]
         kind = _CLOCKS.get(name)
         is_utc = name.startswith("UTC") or not self._is_mysql
-        if (
-            not self._is_mysql
-            and name in ("DATETIME", "DATE", "TIME")
-            and literals in ([], ["now"], ["now", "localtime"])
-        ):
+        is_now = literals in ([], ["now"], ["now", "localtime"])
+        if not self._is_mysql and name in ("DATETIME", "DATE", "TIME") and is_now:
             kind = name.lower()
             is_utc = "localtime" not in literals
         if kind:
             has_fraction = self._is_mysql and literals not in ([], ["0"])
             now = "CURRENT_TIMESTAMP" if has_fraction else "date_trunc('second', CURRENT_TIMESTAMP)"
-            now = f"({now} AT TIME ZONE 'UTC')" if is_utc else now
+            if is_utc:
+                now = f"({now} AT TIME ZONE 'UTC')"
             return Term(now if kind == "datetime" else f"{now}::{kind}", kind, is_clock=True)
+
         match name, literals:
             case ("UNIX_TIMESTAMP" | "UNIXEPOCH", [] | ["now"]) | ("STRFTIME", ["%s"] | ["%s", "now"]):
                 return Term(_EPOCH, "integer")
@@ -278,13 +294,15 @@ class ExpressionTranslator:
         is_counted = all((term.literal or "").isdigit() and term.literal != "0" for term in others)
         if text.kind == "integer" and name.endswith("LENGTH"):
             text = convert_term(text, "text")
+
         match name, text.kind, len(others):
             case _, "text", 0 if name in _TEXT_FUNCTIONS:
                 collate = "" if self._is_mysql else ' COLLATE "C"'  # SQLite changes only the case of ASCII letters
                 return Term(f"{_TEXT_FUNCTIONS[name]}({text.sql}{collate})", "text", fold=fold)
             case "LENGTH" | "OCTET_LENGTH" | "CHAR_LENGTH" | "CHARACTER_LENGTH", "text" | "binary", 0:
                 counts_bytes = name == "OCTET_LENGTH" or (name == "LENGTH" and self._is_mysql)
-                return Term(f"{'octet_' * counts_bytes}length({text.sql})", "integer")
+                function = "octet_length" if counts_bytes else "length"
+                return Term(f"{function}({text.sql})", "integer")
             case ("SUBSTR" | "SUBSTRING", "text", 1 | 2) | ("LEFT" | "RIGHT", "text", 1) if is_counted:
                 function = name.lower().removesuffix("ing")
                 return Term(f"{function}({', '.join(term.sql for term in terms)})", "text", fold=fold)
@@ -297,7 +315,9 @@ class ExpressionTranslator:
         return None
 
     def _call_other_function(self, name: str, terms: Sequence[Term]) -> Term | None:
+        """Translate a conditional, numeric, date or JSON function. None: it is unknown for these arguments."""
         first, *others = terms
+
         match name, first.kind, len(others):
             case "COALESCE" | "IFNULL", _, _:
                 terms = _unify_terms(terms)
@@ -349,12 +369,14 @@ def convert_term(term: Term, kind: str) -> Term:
         return term
     if term.literal is not None:
         return _convert_literal(term, term.literal, kind)
+
     if term.is_clock and term.kind == "text" and kind in _MOMENTS:
         term = term._replace(sql=f"{term.sql}::timestamp", kind="datetime")
     if term.is_clock and kind == "text":
         return Term(f"to_char({term.sql}, '{_CLOCK_FORMATS[term.kind]}')", kind)
     if term.is_clock and kind == "timestamp" and "'UTC'" in term.sql:
         return Term(f"({term.sql}::timestamp AT TIME ZONE 'UTC')", kind)
+
     if {term.kind, kind} <= _MOMENTS:
         return term._replace(kind=kind)
     if term.kind == "boolean" and kind in _NUMBERS:
@@ -402,9 +424,12 @@ def _join_kinds(terms: Sequence[Term]) -> str:
 
 def _unify_terms(terms: Sequence[Term]) -> list[Term]:
     """Give constants the kind of the other terms. A boolean is a number where a constant is neither 0 nor 1."""
-    kinds = {term.kind for term in terms if term.literal is None} - {"null"} or {term.kind for term in terms} - {"null"}
+    kinds = {term.kind for term in terms if term.literal is None} - {"null"}
+    if not kinds:  # all are constants
+        kinds = {term.kind for term in terms} - {"null"}
     if "boolean" in kinds and (len(kinds) > 1 or any(term.literal not in (None, "0", "1") for term in terms)):
         kinds = kinds - {"boolean"} | {"integer"}
+
     is_text_and_number = kinds == {"text"} and any(term.kind in _NUMBERS for term in terms)
     if is_text_and_number or (len(kinds) > 1 and not (kinds <= _NUMBERS or kinds <= _MOMENTS)):
         raise NotUnderstood(f"a comparison of {' and '.join(sorted({term.kind for term in terms}))}")
@@ -416,13 +441,14 @@ def _list_folds(terms: Sequence[Term]) -> set[str]:
 
 
 def _choose_fold(terms: Sequence[Term]) -> str:
-    if len(folds := _list_folds(terms)) > 1:
+    folds = _list_folds(terms)
+    if len(folds) > 1:
         raise NotUnderstood("a comparison of two collations")
     return min(folds, default="")
 
 
 def _fold_texts(terms: Sequence[Term]) -> list[str]:
-    """An empty text has no case."""
+    """Return the SQL of terms, folded as the source compares them. A comparison with an empty text needs no fold."""
     has_letters = any(term.literal != "" for term in terms[1:])
     fold = _choose_fold(terms) if has_letters else ""
     return [_fold_text(term, fold or "{}") for term in terms]

@@ -62,6 +62,7 @@ async def take_inventory(source: Database, exclude: Sequence[str]) -> Inventory:
     else:
         listed = await source.catalog.list_tables(None)
         unreadable = await source.catalog.list_unreadable_tables(None)
+
     inventory = Inventory(listed)
     names = [name for name in (*listed, *unreadable) if not is_own_table(name)]
     reserved = await _list_reserved_tables(source)
@@ -69,10 +70,12 @@ async def take_inventory(source: Database, exclude: Sequence[str]) -> Inventory:
         if not any(matches_name(pattern, name) for pattern in exclude):
             message = "the table is not migrated, because names that begin with _collect_ are reserved"
             inventory.findings.append(Finding("loss", "table", name, message, "rename it in the source"))
+
     for pattern in exclude:
         if not any(matches_name(pattern, name) for name in (*names, *reserved)):
             hint = suggest_nearest_name(pattern, names, "check the name")
             raise Permanent(f"{source.label}: has no table {pattern!r} to leave out; {hint}", code="source-missing")
+
     selected = []
     for name in names:
         if any(matches_name(pattern, name) for pattern in exclude):
@@ -82,6 +85,7 @@ async def take_inventory(source: Database, exclude: Sequence[str]) -> Inventory:
             inventory.findings.append(_report_unreadable(name, unreadable[name], LEAVE_OUT))
         else:
             selected.append(name)
+
     if isinstance(source, Postgresql):
         await _inspect_postgresql(source, selected, inventory)
     else:
@@ -135,10 +139,12 @@ async def _inspect_each_table(source: Database, names: Sequence[str], inventory:
             continue
         if table is None:
             continue
+
         inventory.tables[name] = table
         definition = inventory.definitions.get(name, "")
         if cascade := next(parse_cascades(definition, ""), None):
             inventory.log_gaps[name] = f"its foreign key to {cascade.parent[1]} cascades, and MySQL does not log that"
+
         if _counts_per_group(definition):
             message = "its AUTO_INCREMENT counts for each group of the primary key, which only MyISAM can do"
             remedy = "add an index that begins with that column, which makes the source use one counter too"

@@ -43,6 +43,7 @@ async def _explain_gain(source: Mysql, sink: Mysql, definer: str) -> str:
     question = "SELECT current_user(), DATABASE()"
     [[reader, database]] = await source.fetch_rows(question)
     [[writer, sink_database]] = await sink.fetch_rows(question)
+
     user, _, host = definer.rpartition("@")
     account = "@".join(map(source.quote_name, filter(None, (user, host))))  # a role of MariaDB has no host
     try:
@@ -50,8 +51,10 @@ async def _explain_gain(source: Mysql, sink: Mysql, definer: str) -> str:
     except Permanent:
         is_harmless = user in ("root", writer.rpartition("@")[0])
         return "" if is_harmless else f"and the source does not show those of its definer {definer}"
+
     new = [grant for grant in await read_grants(sink) if not grant.endswith(" TO PUBLIC")]
     others = [name for (name,) in await sink.fetch_rows("SHOW DATABASES") if name != sink_database]
+    # Compare the rights on the server, on the migrated database, and on each other database of the sink.
     for before, after in [("*", "*"), (database, sink_database), *zip(others, others, strict=True)]:
         if gained := _list_privileges(new, after) - _list_privileges(old, before):
             return f"who has {', '.join(sorted(gained))} on {after}.*, unlike its definer {definer}"

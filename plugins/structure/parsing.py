@@ -125,11 +125,13 @@ def parse_table(sql: str, *, is_mysql: bool) -> ParsedTable:
     tokens = split_tokens(sql, is_mysql=is_mysql)
     place, body = next((place, token) for place, token in enumerate(tokens) if token.kind == "group")
     table = ParsedTable(head=sql[: body.start], options=sql[body.end :])
+
     options = TokenReader(tokens[place + 1 :])
     while options and not table.comment:
         is_comment = options.accept("COMMENT =")
         value = options.take().value
         table.comment = value if is_comment else ""
+
     commas = [token.start for token in body.items if token.keyword == ","]
     starts = [body.start, *commas]
     ends = [*commas, body.end - 1]
@@ -182,10 +184,12 @@ class _ItemParser:
     def parse(self) -> None:
         reader = self._reader
         first = reader.peek()
-        if first.kind == "name" if self._is_mysql else first.keyword not in _SQLITE_CONSTRAINTS:
+        is_column = first.kind == "name" if self._is_mysql else first.keyword not in _SQLITE_CONSTRAINTS
+        if is_column:
             self._column = ParsedField(reader.take().value)
             self._table.columns.append(self._column)
             self._column.arguments = self._take_type()
+
         while reader:
             try:
                 if not (self._parse_constraint() or self._parse_modifier() or self._parse_attribute()):
@@ -216,17 +220,17 @@ class _ItemParser:
     def _take_expression(self) -> ExpressionTokens:
         """Take a literal with its sign or character set, a function call, or an expression in parentheses."""
         reader = self._reader
-        tokens = [reader.take()]
-        if (
-            tokens[0].keyword in ("-", "+")
-            or (self._is_mysql and tokens[0].keyword.startswith("_"))
-            or (tokens[0].kind == "word" and reader.peek().kind == "group")
-        ):
+        first = reader.take()
+        tokens = [first]
+        is_prefix = first.keyword in ("-", "+") or (self._is_mysql and first.keyword.startswith("_"))
+        if is_prefix or (first.kind == "word" and reader.peek().kind == "group"):
             tokens.append(reader.take())
         return ExpressionTokens(tokens, self._sql[tokens[0].start : tokens[-1].end])
 
     def _parse_constraint(self) -> bool:
+        """Parse a constraint or an index, if one comes next. Returns whether one did."""
         reader = self._reader
+
         if reader.accept("CONSTRAINT"):
             self._constraint_name = reader.take().value
         elif reader.accept("PRIMARY KEY"):

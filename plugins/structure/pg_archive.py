@@ -77,7 +77,8 @@ class _ArchiveReader:
         object_id = (int(self._read_text()), int(self._read_text()))
         name = self._read_text()
         kind = self._read_text()
-        if (section := self.read_integer()) != _NO_SECTION:
+        section = self.read_integer()
+        if section != _NO_SECTION:
             self._section = section
         sql = self._read_text().strip().removesuffix(";")
         self._skip_texts(2)  # DROP and COPY
@@ -89,6 +90,7 @@ class _ArchiveReader:
         while self._read_text():  # the entries on which it depends
             pass
         self._read_bytes(1 + self._offset_size)  # the place of its rows
+
         if method and relkind == "p":
             sql += f";\nALTER TABLE {quote_name(schema, name)} SET ACCESS METHOD {quote_name(method)}"
         elif method not in ("", "heap"):
@@ -109,7 +111,8 @@ class _ArchiveReader:
             self._read_bytes(max(0, self.read_integer()))
 
     def _read_bytes(self, count: int) -> bytes:
-        if len(data := self._stream.read(count)) < count:
+        data = self._stream.read(count)
+        if len(data) < count:
             raise Permanent(
                 "the archive of pg_dump is incomplete", code="pg_dump", remedy="check the installation of pg_dump"
             )

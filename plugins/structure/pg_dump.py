@@ -75,6 +75,7 @@ def _build_environment(settings: ConnectionSettings, folder: Path) -> dict[str, 
             code="pg_dump",
             remedy="forward a local port with `ssh -L`, and name that port in the URL",
         )
+
     url = settings.url
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PG")}
     environment |= {
@@ -86,6 +87,7 @@ def _build_environment(settings: ConnectionSettings, folder: Path) -> dict[str, 
         "PGSSLMODE": _SSL_MODES[settings.tls],
         "PGCONNECT_TIMEOUT": str(url.connect_timeout or 30),
     }
+
     files = settings.route.tls
     if settings.tls == "verify":
         environment["PGSSLROOTCERT"] = ssl.get_default_verify_paths().cafile or "system"

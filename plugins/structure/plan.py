@@ -175,21 +175,24 @@ class StructurePlan(msgspec.Struct, kw_only=True):
     def list_open_findings(self, accepted: Iterable[str]) -> list[Finding]:
         """List the obstacles, and the losses that none of these names or patterns accepts."""
         patterns = list(accepted)
-        return [
-            finding
-            for finding in self.findings
-            if finding.severity == "obstacle"
-            or (finding.severity == "loss" and not any(map(finding.is_named_by, patterns)))
-        ]
+
+        def is_open(finding: Finding) -> bool:
+            if finding.severity == "loss":
+                return not any(map(finding.is_named_by, patterns))
+            return finding.severity == "obstacle"
+
+        return list(filter(is_open, self.findings))
 
     def format_script(self) -> str:
         """Return all statements in their order, for the user to read."""
         parts = []
         for phase in PHASES:
             statements = [statement for statement in self.statements if statement.phase == phase]
-            parts += [f"-- Phase: {phase}"] if statements else []
+            if statements:
+                parts.append(f"-- Phase: {phase}")
             for statement in statements:
-                parts += [f"SET {statement.settings};"] if statement.settings else []
+                if statement.settings:
+                    parts.append(f"SET {statement.settings};")
                 parts.append(f"{statement.sql};")
         return "".join(f"{part}\n\n" for part in parts)
 

@@ -81,9 +81,13 @@ async def _list_sink_tables(sink: Database) -> list[str]:
 async def _find_partners(
     source: Database, sink: Database, names: Collection[str], sink_tables: Collection[str]
 ) -> dict[str, str]:
-    """A source without schemas has its partners in the current schema, or else in the only schema that has all."""
+    """Map the source's tables to those of the sink with the same names.
+
+    A source without schemas has its partners in the current schema, or else in the only schema that has all.
+    """
     if source.default_schema or not sink.default_schema:
         return match_names(names, sink_tables)
+
     schemas = dict[str | None, dict[str, str]]()
     for name in sink_tables:
         schema, table = sink.locate_table(ALL_SCHEMAS, name)
@@ -92,6 +96,7 @@ async def _find_partners(
         schema: {name: tables[table] for name, table in match_names(names, tables).items()}
         for schema, tables in schemas.items()
     }
+
     [[current]] = await sink.fetch_rows("SELECT current_schema()::text")
     complete = [pairs for pairs in matches.values() if len(pairs) == len(names)]
     return matches.get(current) or (complete[0] if len(complete) == 1 else {})

@@ -52,11 +52,13 @@ async def keep_revocations(
     identities = [right.identity for right in revoked]
     rows = await fetch_qualified_rows(sink, f"{_PUBLIC_RIGHTS} WHERE identity = ANY({PLACEHOLDER}::text[])", identities)
     in_sink = {_Right(*right): is_held for *right, is_held, _, _ in rows}
+
     by_entry = group_pairs(
         (object_id, right)
         for right, object_id in revoked.items()
         if right not in in_sink and right.kind != "SCHEMA"  # PUBLIC has no rights in a new schema
     )
+
     notes = []
     if kept := ", ".join(str(right) for right in revoked if in_sink.get(right)):
         message = f"PUBLIC already has rights in the sink that it lacks in the source: {kept}"
@@ -65,7 +67,10 @@ async def keep_revocations(
 
 
 def _add_revocations(entry: DumpEntry, rights: Sequence[_Right]) -> Iterator[DumpEntry]:
-    """An object is closed in the transaction that creates it. An extension arrives even if that is not allowed."""
+    """Yield an entry with its REVOKE statements, so that they run in the transaction that creates its object.
+
+    Those of an extension are an entry of their own, because it arrives even if they are not allowed.
+    """
     if entry.type == "EXTENSION" and rights:
         yield entry
         yield entry._replace(type="REVOCATION", sql=";\n".join(map(_format_checked_revocation, rights)))
@@ -74,7 +79,10 @@ def _add_revocations(entry: DumpEntry, rights: Sequence[_Right]) -> Iterator[Dum
 
 
 def _format_checked_revocation(right: _Right) -> str:
-    """A superuser owns the members of a trusted extension, and a REVOKE by another user only warns."""
+    """Return a REVOKE that fails if it has no effect.
+
+    A superuser owns the members of a trusted extension, and a REVOKE by another user only warns.
+    """
     kind = "function" if right.kind == "ROUTINE" else right.kind.lower()
     is_held = f"has_{kind}_privilege('public', {quote_text(right.identity)}, '{right.privilege}')"
     failure = f"RAISE insufficient_privilege USING MESSAGE = {quote_text(f'PUBLIC would keep {right}')}"

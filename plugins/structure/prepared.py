@@ -50,11 +50,13 @@ async def plan_prepared(
         else:
             remedy = f"create the table in the sink, or leave the table out with {format_exclusion(name)}"
             plan.findings.append(Finding("loss", "table", name, "the sink has no such table for its rows", remedy))
+
     loaded = {pair.sink for pair in plan.tables}
     for name in sink_tables:
         if name not in partners.values():
             message = "the source has no such table, so the sink's table keeps the rows that it has"
             plan.findings.append(Finding("note", "sink-table", name, message))
+
     if isinstance(sink, Postgresql):
         await _check_foreign_keys(source, sink, inventory, plan)
         await _refresh_views(sink, plan)
@@ -64,6 +66,7 @@ async def plan_prepared(
             message = "the sink's user does not own this table, and so cannot suspend its foreign keys and triggers"
             remedy = f"connect as its owner, or run `ALTER TABLE {name} OWNER TO` the sink's user"
             plan.findings.append(Finding("obstacle", "owner", name, message, remedy))
+
     plan.findings += await find_sink_rows(source, sink, plan.tables, described)
     if not loaded.issuperset(sink_tables):
         await _check_kept_tables(source, sink, plan, partners, sink_tables)
@@ -80,6 +83,7 @@ async def _pair_table(
     names: tuple[str, str],
     partner: TableSchema,
 ) -> None:
+    """Add a table to the plan, and report the columns that only one side has. `names`: in the source and the sink."""
     name, sink_name = names
     own = inventory.tables[name].columns
     pair = inventory.pair_table(name, sink_name, match_names(own, partner.columns))
@@ -87,6 +91,7 @@ async def _pair_table(
     for column in pair.skipped_columns:
         message = "the sink has no such column for its values"
         plan.findings.append(Finding("loss", "column", f"{name}.{column}", message, "add the column to the sink"))
+
     if extra := [column for column in partner.columns if column not in pair.columns.values()]:
         rules = await sink.catalog.read_write_rules(choose_schema(sink), sink_name)
         required = rules.not_null - rules.defaulted - rules.generated
@@ -122,6 +127,7 @@ async def try_prepared_values(
     partners = await sink.catalog.describe_tables(choose_schema(sink), [pair.sink for pair in plan.tables])
     sink_rules = await read_rules(sink, [pair.sink for pair in plan.tables])
     source_rules = await read_rules(source, [pair.source for pair in plan.tables])
+
     for index, pair in enumerate(plan.tables):
         described = inventory.tables[pair.source]
         relation = await describe_values(source, pair.source, described)
@@ -130,10 +136,12 @@ async def try_prepared_values(
             name: ColumnTrial((source, sink), pair.source, relation.columns[name], columns[other].field, accepted)
             for name, other in pair.columns.items()
         }
+
         async with contextlib.aclosing(RuleTrial(sink, pair, columns)) as rules:
             unchanged = [name for name in trials if trials[name].keeps_values_apart]
             rules.choose_rules(sink_rules[index], source_rules[index], described, unchanged)
             plan.findings += [*await try_columns(source, relation, list(trials.values()), rules), *rules.findings]
+
         conversions = {name: trial.choose_conversion() for name, trial in trials.items()}
         plan.tables[index] = replace(pair, conversions=(*filter(None, conversions.values()),))
         for name, trial in trials.items():
@@ -145,7 +153,7 @@ async def try_prepared_values(
 
 
 async def _refresh_views(sink: Database, plan: StructurePlan) -> None:
-    """Materialized views would go on showing the rows that the load replaces."""
+    """Plan to refresh the materialized views, which would go on showing the rows that the load replaces."""
     for schema, name, is_owned in await sink.fetch_rows(_FILLED_VIEWS):
         view = sink.qualify_table(schema, name)
         if is_owned:
@@ -161,14 +169,17 @@ async def _check_foreign_keys(source: Database, sink: Database, inventory: Inven
     for name, *places, columns, referenced in await sink.fetch_rows(_FOREIGN_KEYS):
         child = sink.qualify_table(*places[:2])
         parent = sink.qualify_table(*places[2:])
-        if not (own := _name_in_source(pairs.get(child), columns)):
+        own = _name_in_source(pairs.get(child), columns)
+        if not own:
             continue
+
         if other := _name_in_source(pairs.get(parent), referenced):
             key = Reference(pairs[child].source, own, pairs[parent].source, other)
         elif parent in pairs or await sink.fetch_rows(f"SELECT 1 FROM {quote_table(sink, parent)} LIMIT 1"):  # noqa: S608
             continue  # only the validation can tell
-        else:
+        else:  # the parent is not loaded, and stays empty
             key = Reference(pairs[child].source, own, "", ())
+
         with contextlib.suppress(Permanent):  # the source cannot compare the types of the columns
             if orphans := await find_orphans(source, inventory, f"{child}.{name}", key):
                 plan.findings += orphans
@@ -219,6 +230,7 @@ def _name_in_source(pair: TablePair | None, columns: Collection[str]) -> list[st
 
 
 async def _pair_sequences(source: Database, sink: Database, plan: StructurePlan) -> None:
+    """Pair the sink's counters and the sequences of its columns with those of the source."""
     counted = await read_table_counters(sink) if isinstance(sink, Mysql) else {}
     for pair in plan.tables:
         if pair.sink in counted:
@@ -246,6 +258,7 @@ async def _pair_named_sequences(source: Database, sink: Database, plan: Structur
     others = await _list_sequences(sink)
     partners = match_names(own, others)
     of_columns = {pair.source_sequence.replace('"', "").replace("`", "") for pair in plan.sequences}
+
     for name, (quoted, is_readable) in own.items():
         is_used = any(used == name or used.endswith(f".{name}") for used in of_columns)
         if not is_readable and (is_used or name in partners):
@@ -263,14 +276,13 @@ async def _list_sequences(db: Database) -> dict[str, tuple[str, bool]]:
     if isinstance(db, Postgresql):
         rows = await db.fetch_rows(SEQUENCES)
         return {db.qualify_table(*row[:2]): (db.quote_name(*row[:2]), row[2]) for row in rows}
-    return (
-        {name: (db.quote_name(name), True) for name in await db.catalog.list_sequences()}
-        if isinstance(db, Mysql)
-        else {}
-    )
+    if isinstance(db, Mysql):
+        return {name: (db.quote_name(name), True) for name in await db.catalog.list_sequences()}
+    return {}
 
 
 async def _find_other_objects(source: Database, sink: Database) -> list[Finding]:
+    """Report the views, functions and triggers that only the source has."""
     own, others = [
         {
             (item.kind, item.table.lower())
@@ -280,8 +292,10 @@ async def _find_other_objects(source: Database, sink: Database) -> list[Finding]
         for db in (source, sink)
     ]
     names = [f"triggers on {name}" if kind == "trigger" else f"{kind} {name}" for kind, name in sorted(own - others)]
+    if not names:
+        return []
     message = f"the sink keeps its own structure, which lacks these objects of the source: {', '.join(names)}"
-    return [Finding("note", "source-objects", "", message, "create them if the application needs them")] * bool(names)
+    return [Finding("note", "source-objects", "", message, "create them if the application needs them")]
 
 
 _FOREIGN_OWNED = f"""

@@ -55,6 +55,7 @@ async def _read_mysql_programs(source: Mysql) -> list[Program]:
         "SELECT trigger_name FROM information_schema.triggers WHERE trigger_schema = DATABASE() ORDER BY action_order"
     )
     places = {name: place for place, (name,) in enumerate(order)}
+
     programs = []
     for entry in sorted(await read_catalog(source), key=lambda entry: places.get(entry.name, -1)):
         if entry.kind in ("table", "index", "constraint", "foreign-key"):
@@ -82,6 +83,7 @@ async def find_hidden_objects(source: Mysql, inventory: Inventory) -> list[Findi
         needed["events"] = ("EVENT",)
     if all({"TRIGGER", "ALL PRIVILEGES"} & privileges.get(table, set()) for table in inventory.tables):
         del needed["triggers"]
+
     return [
         Finding(
             "loss",

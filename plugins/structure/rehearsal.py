@@ -27,12 +27,9 @@ class _Rollback(Exception):
 
 async def rehearse_plan(sink: Database, plan: StructurePlan) -> dict[DdlStatement, Permanent]:
     """Return the statements that the sink refuses, each with its error. Those that read rows are not tried."""
-    statements = [
-        statement
-        for phase in PHASES
-        for statement in plan.statements
-        if statement.phase == phase != "validation" and (statement.kind, phase) != ("materialized-view", "finish")
-    ]
+    statements = [statement for phase in PHASES for statement in plan.statements if statement.phase == phase]
+    statements = [statement for statement in statements if not _reads_rows(statement)]
+
     refused = dict[DdlStatement, Permanent]()
     try:
         with contextlib.suppress(_Rollback):
@@ -49,9 +46,14 @@ async def rehearse_plan(sink: Database, plan: StructurePlan) -> dict[DdlStatemen
     return refused
 
 
+def _reads_rows(statement: DdlStatement) -> bool:
+    return statement.phase == "validation" or (statement.kind, statement.phase) == ("materialized-view", "finish")
+
+
 async def _try_statements(
     sink: Database, statements: Sequence[DdlStatement], refused: dict[DdlStatement, Permanent]
 ) -> None:
+    """Run statements together. If that fails, halve them until the refused ones are found."""
     try:
         async with sink.savepoint():
             await sink.execute(join_statements(statements))
@@ -74,6 +76,7 @@ def withdraw_statements(plan: StructurePlan, refused: Mapping[DdlStatement, Perm
         is_moot |= statement.kind == "revocation" and ("extension", statement.subject) in withdrawn
         if not (is_part or is_moot or get_sqlstate(error) == SCHEMA_EXISTS):
             plan.findings.append(_report_refusal(statement, error))
+
     plan.statements = [
         statement
         for statement in plan.statements
@@ -103,6 +106,7 @@ def _report_refusal(statement: DdlStatement, error: Permanent) -> Finding:
         remedy = "let an administrator create it afterwards"
     elif statement.kind in _NEEDED_FOR_ROWS:
         remedy = f"add to the sink what it lacks, or {LEAVE_OUT}"
+
     if statement.kind in _NEEDED_FOR_ROWS:
         return replace(finding, severity="obstacle", remedy=remedy, definition="")
     if statement.kind == "comment":

@@ -77,6 +77,7 @@ async def find_orphans(source: Database, inventory: Inventory, subject: str, key
                 matches.append(" = ".join(map(exact.format, sides)))
         parents = f"SELECT 1 FROM {quote_table(source, key.parent)} AS parent WHERE {' AND '.join(matches)}"
         conditions.append(f"NOT EXISTS ({parents})")
+
     statement = f"SELECT count(*) FROM {quote_table(source, key.child)} AS child WHERE {' AND '.join(conditions)}"
     async with source.transaction(read_only=True):
         [[count]] = await source.fetch_rows(statement)

@@ -47,12 +47,16 @@ class RuleTrial:
     def choose_rules(
         self, rules: Sequence[Rule], source_rules: Sequence[Rule], table: TableSchema, unchanged: Collection[str]
     ) -> None:
-        """`table`: that of the source. `unchanged`: its columns in which different values stay different."""
+        """Choose the sink's rules that the source's rows may break.
+
+        `table`: that of the source. `unchanged`: its columns in which different values stay different.
+        """
         enforced = [(rule.columns, rule.definition) for rule in source_rules]
         keys = [table.key, *(index.columns for index in table.indexes if index.unique)]
         for number, rule in enumerate(rules):
             if not rule.columns or not self._origins.keys() >= set(rule.columns):
                 continue
+
             names = {self._origins[name] for name in rule.columns}
             is_plain_key = re.fullmatch(r"btree \([^()]*\)", rule.definition)
             is_enforced = (rule.columns, rule.definition) in enforced and not rule.definition.endswith("NOT VALID")
@@ -65,7 +69,7 @@ class RuleTrial:
         return {name for rule in self._rules.values() for name in rule.columns}
 
     async def try_rows(self, columns: Mapping[str, Sequence[Any]]) -> None:
-        """`columns`: the values by the sink's names."""
+        """Insert rows into the temporary table of each unbroken rule. `columns`: the values by the sink's names."""
         for table, rule in list(self._rules.items()):
             rows = [row for row in zip(*(columns[name] for name in rule.columns), strict=True) if MISFIT not in row]
             try:

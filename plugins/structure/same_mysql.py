@@ -15,7 +15,7 @@ from plugins.structure.catalog import read_catalog
 from plugins.structure.inventory import Inventory
 from plugins.structure.mysql_rights import find_changed_definers
 from plugins.structure.parsing import ParsedTable, parse_table
-from plugins.structure.plan import LEAVE_OUT, DdlStatement, Finding, Phase, SequencePair, StructurePlan
+from plugins.structure.plan import LEAVE_OUT, CatalogEntry, DdlStatement, Finding, Phase, SequencePair, StructurePlan
 from plugins.structure.programs import Program, find_hidden_objects, read_programs
 from plugins.structure.row_checks import check_values
 from plugins.structure.sequences import read_table_counters
@@ -48,17 +48,12 @@ async def plan_same_mysql(source: Mysql, sink: Mysql, inventory: Inventory) -> S
         columns = inventory.tables[name].columns.values()
         planner.plan.findings += await check_values(source, name, [(each, each.field) for each in columns])
     await planner.add_programs(await read_programs(source, inventory))
+
     plan = planner.plan
     counted = await read_table_counters(source)
     plan.sequences += [SequencePair(source_table=name, sink_table=name) for name in counted if name in inventory.tables]
-    lost = {(finding.kind, finding.subject) for finding in plan.findings if finding.severity != "note"}
-    plan.expected = [
-        replace(entry, name=planner.check_names.get((entry.table, entry.name), entry.name))
-        if entry.kind == "constraint"
-        else entry
-        for entry in await read_catalog(source)
-        if entry.table not in inventory.left_out and not lost & {(entry.kind, entry.subject), (entry.kind, entry.name)}
-    ]
+    plan.expected = await planner.list_expected_entries()
+
     plan.findings += await find_hidden_objects(source, inventory)
     plan.findings += await find_changed_definers(source, sink, plan)
     plan.findings += await _check_privileges(sink, {statement.kind for statement in plan.statements})
@@ -102,6 +97,22 @@ class _Planner:
                 "change it with ALTER DATABASE",
             )
 
+    async def list_expected_entries(self) -> list[CatalogEntry]:
+        """List the source's objects under their names in the sink, without those that are left out or lost."""
+        lost = {(finding.kind, finding.subject) for finding in self.plan.findings if finding.severity != "note"}
+        expected = []
+        for entry in await read_catalog(self._source):
+            if entry.table in self._inventory.left_out or lost & {
+                (entry.kind, entry.subject),
+                (entry.kind, entry.name),
+            }:
+                continue
+            if entry.kind == "constraint":
+                expected.append(replace(entry, name=self.check_names.get((entry.table, entry.name), entry.name)))
+            else:
+                expected.append(entry)
+        return expected
+
     def _add_note(self, kind: str, subject: str, message: str, remedy: str = "") -> None:
         if (note := Finding("note", kind, subject, message, remedy)) not in self.plan.findings:
             self.plan.findings.append(note)
@@ -110,7 +121,7 @@ class _Planner:
         self.plan.statements.append(DdlStatement(phase, kind, subject, sql, self._settings))
 
     def _choose_collation(self, name: str) -> str:
-        """MySQL and MariaDB each lack the newest collations of the other."""
+        """Return a collation that the sink has. MySQL and MariaDB each lack the newest ones of the other."""
         charset, _, rest = name.partition("_")
         spellings = {name, name.replace("utf8_", "utf8mb3_"), name.replace("utf8mb3_", "utf8_"), rest}
         if spellings & self._collations or not re.search("0900|uca1400|nopad", name):
@@ -131,12 +142,14 @@ class _Planner:
         self.plan.sequences.append(SequencePair(source_sequence=quoted, sink_sequence=quoted))
 
     async def add_table(self, name: str) -> None:
+        """Plan a table. Its foreign keys and most indexes get statements of their own, which follow the load."""
         quoted = self._sink.quote_name(name)
         own_sequence = re.escape(f"nextval({self._sink.quote_name(self._database)}.")
         sql = replace_code(own_sequence, "nextval(", self._inventory.definitions[name])
         table = parse_table(replace_code(_COLLATION, self._choose_collation, sql), is_mysql=True)
         if self._source.is_mariadb and not self._sink.is_mariadb:
             self._rename_checks(name, table)
+
         late = self._add_indexes(name, table)
         for key in table.foreign_keys:
             late.append(key.text)
@@ -148,13 +161,17 @@ class _Planner:
                 self.plan.findings.append(Finding("loss", "foreign-key", subject, message, remedy, statement))
             else:
                 self._add_statement("cutover", "foreign-key", subject, statement)
+
         body = ",\n  ".join(_remove_inherited_collation(item, table) for item in table.items if item not in late)
         self._add_statement("tables", "table", name, f"{table.head}(\n  {body}\n){self._choose_options(name, table)}")
         if not self._is_same_version:
             await self._try_columns(name, body)
 
     def _rename_checks(self, name: str, table: ParsedTable) -> None:
-        """In MariaDB the name of a check is unique in its table, and may be that of its column. MySQL needs more."""
+        """Give the checks of MariaDB names that are unique in the database, as MySQL needs them.
+
+        In MariaDB the name of a check is unique in its table, and may be that of its column.
+        """
         for number, check in enumerate(table.checks, 1):
             new = f"{name[:56]}_chk_{number}"
             self.check_names[name, check.name or check.column] = new
@@ -189,7 +206,7 @@ class _Planner:
         return replace_code(_OTHER_ENGINES_OPTIONS, "", options)
 
     async def _try_columns(self, name: str, body: str) -> None:
-        """MySQL cannot roll DDL back, but a temporary table shows whether it knows the types and functions."""
+        """Try the columns of a table in the sink. MySQL cannot roll DDL back, so this uses a temporary table."""
         sink = self._sink
         if re.search(r"nextval\(|PERIOD FOR|USING HASH", body):  # temporary tables cannot have these
             return
@@ -205,22 +222,24 @@ class _Planner:
         await sink.execute("SET sql_mode = @collect_mode")
 
     async def add_programs(self, programs: Sequence[Program]) -> None:
-        """The server checks only views for what they use, so they come last and in their order."""
+        """Plan the programs. The server checks only views for what they use, so these come last and in their order."""
         views = {program.name: program for program in programs if program.kind == "view"}
         used = {program: _list_names(program.sql) for program in programs}
         order = graphlib.TopologicalSorter(
             {name: _list_sources(view.sql) & views.keys() for name, view in views.items()}
         )
+
         known = {*self._inventory.tables, *(program.name for program in programs)}
         missing = set(self._inventory.left_out)
         for program in (*(other for other in programs if other.kind != "view"), *map(views.get, order.static_order())):
             assert program is not None
-            problem = self._explain_omission(program, used[program], known, missing)
-            if problem := problem or await self._try_view(program):
+            problem = self._explain_omission(program, used[program], known, missing) or await self._try_view(program)
+            if problem:
                 if program.kind in ("view", "function"):
                     missing.add(program.name)
                 self.plan.findings.append(Finding("loss", program.kind, program.name, *problem, program.sql))
                 continue
+
             own_settings = _SESSION_COLLATION.sub(lambda match: self._choose_collation(match[0]), program.settings)
             settings = f"{self._settings}, {own_settings}"
             if not self._sink.is_mariadb:  # MySQL 8 has dropped this mode, which is a default of the others
@@ -229,7 +248,7 @@ class _Planner:
             self.plan.statements.append(DdlStatement(phase, program.kind, program.name, program.sql, settings))
 
     async def _try_view(self, program: Program) -> tuple[str, str] | None:
-        """A view outlives the tables and columns that it reads, but then cannot be created again."""
+        """Return the problem and the remedy for a view whose tables or columns are gone. It cannot be created again."""
         try:
             if program.kind == "view":
                 await self._source.catalog.describe_columns(self._source.quote_name(program.name))
@@ -246,21 +265,25 @@ class _Planner:
             return "the user may not read its definition", "connect as its definer, or as a user who may read it"
         if "/*M!" in program.sql and self._sink.is_mariadb and not self._source.is_mariadb:
             return "MariaDB would run its comment /*M! ... */ as code", "remove the comment in the source"
+
         calls = {word for word, after in itertools.pairwise(words) if after == "("}
-        if lacking := missing & (_list_sources(program.sql) | calls if program.kind == "view" else set(words)):
+        is_view = program.kind == "view"
+        sources = _list_sources(program.sql) if is_view else set()
+        needed = sources | calls if is_view else set(words)
+        if lacking := missing & needed:
             return f"it uses {min(lacking)}, which is not migrated", "create it yourself when the sink has that"
-        if program.kind == "view" and (others := _list_sources(program.sql) & self._other_databases - set(known)):
+        if others := sources & (self._other_databases - set(known)):
             return f"it reads the database {min(others)}", "create it yourself when the sink's server has that"
+
         triples = zip(words, words[1:], words[2:], strict=False)
-        if self._is_renamed and any(
-            first == self._database and dot == "." and name in known for first, dot, name in triples
-        ):
+        qualified = {name for first, dot, name in triples if (first, dot) == (self._database, ".")}
+        if self._is_renamed and not qualified.isdisjoint(known):
             return f"it names the database {self._database}", "create it yourself with the name of the new database"
         return None
 
 
 def _remove_inherited_collation(item: str, table: ParsedTable) -> str:
-    """MySQL shows the table's collation with each column, and would take that for the column's own."""
+    """Remove the table's collation from a column. MySQL shows it there, but would take it for the column's own."""
     tokens = split_tokens(item, is_mysql=True)[:5]
     for before, word, name in zip(tokens, tokens[1:], tokens[2:], strict=False):
         if word.keyword == "COLLATE" and f" COLLATE={name.value} " in f"{table.options} ":
@@ -284,9 +307,11 @@ def _list_sources(view: str) -> set[str]:
 async def _check_privileges(sink: Mysql, kinds: set[str]) -> list[Finding]:
     held = (await read_privileges(sink, None, is_mariadb=sink.is_mariadb)).get("*", set())
     findings = []
-    if "ALL PRIVILEGES" not in held and (lacking := sorted(set(_list_needed_privileges(sink, kinds)) - held)):
+    lacking = sorted(set(_list_needed_privileges(sink, kinds)) - held)
+    if lacking and "ALL PRIVILEGES" not in held:
         remedy = f"grant {', '.join(lacking)} on the database to the sink's user"
         findings.append(Finding("obstacle", "privileges", "", "the sink's user may not create everything", remedy))
+
     [[is_restricted]] = await sink.fetch_rows("SELECT @@log_bin AND NOT @@log_bin_trust_function_creators")
     grants = await read_grants(sink)
     is_super = any(re.search(r"\b(SUPER|ALL PRIVILEGES)\b.* ON \*\.\* ", grant) for grant in grants)

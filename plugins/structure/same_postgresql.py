@@ -48,6 +48,7 @@ async def plan_same_postgresql(source: Postgresql, sink: Database, inventory: In
     ]
     rows = await source.fetch_rows(_WITH_PARTS, *_split_names(source, unwanted))
     excluded = {source.qualify_table(schema, table) for schema, table in rows}
+
     sequences = await source.fetch_rows(SEQUENCES)
     unreadable = [source.quote_name(schema, name) for schema, name, is_readable, _ in sequences if not is_readable]
     try:
@@ -56,10 +57,12 @@ async def plan_same_postgresql(source: Postgresql, sink: Database, inventory: In
         remedy = ", or ".join(filter(None, (error.remedy, "create the application's tables in the sink yourself")))
         plan.findings.append(Finding("obstacle", "pg-dump", "", error.message, remedy))
         return plan
+
     entries, notes = await keep_revocations(source, sink, entries)
     plan.findings += notes
     plan.findings += await find_changed_owners(source, sink, entries)
     plan.findings += await find_default_privileges(source, sink, {entry.schema for entry in entries})
+
     for entry in entries:
         if entry.type == "USER MAPPING":  # it may hold a password
             message = "a user mapping is not copied"
@@ -68,6 +71,7 @@ async def plan_same_postgresql(source: Postgresql, sink: Database, inventory: In
             plan.statements.append(_build_statement(source, entry, "tables"))
     plan.statements += _arrange_late_entries(source, [entry for entry in entries if entry.follows_rows])
     await _copy_settings(source, sink, plan)
+
     catalog = await read_catalog(source)
     plan.expected = [replace(entry, definition="") for entry in catalog if entry.table not in excluded]
     withdraw_statements(plan, await rehearse_plan(sink, plan))
@@ -84,7 +88,8 @@ def _split_names(db: Database, names: Sequence[str]) -> tuple[list[str | None], 
 
 def _build_statement(db: Database, entry: DumpEntry, phase: Phase) -> DdlStatement:
     kind = _KINDS.get(entry.type) or entry.type.lower().replace(" ", "-")
-    if entry.type in _PARTS and (match := _OWNER.match(entry.sql)):
+    match = _OWNER.match(entry.sql) if entry.type in _PARTS else None
+    if match:
         schema, table = (name[1:-1].replace('""', '"') if name[0] == '"' else name for name in match.groups())
         owner = db.qualify_table(schema, table)
         return DdlStatement(phase, kind, f"{owner}.{entry.name.removeprefix(f'{table} ')}", entry.sql, table=owner)
@@ -93,13 +98,17 @@ def _build_statement(db: Database, entry: DumpEntry, phase: Phase) -> DdlStateme
 
 
 def _arrange_late_entries(db: Database, entries: Sequence[DumpEntry]) -> Iterator[DdlStatement]:
-    """The keys by which rows are loaded come before the rows. That of a partitioned table needs those of its parts."""
+    """Give a phase to each entry that pg_dump puts after the rows.
+
+    The keys by which rows are loaded come before the rows. That of a partitioned table needs those of its parts.
+    """
     keys = set[tuple[str, str]]()
     for entry in entries:
         statement = _build_statement(db, entry, _LATE_PHASES.get(entry.type, "cutover"))
         constraint = _CONSTRAINT.match(entry.sql)
         is_identity = statement.phase == "indexes" and "REPLICA IDENTITY USING INDEX" in entry.sql
-        if (constraint and constraint[3]) or is_identity:
+        is_primary_key = constraint and constraint[3]
+        if is_primary_key or is_identity:
             keys.add((entry.schema, statement.subject.removeprefix(f"{statement.table}.")))
             yield replace(statement, phase="tables")
         elif entry.type == "MATERIALIZED VIEW DATA":
@@ -148,7 +157,8 @@ def _pair_sequences(source: Database, sequences: Sequence[Row], plan: StructureP
         quoted = source.quote_name(schema, name)
         if is_readable and (subject in created or is_of_extension):
             is_there = not is_of_extension or not any(finding.kind == "extension" for finding in plan.findings)
-            plan.sequences += [SequencePair(source_sequence=quoted, sink_sequence=quoted)] * is_there
+            if is_there:
+                plan.sequences.append(SequencePair(source_sequence=quoted, sink_sequence=quoted))
         elif subject in created:
             plan.findings.append(report_unreadable_sequence(subject, quoted))
 

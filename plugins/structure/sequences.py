@@ -1,6 +1,6 @@
 """Lets the sink's sequences and AUTO_INCREMENT counters continue where those of the source stand."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from collect_node.plugin.types import INTEGER_RANGES
@@ -64,33 +64,54 @@ async def set_sequences(source: Database, sink: Database, plan: StructurePlan) -
 async def find_lagging_sequences(source: Database, sink: Database, plan: StructurePlan) -> list[LaggingSequence]:
     """Find the counters of the sink that would hand out a value that the source or a row has used."""
     pairs = plan.sequences
-    source_sequences = await _read_sequences(source, {pair.source_sequence for pair in pairs} - {""})
-    source_counters = await read_table_counters(source) if any(pair.source_table for pair in pairs) else {}
+    source_values = await _read_source_values(source, pairs)
     sink_sequences = await _read_sequences(sink, {pair.sink_sequence for pair in pairs} - {""})
     sink_counters = {} if all(pair.sink_sequence for pair in pairs) else await read_table_counters(sink)
-    with_column = [pair for pair in pairs if pair.sink_column and pair.sink_sequence]
-    selects = [_select_extreme(sink, pair, sink_sequences[pair.sink_sequence]) for pair in with_column]
-    extremes = dict(zip(with_column, await _fetch_each(sink, selects), strict=True))
+    extremes = await _read_extremes(sink, pairs, sink_sequences)
     highest_ids = await _read_highest_ids(sink, plan) if any(pair.passes_all_ids for pair in pairs) else []
+
     lagging = dict[str, LaggingSequence]()
     for pair in pairs:
         state = sink_sequences.get(pair.sink_sequence) or SequenceState(sink_counters.get(pair.sink_table, 1))
         direction = 1 if state.increment > 0 else -1
-        candidates = [source_counters[pair.source_table]] if pair.source_table in source_counters else []
-        if pair.source_sequence:
-            candidates.append(source_sequences[pair.source_sequence].next_value)
-        if pair in extremes and extremes[pair][0] is not None:
-            candidates.append(int(extremes[pair][0]) + direction)
+        name = pair.sink_sequence or pair.sink_table
+
+        # The counter must reach each of these values.
+        candidates = list(source_values[pair])
+        if pair in extremes:
+            candidates.append(extremes[pair] + direction)
         if pair.passes_all_ids:  # a whole increment, since an application may use the block below each value
             values = (highest * direction + state.increment for highest in highest_ids)
             candidates += [value for value in values if state.minimum <= value <= state.maximum]
-        name = pair.sink_sequence or pair.sink_table
-        candidates += [lagging[name].wanted] if name in lagging else []  # several columns may share a sequence
+        if name in lagging:  # several columns may share a sequence
+            candidates.append(lagging[name].wanted)
+
         wanted = max(candidates, key=direction.__mul__, default=state.next_value)
         has_cycled = plan.route == "same engine" and state.is_unused and wanted != state.next_value
         if (wanted - state.next_value) * direction > 0 or has_cycled:
             lagging[name] = LaggingSequence(pair, state, wanted)
     return list(lagging.values())
+
+
+async def _read_source_values(source: Database, pairs: Sequence[SequencePair]) -> dict[SequencePair, list[int]]:
+    """Read for each pair the next values of its counter and its sequence in the source, as far as it has them."""
+    sequences = await _read_sequences(source, {pair.source_sequence for pair in pairs} - {""})
+    counters = await read_table_counters(source) if any(pair.source_table for pair in pairs) else {}
+    values: dict[SequencePair, list[int]] = {}
+    for pair in pairs:
+        values[pair] = [counters[pair.source_table]] if pair.source_table in counters else []
+        if pair.source_sequence:
+            values[pair].append(sequences[pair.source_sequence].next_value)
+    return values
+
+
+async def _read_extremes(
+    sink: Database, pairs: Sequence[SequencePair], states: Mapping[str, SequenceState]
+) -> dict[SequencePair, int]:
+    """Read the furthest value, in the direction of its sequence, of each column that has a sequence and values."""
+    with_column = [pair for pair in pairs if pair.sink_column and pair.sink_sequence]
+    rows = await _fetch_each(sink, [_select_extreme(sink, pair, states[pair.sink_sequence]) for pair in with_column])
+    return {pair: int(row[0]) for pair, row in zip(with_column, rows, strict=True) if row[0] is not None}
 
 
 async def read_table_counters(db: Database) -> dict[str, int]:
@@ -124,10 +145,19 @@ async def _read_highest_ids(sink: Database, plan: StructurePlan) -> list[int]:
         if selects:
             [row] = await sink.fetch_rows(f"SELECT {', '.join(selects)} FROM {quote_table(sink, name)}")  # noqa: S608
             highest += [int(value) for value in row if value is not None]
-    for relation, name in await sink.fetch_rows(_NUMBERED_TEXTS) if isinstance(sink, Postgresql) else ():
+    if isinstance(sink, Postgresql):
+        highest += await _read_highest_text_numbers(sink)
+    return highest
+
+
+async def _read_highest_text_numbers(sink: Database) -> list[int]:
+    """Read the highest number within each of the `_NUMBERED_TEXTS`."""
+    highest = []
+    for relation, name in await sink.fetch_rows(_NUMBERED_TEXTS):
         numbers = f"{relation} AS own, regexp_matches(own.{sink.quote_name(name)}, '[0-9]{{1,9}}(?![0-9])', 'g')"
         [[value]] = await sink.fetch_rows(f"SELECT max(hit.digits[1]::int) FROM {numbers} AS hit(digits)")  # noqa: S608
-        highest += [value] if value else []
+        if value:
+            highest.append(value)
     return highest
 
 
@@ -139,7 +169,10 @@ def _select_extreme(sink: Database, pair: SequencePair, state: SequenceState) ->
 
 
 async def _read_sequences(db: Database, names: Collection[str]) -> dict[str, SequenceState]:
-    """MariaDB shows only the end of the values that it has cached, which is past those that it has handed out."""
+    """Read the states of sequences by their quoted names.
+
+    MariaDB shows only the end of the values that it has cached, which is past those that it has handed out.
+    """
     if isinstance(db, Postgresql):
         selects = [
             "last_value::numeric + is_called::int * seqincrement, seqincrement, seqmin, seqmax, "

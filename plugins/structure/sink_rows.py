@@ -67,6 +67,7 @@ async def find_sink_rows(
 async def _judge_rows(
     source: Database, sink: Database, pair: TablePair, table: TableSchema, *, is_single: bool
 ) -> list[Finding]:
+    """Report the rows that only the sink has in one table, by the rules of the module. `is_single`: it has one row."""
     is_linked = await _has_foreign_keys(sink, pair.sink)
     is_history = not is_linked and _is_named_like_history(pair.sink, table.columns)
     comparable = _list_comparable_columns(sink, pair, table)
@@ -75,6 +76,7 @@ async def _judge_rows(
     key = _choose_natural_key(table, [name for name in comparable if name not in counters])
     if is_history:
         key += [name for name in comparable if _STEP_COLUMN.search(name) and name not in key]
+
     missing = await _find_missing_keys(source, sink, pair, key)
     if missing and is_single and not is_history:  # a single row of settings or counters may have been edited
         identity = [name for name in table.primary_key or _select_texts(table, key) if name in comparable]
@@ -82,6 +84,7 @@ async def _judge_rows(
             return []
     if not missing:
         return []
+
     message = _describe_removal(missing, key if is_history else key[:1])  # a further column may hold a password
     exclusion = format_exclusion(pair.source)
     if is_history:
@@ -103,8 +106,11 @@ async def find_changed_references(
     """
     table = (await sink.catalog.describe_tables(choose_schema(sink), [parent.sink]))[parent.sink]
     comparable = _list_comparable_columns(sink, parent, table)
-    if not set(key.referenced) <= set(comparable) or (child and not set(key.columns) <= set(child.columns.values())):
+    if not set(key.referenced) <= set(comparable):
         return []
+    if child and not set(key.columns) <= set(child.columns.values()):
+        return []
+
     others = [name for name in comparable if name not in key.referenced]
     natural_key = [] if _select_texts(table, key.referenced) else _choose_natural_key(table, others)
     own, other = _select_from_both(source, sink, parent, [*key.referenced, *natural_key])
@@ -114,10 +120,14 @@ async def find_changed_references(
         own, other = other, own
         _, referring = _select_from_both(source, sink, child, key.columns)
         remedy = f"do not exclude {parent.source}"
+
+    # Find the parent rows that are referred to, and whose id goes with another natural key on the other side.
     used = f"SELECT {own.db.quote_columns(referring.columns)} FROM {quote_table(own.db, referring.table)}"
     is_used = f"({own.db.quote_columns(own.columns[: len(key.referenced)])}) IN ({used})"
-    if not (changed := await _subtract_rows(own, other, is_used)):
+    changed = await _subtract_rows(own, other, is_used)
+    if not changed:
         return []
+
     message = (
         f"its rows would refer to other rows of {key.parent} than now, or to none: only one of the two tables is "
         f"loaded, and {key.referenced[0]} = {changed[0][0]:.60} is not the same row in both databases"
@@ -181,12 +191,14 @@ async def _subtract_rows(own: _Selection, other: _Selection, where: str = EVERY_
 
 
 def _cast_to_text(db: Database, columns: Sequence[str]) -> list[str]:
-    """Without any column, all rows get the same text."""
+    """Return an expression for each column. Without any column, all rows get the same text."""
     text = "char" if isinstance(db, Mysql) else "text"
     return [f"coalesce(CAST({db.quote_name(name)} AS {text}), '')" for name in columns] or ["''"]
 
 
 def _describe_removal(missing: Sequence[_Key], shown: Sequence[str]) -> str:
-    count = "at least " * (len(missing) == MAX_SEED_ROWS) + format_count(len(missing), "row")
+    count = format_count(len(missing), "row")
+    if len(missing) == MAX_SEED_ROWS:
+        count = f"at least {count}"
     example = ", ".join(f"{name} = {value[:60]!r}" for name, value in zip(shown, missing[0], strict=False))
     return f"the load removes {count} that only the sink has" + (f", such as {example}" if example else "")

@@ -38,6 +38,7 @@ async def plan_sink_sequences(sink: Database, plan: StructurePlan, sequences: Ma
     loaded = {pair.sink for pair in plan.tables}
     paired = {pair.sink_sequence for pair in plan.sequences}
     remaining = {name for name, quoted in sequences.items() if not any(other.endswith(quoted) for other in paired)}
+
     tables = dict[str, set[str]]()
     uses = await sink.fetch_rows(_USES) if isinstance(sink, Postgresql) else ()
     for schema, bare_name, quoted, *place, column in uses:
@@ -49,11 +50,14 @@ async def plan_sink_sequences(sink: Database, plan: StructurePlan, sequences: Ma
         elif name in remaining and column and table in loaded:
             plan.sequences.append(SequencePair(sink_sequence=quoted, sink_table=table, sink_column=column))
             remaining.discard(name)
+
+    # A sequence is harmless if it has tables, and none of them is loaded.
     unknown = sorted(name for name in remaining if not loaded.isdisjoint(tables.get(name, loaded)))
     message = "only the sink has it, and its column is unknown, so it may hand out ids that the loaded rows have"
     for name in unknown:
         remedy = f"set it past all loaded ids with --advance-sequence {shlex.quote(name)}"
-        remedy += f" ('*' for all {len(unknown)})" if len(unknown) > 1 else ""
+        if len(unknown) > 1:
+            remedy += f" ('*' for all {len(unknown)})"
         plan.findings.append(Finding("loss", SINK_SEQUENCE, name, message, remedy))
 
 

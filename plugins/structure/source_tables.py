@@ -147,6 +147,7 @@ class SourceTables:
             table.key = ()
             message = "its primary key has NULL in some rows, so it becomes a unique index"
             self.findings.append(Finding("note", "primary-key", name, message))
+
         for own in described.columns.values():
             field = relation.columns[own.name].field
             if own.value_type.kind == "decimal" and field.type.kind in ("int64", "float64"):
@@ -155,10 +156,13 @@ class SourceTables:
             definition = definitions.get(own.name) or ParsedField(own.name)
             definition.is_counter |= bool(source.rowid_column) and own.key_type == source.rowid_column
             column = SourceColumn(own, definition, postgresql_types.choose_column(target))
+
             if twin := table.columns.get(own.name.lower()):  # SQLite ignores only the case of ASCII letters
                 message = f"its name differs only in case from that of the column {twin.name}"
                 self.findings.append(Finding("obstacle", "name", f"{name}.{own.name}", message, "rename one of them"))
             table.columns[own.name.lower()] = column
+
+            # A column that looks boolean holds numbers if it counts, or if its default is another number than 0 or 1.
             default = definition.default.text.strip("'") if definition.default else "0"
             is_number = definition.is_counter or (default.lstrip("-").isdigit() and default not in ("0", "1"))
             if field.type.kind == "boolean" and is_number:
@@ -172,6 +176,7 @@ class SourceTables:
                     yield table.columns[name.lower()], self.tables[key.parent].columns[referenced.lower()]
 
     async def _match_key_types(self) -> None:
+        """Make unsigned counters bigint if they fit, and give both ends of each foreign key one type."""
         for table in self.tables.values():
             for column in table.columns.values():
                 if column.parsed.is_counter and column.described.value_type.kind == "uint64":
@@ -179,26 +184,28 @@ class SourceTables:
                     [[highest]] = await self._source.fetch_rows(f"SELECT max({column.described.quoted}) FROM {quoted}")
                     if (highest or 0) < 2**63 - 1:
                         column.change_type(_BIGINT)
+
         links = list(self._list_linked_columns())
         while link := next((link for link in links if _choose_common_type(*link)), None):
             common = _choose_common_type(*link)
             assert common is not None
             for column in link:
                 column.change_type(common)
+
         for table in self.tables.values():
             for column in table.columns.values():
                 if column.target.type == types.NULL:
                     column.change_type(types.TEXT)
 
     async def _measure_indexed_columns(self, table: SourceTable) -> None:
+        """Set `max_bytes` of the columns whose declarations allow values that are too long for an index."""
         measured = dict[str, SourceColumn]()
         for index in table.parsed.indexes:
             columns = [each for each in table.list_whole_columns(index) if each.target.type.kind in ("text", "binary")]
-            if (
-                index.kind != "special"
-                and sum(4 * (each.target.type.length or 2**32) for each in columns) > MAX_INDEX_BYTES
-            ):
+            declared_bytes = sum(4 * (each.target.type.length or 2**32) for each in columns)
+            if index.kind != "special" and declared_bytes > MAX_INDEX_BYTES:
                 measured |= {column.name: column for column in columns}
+
         lengths = []
         for column in measured.values():
             value = column.described.quoted
@@ -215,7 +222,10 @@ class SourceTables:
                 column.max_bytes = length or 0
 
     async def _read_stored_members(self, table: SourceTable) -> None:
-        """SHOW CREATE writes an emoji as "?". An ENUM column has '' where a lenient server was given another value."""
+        """Set `stored_members` of the ENUM columns.
+
+        SHOW CREATE writes an emoji as "?". An ENUM column has '' where a lenient server was given another value.
+        """
         source = self._source
         quoted = source.quote_name(table.name)
         for column in table.columns.values():
@@ -227,7 +237,10 @@ class SourceTables:
                 column.stored_members = sorted(value for (value,) in rows if isinstance(value, str))
 
     async def _check_rows(self, sink: Database, table: SourceTable) -> None:
-        """A column with zero dates must allow NULL in their place, unless it is part of the primary key."""
+        """Try the values of a table.
+
+        A column with zero dates must allow NULL in their place, unless it is part of the primary key.
+        """
         source = self._source
         trials = []
         for column in table.columns.values():
@@ -236,6 +249,7 @@ class SourceTables:
             trials.append(ColumnTrial((source, sink), table.name, table.relation.columns[column.name], target))
         findings = await try_columns(source, table.relation, trials)
         self.findings += findings
+
         with_rows = {finding.subject for finding in findings if finding.kind == "zero-date"}
         for column in table.columns.values():
             subject = f"{table.name}.{column.name}"

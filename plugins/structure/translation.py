@@ -41,6 +41,7 @@ async def plan_translation(source: Database, sink: Database, inventory: Inventor
     taken = await sink.fetch_rows(_RELATION_NAMES, schema)
     tables = SourceTables(source, inventory)
     await tables.read(sink)
+
     writer = _SchemaWriter(source, sink, schema, {*tables.tables, *(name for (name,) in taken)})
     await writer.add_sequences()
     for table in tables.tables.values():
@@ -48,11 +49,13 @@ async def plan_translation(source: Database, sink: Database, inventory: Inventor
         await table_writer.translate_generated_columns()
         table_writer.write()
         await table_writer.add_foreign_keys(tables, inventory)
+
     plan = writer.plan
     withdraw_statements(plan, await rehearse_plan(sink, plan))
     created = {statement.subject for statement in plan.statements if statement.kind == "sequence"}
     plan.sequences = [pair for subject, pair in writer.sequences.items() if subject in created]
     plan.tables = [inventory.pair_table(name, writer.qualify(name)) for name in tables.tables]
+
     plan.findings += [*tables.findings, *writer.list_notes(tables)]
     plan.findings += await find_default_privileges(source, sink, [schema], only_tables=True)
     for program in await read_programs(source, inventory):
@@ -88,21 +91,27 @@ class _SchemaWriter:
 
     def choose_name(self, *wishes: str, taken: set[str] | None = None) -> str:
         """Take the first name that is free and short enough, or else the last one with a number."""
-        taken = self.taken if taken is None else taken
+        if taken is None:
+            taken = self.taken
         limit = self.sink.max_name_bytes
         stem = wishes[-1].encode()[: limit - 5].decode(errors="ignore")
-        names = itertools.chain(wishes, (f"{stem}{number}" for number in itertools.count(1)))
-        name = next(name for name in names if name and name not in taken and len(name.encode()) <= limit)
+        names = itertools.chain(filter(None, wishes), (f"{stem}{number}" for number in itertools.count(1)))
+        name = next(name for name in names if name not in taken and len(name.encode()) <= limit)
         taken.add(name)
         return name
 
     async def add_sequences(self) -> None:
+        """Plan the sequences of MariaDB."""
         source = self.source
-        for name in await source.catalog.list_sequences() if isinstance(source, Mysql) else []:
+        if not isinstance(source, Mysql):
+            return
+        for name in await source.catalog.list_sequences():
             quoted = source.quote_name(name)
             columns = "start_value, minimum_value, maximum_value, increment, cycle_option"
             [[start, low, high, increment, cycles]] = await source.fetch_rows(f"SELECT {columns} FROM {quoted}")  # noqa: S608
-            options = f"START {start} MINVALUE {low} MAXVALUE {high} INCREMENT {increment or 1}{' CYCLE' * cycles}"
+            options = f"START {start} MINVALUE {low} MAXVALUE {high} INCREMENT {increment or 1}"
+            if cycles:
+                options += " CYCLE"
             self.taken.add(name)
             self.free_sequences[name] = self.quote(name)
             self.sequences[name] = SequencePair(source_sequence=quoted, sink_sequence=self.quote(name))
@@ -110,11 +119,13 @@ class _SchemaWriter:
             self.plan.statements.append(DdlStatement("tables", "sequence", name, sql))
 
     def list_notes(self, tables: SourceTables) -> Iterator[Finding]:
+        """Yield the notes on what the application may have to change."""
         message = "the application's own SQL, and the types that it expects, may need changes"
         if self.is_mysql:
             message += "; accents and trailing spaces now count in all comparisons, checks and unique keys"
         remedy = "if the application supports PostgreSQL, let it create its tables in the sink first"
         yield Finding("note", "translated", "", message, remedy)
+
         columns = {
             f"{name}.{each.name}": each for name, table in tables.tables.items() for each in table.columns.values()
         }
@@ -122,27 +133,24 @@ class _SchemaWriter:
         if folded := ", ".join(dict.fromkeys(self.folded)):
             message = f"these columns stay unique whatever their case, by an index on lower(): {folded}"
             yield Finding("note", "unique-case", "", message)
+
+        caseless = [name for name, column in columns.items() if _choose_fold(column, is_mysql=self.is_mysql)]
+        capitalized = [name for name in dict.fromkeys(names) if name != name.lower()]
+        retyped = [f"{name} as {column.declaration}" for name, column in columns.items() if column.is_retyped]
+        updated = [name for name, column in columns.items() if column.parsed.on_update]
         listed = {
             "collation": (
-                [name for name, column in columns.items() if _choose_fold(column, is_mysql=self.is_mysql)],
+                caseless,
                 "text in {} ignored case, but PostgreSQL compares it exactly",
                 "use lower() or ILIKE in the application's queries",
             ),
             "capitals": (
-                [name for name in dict.fromkeys(names) if name != name.lower()],
+                capitalized,
                 "names keep their capital letters: {}",
                 "put them in double quotes in the application's queries",
             ),
-            "types": (
-                [f"{name} as {column.declaration}" for name, column in columns.items() if column.is_retyped],
-                "the declared types do not fit the values or the keys, so the sink has {}",
-                "",
-            ),
-            "on-update": (
-                [name for name, column in columns.items() if column.parsed.on_update],
-                "a trigger does the work of ON UPDATE for {}",
-                "",
-            ),
+            "types": (retyped, "the declared types do not fit the values or the keys, so the sink has {}", ""),
+            "on-update": (updated, "a trigger does the work of ON UPDATE for {}", ""),
             "index-names": (self.renamed, "indexes whose names were taken or too long have new ones: {}", ""),
         }
         for kind, (examples, text, advice) in listed.items():
@@ -230,6 +238,7 @@ class _TableWriter:
                 subject = table.name if name == table.name else f"{table.name}.{name}"
                 remedy = f"rename it in the source, or {LEAVE_OUT}"
                 self._add_finding(Finding("obstacle", "name", subject, "PostgreSQL allows only 63 bytes", remedy))
+
         items = list(map(self._format_column, table.columns.values()))
         if table.key:
             name = self._writer.choose_name(f"{table.name}_pkey")
@@ -245,7 +254,7 @@ class _TableWriter:
         return f"{definition} GENERATED ALWAYS AS ({expression}) STORED" if expression else definition
 
     async def translate_generated_columns(self) -> None:
-        """Try each on its own, so that one which PostgreSQL refuses does not take its table along.
+        """Translate the generated columns. Each is tried alone, so that a refused one does not take its table along.
 
         PostgreSQL lets no generated column use another one, so the other's expression takes its place.
         """
@@ -269,30 +278,40 @@ class _TableWriter:
                 terms[key] = terms[key]._replace(sql=f"({term.sql})::{column.declaration}")
 
     def _add_column_rules(self, column: SourceColumn) -> None:
+        """Plan a column's check for ENUM, SET or UNSIGNED, its identity or default, and its comment."""
         quoted = quote_name(column.name)
         declaration = column.described.declaration if self._writer.is_mysql else ""
         type_name = find_type_name(declaration)
         members = [token.value for token in column.parsed.arguments if token.kind == "text"]
         listed = ", ".join(map(quote_text, dict.fromkeys([*members, *column.stored_members])))
-        condition = {
-            "enum": f"{quoted} IN ({listed})",
-            "set": f"string_to_array({quoted}, ',') <@ ARRAY[{listed}]",
-        }.get(type_name, f"{quoted} >= 0" * (" unsigned" in declaration and not column.parsed.is_counter))
+
+        condition = ""
+        if type_name == "enum":
+            condition = f"{quoted} IN ({listed})"
+        elif type_name == "set":
+            condition = f"string_to_array({quoted}, ',') <@ ARRAY[{listed}]"
+        elif " unsigned" in declaration and not column.parsed.is_counter:
+            condition = f"{quoted} >= 0"
         if condition and column.target.type.kind not in ("binary", "boolean"):
             self._add_constraint(self._name_constraint("", column.name, "check"), condition)
         if type_name.startswith(_SHAPES):
             message = f"its values of the type {type_name} arrive as bytes"
             remedy = "convert the column afterwards, with PostGIS or pgvector"
             self._add_finding(Finding("loss", "type", f"{self._table.name}.{column.name}", message, remedy))
+
+        self._add_default(column, members if type_name == "enum" else [])
+        self._add_comment(f"COLUMN {self._quoted}.{quoted}", column.name, column.parsed.comment)
+
+    def _add_default(self, column: SourceColumn, enum_members: Sequence[str]) -> None:
+        default = column.parsed.default
         if column.parsed.is_counter:
             self._add_identity(column)
-        elif (default := column.parsed.default) and not column.has_zero_default:
+        elif default and not column.has_zero_default:
             with self._translate_or_report("default", column.name, default.text):
                 term = self._translator.translate_default(default.tokens, classify_type(column.target.type))
                 self._set_default(column, term.sql)
-        elif type_name == "enum" and members and not column.target.nullable and not column.parsed.generated:
-            self._set_default(column, quote_text(members[0]))  # as MySQL does, also in its strict mode
-        self._add_comment(f"COLUMN {self._quoted}.{quoted}", column.name, column.parsed.comment)
+        elif enum_members and not column.target.nullable and not column.parsed.generated:
+            self._set_default(column, quote_text(enum_members[0]))  # as MySQL does, also in its strict mode
 
     def _set_default(self, column: SourceColumn, value: str) -> None:
         if value != "NULL":
@@ -320,49 +339,71 @@ class _TableWriter:
             self._add_finding(Finding("note", "constraint", f"{self._table.name}.{name}", message))
             return
         with self._translate_or_report("constraint", name, f"CHECK {check.expression.text}"):
-            if (condition := self._translator.translate_condition(check.expression.tokens)) != "true":
+            condition = self._translator.translate_condition(check.expression.tokens)
+            if condition != "true":
                 self._add_constraint(name, condition)
 
     def _add_index(self, index: ParsedIndex) -> None:
-        """A unique key that ignored case gets two indexes, because lookups and foreign keys need the exact one."""
+        """Plan an index, or report that it cannot be translated."""
         words = [part.tokens[0].value if len(part.tokens) == 1 else "expression" for part in index.parts]
         label = index.name or "_".join((*words, "key"))
         with self._translate_or_report("index", label, index.text):
             if index.kind == "special":
                 raise NotUnderstood(f"a {index.text.split()[0].lower()} index")
+
             is_unique = index.kind != "plain"
             where = f" WHERE {self._translator.translate_condition(index.where)}" if index.where else ""
             terms = [self._translate_part(part, is_unique=is_unique) for part in index.parts]
+
             is_long = sum(column.max_bytes for column in self._table.list_whole_columns(index)) > MAX_INDEX_BYTES
             if is_long and index.kind == "primary":
                 message = "some values of its primary key are too long for an index of PostgreSQL"
                 self._add_finding(Finding("obstacle", "too-long", self._table.name, message, LEAVE_OUT))
+
+            # A hash index takes values of any length, but has only one column and cannot be unique.
             is_cut = bool(index.parts[0].prefix) and terms[0].sql.startswith("substr(")
             if not is_unique and len(terms) == 1 and (is_long or is_cut):
                 whole = self._translator.translate(index.parts[0].tokens).sql
                 self._create_index(index, label, f"USING hash ({whole}){where}")
                 return
-            forms = ["md5({})" if is_long and term.kind in ("text", "binary") else "{}" for term in terms]
-            exact = _format_parts(index.parts, [form.format(term.sql) for form, term in zip(forms, terms, strict=True)])
-            if index.kind != "primary" or not self._table.key or any(part.prefix for part in index.parts):
-                self._create_index(index, label, exact + where)
-            if is_unique and any(term.fold for term in terms):
-                values = [(term.fold or "{}").format(term.sql) for term in terms]
-                folded = _format_parts(index.parts, list(map(str.format, forms, values)))
-                self._create_index(ParsedIndex("", "unique", (), ""), f"{label}_folded", folded + where)
-                columns = (word for word, term in zip(words, terms, strict=True) if term.fold)
-                self._writer.folded += [f"{self._table.name}.{column}" for column in columns]
+
+            self._create_btree_indexes(index, label, terms, where, is_long=is_long)
+            if is_unique:
+                folded = (word for word, term in zip(words, terms, strict=True) if term.fold)
+                self._writer.folded += [f"{self._table.name}.{column}" for column in folded]
+
+    def _create_btree_indexes(
+        self, index: ParsedIndex, label: str, terms: Sequence[Term], where: str, *, is_long: bool
+    ) -> None:
+        """Plan the ordinary form of an index. `is_long`: it holds the digests of its texts and bytes.
+
+        A unique key that ignored case gets two indexes, because lookups and foreign keys need the exact one.
+        """
+        forms = ["md5({})" if is_long and term.kind in ("text", "binary") else "{}" for term in terms]
+        exact = _format_parts(index.parts, [form.format(term.sql) for form, term in zip(forms, terms, strict=True)])
+        has_prefix = any(part.prefix for part in index.parts)
+        is_in_table = index.kind == "primary" and self._table.key and not has_prefix  # see `_create_table`
+        if not is_in_table:
+            self._create_index(index, label, exact + where)
+
+        if index.kind != "plain" and any(term.fold for term in terms):
+            values = [(term.fold or "{}").format(term.sql) for term in terms]
+            folded = _format_parts(index.parts, list(map(str.format, forms, values)))
+            self._create_index(ParsedIndex("", "unique", (), ""), f"{label}_folded", folded + where)
 
     def _translate_part(self, part: IndexPart, *, is_unique: bool) -> Term:
+        """Translate a part of an index. A prefix stays only in a unique index, or if the value may be too long."""
         column = self._table.columns.get(part.tokens[0].value.lower()) if len(part.tokens) == 1 else None
         if column is None and part.tokens[0].kind == "name" and len(part.tokens) == 1:
             raise NotUnderstood(f"the column {part.tokens[0].value}")
+
         term = self._translator.translate(part.tokens)
         if not self._writer.is_mysql and term.kind == "text":
             collation = part.collation or (column.parsed.collation if column else "")
             if is_unique and collation not in _SQLITE_FOLDS:
                 raise NotUnderstood(f"the collation {collation}")
             term = term._replace(fold=_SQLITE_FOLDS.get(collation, ""))
+
         is_short = column is not None and 0 < (column.target.type.length or 0) <= MAX_INDEX_BYTES // 4
         if part.prefix and (is_unique or not is_short):
             return term._replace(sql=f"substr({term.sql}, 1, {part.prefix})")
@@ -380,7 +421,10 @@ class _TableWriter:
         self._add_comment(f"INDEX {writer.quote(name)}", name, index.comment, "finish")
 
     def _add_update_trigger(self) -> None:
-        """As ON UPDATE does, it sets a column if another one changes and the statement has left this one as it was."""
+        """Plan a trigger that does the work of ON UPDATE.
+
+        It sets a column if another one changes, and the statement has left this one as it was.
+        """
         columns = [column for column in self._table.columns.values() if column.name not in self._generated]
         steps = []
         for column in columns:
@@ -393,6 +437,7 @@ class _TableWriter:
                     )
         if not steps:
             return
+
         new, old = (", ".join(f"{row}.{quote_name(column.name)}" for column in columns) for row in ("NEW", "OLD"))
         code = (
             f"\nBEGIN\n  IF ROW({new}) IS DISTINCT FROM ROW({old}) THEN\n{''.join(steps)}  END IF;\n  RETURN NEW;\nEND"
@@ -401,11 +446,13 @@ class _TableWriter:
         function = f"{self._writer.quote(name)}()"
         sql = f"CREATE FUNCTION {function} RETURNS trigger LANGUAGE plpgsql AS {quote_text(code)}"
         self._add_statement("tables", "function", name, sql)
+
         event = f"BEFORE UPDATE ON {self._quoted} FOR EACH ROW"
         sql = f"CREATE TRIGGER {quote_name(name)} {event} EXECUTE FUNCTION {function}"
         self._add_statement("cutover", "trigger", name, sql)
 
     async def add_foreign_keys(self, tables: SourceTables, inventory: Inventory) -> None:
+        """Plan the foreign keys. One that rows of the source break is added without validation."""
         for key in self._table.parsed.foreign_keys:
             name = self._name_constraint(key.name, *key.columns, "fkey")
             subject = f"{self._table.name}.{name}"
@@ -414,8 +461,10 @@ class _TableWriter:
                 remedy = "add it yourself when the sink has that table"
                 self._add_finding(Finding("loss", "foreign-key", subject, message, remedy, key.text))
                 continue
+
             orphans = await find_orphans(self._writer.source, inventory, subject, reference)
             self._writer.plan.findings += orphans
+
             columns, referenced = (
                 ", ".join(map(quote_name, names)) for names in (reference.columns, reference.referenced)
             )
@@ -429,10 +478,11 @@ class _TableWriter:
 
 
 def _format_parts(parts: Sequence[IndexPart], expressions: Sequence[str]) -> str:
-    listed = (
-        (sql if re.fullmatch(r'"([^"]|"")*"', sql) else f"({sql})") + " DESC" * part.is_descending
-        for part, sql in zip(parts, expressions, strict=True)
-    )
+    listed = []
+    for part, sql in zip(parts, expressions, strict=True):
+        is_column = re.fullmatch(r'"([^"]|"")*"', sql)
+        text = sql if is_column else f"({sql})"
+        listed.append(f"{text} DESC" if part.is_descending else text)
     return f"({', '.join(listed)})"
 
 

@@ -68,7 +68,8 @@ def choose_value_change(source: Database, sink: Database, given: Field, target: 
         return _DUPLICATE_KEYS if is_text or is_json else None
     if is_text and target.is_padded and not given.is_padded:
         return _TRAILING_SPACES
-    return TIME_OFFSET if is_text and target.type.kind == "datetime" != given.type.kind else None
+    drops_offset = is_text and target.type.kind == "datetime" and given.type.kind != "datetime"
+    return TIME_OFFSET if drops_offset else None
 
 
 def _get_declaration(field: Field) -> str:

@@ -90,7 +90,7 @@ class ColumnTrial:
         )
 
     def choose_conversion(self) -> Conversion | None:
-        """Call it after the trial."""
+        """Return the conversion for the plan, if the column needs one. Call it after the trial."""
         if self._conversion is None or not self._needs_conversion:
             return None
         return replace(self._conversion, unit=self._conversion.unit or self._choose_unit("", is_shown=False))
@@ -112,6 +112,7 @@ class ColumnTrial:
             yield EVERY_ROW.text
         if given.native == self.target.native or given.type == types.NULL:
             return
+
         yield from self._list_type_doubts()
         if given.inferred and given.type.kind in ("text", "json"):
             yield f"typeof({name}) = 'blob' OR instr({name}, char(0)) OR {name} GLOB '*[^' || char(1) || '-~]*'"
@@ -135,7 +136,8 @@ class ColumnTrial:
         elif own.kind in types.INTEGER_RANGES and limits:
             yield f"{name} NOT BETWEEN {limits[0]} AND {limits[1]}"
         elif own.kind == target.kind == "text":
-            yield f"length({name}{'::text' * isinstance(self._source, Postgresql)}) > {target.length}"
+            text = f"{name}::text" if isinstance(self._source, Postgresql) else name
+            yield f"length({text}) > {target.length}"
         else:
             yield EVERY_ROW.text
 
@@ -146,6 +148,7 @@ class ColumnTrial:
         self._given = values
         field = self.column.field
         misfits = dict.fromkeys(_find_texts(values if field.inferred else (), _SURROGATE.search), "it is not UTF-8")
+
         if self._conversion:
             converter = self._create_converter(self._conversion)
             field = converter.field
@@ -155,6 +158,7 @@ class ColumnTrial:
             for finding, indexes in findings.items():
                 indexes.sort(key=lambda index: not self._given[index])  # an empty value is a poor example
                 self._count(finding, indexes, f" -> {_format_value(values[indexes[0]])}")
+
         if change := choose_value_change(self._source, self._sink, field, self.target):
             self._count(change.finding, [index for index, value in enumerate(values) if change.changes(value)])
         stored, unfit = self._fit_values(field, values)
@@ -163,7 +167,7 @@ class ColumnTrial:
         return stored
 
     def _create_converter(self, conversion: Conversion) -> ValueConverter:
-        """The first values that need a unit choose it."""
+        """Return the converter for the current page. The first values that need a unit choose it."""
         if not conversion.unit:
             guess, is_shown = ValueConverter(conversion, self.column.field).guess_unit(self._given)
             conversion = replace(conversion, unit=guess and self._choose_unit(guess, is_shown=is_shown))
@@ -171,7 +175,10 @@ class ColumnTrial:
         return ValueConverter(conversion, self.column.field)
 
     def _choose_unit(self, guess: str, *, is_shown: bool) -> str:
-        """An accepted name overrides any guess. A pattern does not override a unit that the values show."""
+        """Return the unit of the column.
+
+        An accepted name overrides any guess. A pattern does not override a unit that the values show.
+        """
         names = {unit: f"{unit}:{self._subject}" for unit in (guess, *UNITS)}
         chosen = [unit for unit, name in names.items() if name in self._accepted]
         if guess and not is_shown:
@@ -211,6 +218,7 @@ class ColumnTrial:
         nuls = _find_texts(stored, self._sink.writer.explain_refusal)
         if isinstance(self._sink, Postgresql) and self._sink.writer.is_binary_json(target):
             nuls += _find_texts(stored, lambda text: "u0000" in text and _NUL_ESCAPE.search(text))
+
         if self.column.inferred and target.type.kind == "text":
             self._count(_BLOB, [index for index, value in enumerate(values) if type(value) is bytes])
         self._count(_ZERO_DATE if target.nullable else _ZERO_DATE._replace(severity="obstacle"), zeros)
@@ -233,7 +241,10 @@ class ColumnTrial:
         return ValueFinding("obstacle", kind, problem)
 
     def _count(self, finding: ValueFinding, indexes: Sequence[int], outcome: str = "") -> None:
-        """The first value becomes the example, unless it may be a secret: plans are printed and stored."""
+        """Count the values of the current page that have a finding.
+
+        The first becomes the example, unless it may be a secret: plans are printed and stored.
+        """
         if not indexes:
             return
         self._counts[finding] += len(indexes)
@@ -242,7 +253,8 @@ class ColumnTrial:
         if value is None or (may_be_secret and self.target.type.kind not in TIME_KINDS):
             example = outcome if finding.severity == "obstacle" else ""
         else:
-            value = convert_value(value, Type("binary")) if self.column.value_type.kind == "binary" else value
+            if self.column.value_type.kind == "binary":
+                value = convert_value(value, Type("binary"))
             example = f", such as {_format_value(value)}{outcome}"
         self._examples.setdefault(finding, example)
 
@@ -265,6 +277,8 @@ async def try_columns(
     whole = [trial for trial in trials if EVERY_ROW.text in doubts[trial] or trial.target.name in ruled]
     partial = [trial for trial in trials if doubts[trial] and trial not in whole]
     cases = " ".join(f"WHEN {doubt} THEN 1" for trial in partial for doubt in doubts[trial])  # SQLite limits ORs
+
+    # One scan reads only the rows in doubt, and another all rows of the columns that need them.
     for chosen, where in ((partial, SqlCondition(f"CASE {cases} END = 1")), (whole, EVERY_ROW)):
         if not chosen:
             continue
@@ -278,5 +292,6 @@ async def try_columns(
                 }
                 if rules and chosen is whole:
                     await rules.try_rows(stored)
+
     findings = await check_values(source, table.name, [(trial.column, trial.target) for trial in trials])
     return findings + [finding for trial in trials for finding in trial.list_findings()]
