@@ -189,9 +189,8 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
     async def _open_stream(self, token: str | None) -> None:
         """Open the change stream after a resume token, or else at the time of the position."""
         watched = self._database[self.only_table] if self.only_table else self._database
-        start_after, start_at = (
-            (None, to_timestamp(self._log["time"])) if token is None else (decode_token(token), None)
-        )
+        start_after = None if token is None else decode_token(token)
+        start_at = to_timestamp(self._log["time"]) if token is None else None
 
         # An event with both a large document and its description would exceed the server's limit of 16 MiB.
         described = {"$cond": [{"$eq": [{"$type": "$fullDocument"}, "object"]}, "$$REMOVE", "$updateDescription"]}
