@@ -28,7 +28,7 @@ from node.spec.effective import compute_lower_bound, drop_operational_options
 from node.spec.schedule import format_run_instant
 from node.spec.streams import REPEATED_ROWS, merge_stream_rules
 from node.spec.write_modes import find_stated_mode, hash_filter
-from node.targets.states import TableState, decode_table_state, encode_table_state
+from node.targets.states import TargetTableState, decode_table_state, encode_table_state
 from state.facts import BoundNames, StreamPlan, StreamState
 
 _SELECTORS = ("table", "schema")
@@ -40,10 +40,10 @@ class PlannedTable:
 
     plugins: JobPlugins
     plan: FixedPlan | None
-    state: TableState
+    state: TargetTableState
     is_hidden: bool
 
-    def advance_state(self, end: Checkpoint) -> TableState:
+    def advance_state(self, end: Checkpoint) -> TargetTableState:
         """Return the state after a run that has ended here."""
         job = self.plugins.facts.job
         before = self.state.stream
@@ -57,7 +57,7 @@ class PlannedTable:
             cursor = find_cursor(job, end) if job.since or not self.plan else None
             stream = replace(stream, cursor=cursor, source_state=job.notes | (self.plan.notes if self.plan else {}))
         names = (job.names or BoundNames()).add(self.plugins.binder.found)
-        names = BoundNames(names.columns if job.fingerprints else {}, names.bound)  # a mesh has the columns
+        names = BoundNames(names.columns if job.is_command else {}, names.bound)  # a mesh has the columns
         return replace(self.state, stream=stream, rows=rows, names=select_names(names, stream.plan.name) or None)
 
     def build_bookmark(self, end: Checkpoint) -> Bookmark:
@@ -82,9 +82,9 @@ class TablePlanner(planning.RunPlanner):
         self._known: dict[str, str] = {}
         self._may_continue = may_continue
         self._accepts_new = ACCEPT_NEW_HINT in task.job.hints
-        self._stored: dict[str, tuple[SinkHistory, TaskIdentity | None, TableState | None]] = {}
+        self._stored: dict[str, tuple[SinkHistory, TaskIdentity | None, TargetTableState | None]] = {}
         self.tables: list[PlannedTable] = []
-        self.finished: list[TableState] = []
+        self.finished: list[TargetTableState] = []
         self.failed: list[StreamPlan] = []
 
     async def plan_tables(self, known: dict[str, str]) -> None:
@@ -140,7 +140,7 @@ class TablePlanner(planning.RunPlanner):
             return stream
         plan = replace(stream.plan, sink_generation=identity.generation - 1)
         is_accepted = self._past.accept_sink or job.target_resets.get(job.target, 0) > plan.reset
-        if not (identity.belongs_to_task(self._past) or job.fingerprints) and job.replaces and job.mode != "full":
+        if not (identity.belongs_to_task(self._past) or job.is_command) and job.replaces and job.mode != "full":
             plan = replace(plan, task_generation=-1)
         elif plan.task_generation > job.generation and not is_accepted:
             raise Permanent(
@@ -183,13 +183,13 @@ class TablePlanner(planning.RunPlanner):
             plugins = await planning.narrow_to_only_stream(plugins, source)
             if keyed := plugins.facts.job.stream:
                 stream = replace(stream, sinks=keyed.sinks, warnings=keyed.warnings)
-        if job.fingerprints and state and state.stream.published_with_records:
+        if job.is_command and state and state.stream.published_with_records:
             self._require_own_rows(plugins.facts, stream.name, state)
         plugins.notices.pending = self._plugins.notices.pending
         plan = await self._ask_source(source, plugins) if source.sharded else None
         if plan and not source.declares_fields:
             await bind_sampled_names(plugins, plan.shards, source.schema)
-        shown = set(state.stream.plan.warnings) - {REPEATED_ROWS} if state and job.fingerprints else ()  # as from cron
+        shown = set(state.stream.plan.warnings) - {REPEATED_ROWS} if state and job.is_command else ()  # as from cron
         for warning in (text for text in stream.warnings if text not in shown):
             plugins.notices.warn(f"{stream.name}: {warning}" if stream.name else warning)
         assert job.past is not None
@@ -199,7 +199,7 @@ class TablePlanner(planning.RunPlanner):
             run="" if is_outdated else self._run,
             published_with_records=job.past.last_run_with_records,
         )
-        state = TableState(stream=before, template=self._template, address=self._address, listing=self._listing)
+        state = TargetTableState(stream=before, template=self._template, address=self._address, listing=self._listing)
         is_hidden = await may_reveal_values(plugins, source)
         self.tables.append(PlannedTable(plugins=plugins, plan=plan, state=state, is_hidden=is_hidden))
 
@@ -213,7 +213,7 @@ class TablePlanner(planning.RunPlanner):
             async with plugins.open_sink(0) as sink:
                 await sink.publish(plugins.facts.build_summary(0, (), 0))
 
-    def _require_own_rows(self, table: JobFacts, name: str, state: TableState) -> None:
+    def _require_own_rows(self, table: JobFacts, name: str, state: TargetTableState) -> None:
         """Check what a command cannot ask about before it starts: other lists, and tables that its own list lacks."""
         _, identity, _ = self._stored[name]
         if identity is None or find_stated_mode(self._spec, name, 0):
@@ -229,16 +229,16 @@ class TablePlanner(planning.RunPlanner):
                 code="target",
             )
 
-    def _require_usable_cursor(self, stream: StreamPlan, state: TableState) -> None:
+    def _require_usable_cursor(self, stream: StreamPlan, state: TargetTableState) -> None:
         """If an edit of the task has changed the source, the user has decided then whether the cursors stay."""
         facts = self._facts
         refresh = ("to replace its rows, ", facts.suggest_rerun())
         if state.sealed:
             raise Permanent("its cursor was encrypted with another key", remedy=refresh, code="checkpoint")
-        has_moved = state.address != self._address and (state.template == self._template or facts.job.fingerprints)
+        has_moved = state.address != self._address and (state.template == self._template or facts.job.is_command)
         if not has_moved or "incremental" not in (stream.mode, state.stream.plan.mode):
             return
-        if facts.job.fingerprints:
+        if facts.job.is_command:
             raise Permanent("its cursor belongs to another address or other options", remedy=refresh, code="connection")
         if not self._past.accept_sink:
             remedy = (*refresh, "; if the same data has only moved, ", facts.suggest_rerun("accept-sink"))
@@ -257,7 +257,7 @@ class TablePlanner(planning.RunPlanner):
         if history.run >= run:
             raise build_superseded_error(whole.key.run, history.run)
         begun = identity.run if identity and history.run < identity.run <= run and identity.run.endswith(digest) else ""
-        if identity and identity.is_command and job.fingerprints and not identity.belongs_to_task(past):
+        if identity and identity.is_command and job.is_command and not identity.belongs_to_task(past):
             past = replace(past, created_ms=(*past.created_ms, identity.created_ms))
             begun = "" if self._facts.needs_encryption else begun  # the key of its positions is gone
         return replace(
@@ -275,7 +275,7 @@ class TablePlanner(planning.RunPlanner):
 def _apply_resets(job: Job) -> Job:
     """A refresh of a target is one of all its tables. A command has no lasting revisions, so it takes its time."""
     reset = max(job.target_resets.get(job.target, 0), job.stream_resets.get("*", 0))
-    if not job.fingerprints:
+    if not job.is_command:
         return replace(job, stream_resets=job.stream_resets | {"*": reset})
     return replace(job, generation=0, reload=0, stream_resets={"*": job.load_ms} if reset else {})
 
@@ -285,7 +285,7 @@ def hash_source(facts: JobFacts, template: JobFacts | None = None) -> str:
     spec = facts.spec
     options = drop_operational_options(facts.source_class, extract_identity(spec.source))
     options = {name: value for name, value in options.items() if name not in facts.source_class.stream_filters}
-    if not facts.job.fingerprints:
+    if not facts.job.is_command:
         return hash_parts(options)
     if template and facts.job.past and options.keys() & _SELECTORS:  # the request is the same for one table and for all
         fixed = {name for name in _SELECTORS if options.get(name) == template.spec.source.get(name)}
