@@ -59,9 +59,11 @@ class WindowFilter:
         self._has_key = None if window.group is None else window.group.build_key_filter()
 
     def filter_batch(self, batch: Batch) -> None:
+        """Keep the documents up to the bound. Those from the future stay only if the sinks have keys."""
         if self._window.group is not None:
             self._keep_group_documents(batch, self._window.group)
             return
+
         kept = list[Record]()
         distant = list[Record]()
         values = list[Any]()
@@ -69,13 +71,15 @@ class WindowFilter:
             value = ordering.get_field(record, self._since.field)
             if self._is_future(value):
                 distant.append(record)
-                kept += [record] * self._since.keyed
+                if self._since.keyed:
+                    kept.append(record)
             elif not (self._is_above(value) and ordering.to_sort_key(value)):
                 kept.append(record)
                 values.append(value)
         batch.records = kept
+
         horizon = self._window.horizon
-        if self._since.keyed and (distant or horizon is not None):
+        if self._since.keyed and (distant or horizon is not None):  # rows from the future must not move the cursor
             best = ordering.MaxValue().include_values(values).best
             if horizon is not None and ordering.build_cursor_filter(horizon)(best):
                 best = horizon
@@ -127,11 +131,14 @@ async def _find_maximum(
         maxima |= {row["_id"]: row["value"] for row in page}
         for row in page:
             server_time = datetime.fromisoformat(row["now"]).timestamp()
+
     is_new = ordering.build_cursor_filter(since.value, inclusive=True)
     is_future = ordering.build_cursor_filter(max_time, inclusive=True)
     tracker = ordering.MaxValue().include_values(
         value for kind, value in maxima.items() if kind not in _TEXT_TYPES and is_new(value)
     )
+
+    # Texts are compared here, one by one.
     if not maxima.keys().isdisjoint(_TEXT_TYPES):
         texts = {"$and": [*candidates, {field: {"$type": _TEXT_TYPES}}]}
         async for page in _decode_batches(collection.find_raw_batches(texts, {field: 1})):
