@@ -13,7 +13,7 @@ MessagePack array of the struct named next to the key. New fields are added at t
     d|batch|index|run|writer|n        FinishedShards  shards that ended (immutable)
     l|batch|index|run|writer|n        LetterList      dead letters (immutable)
     x|batch|index|run|writer|n        ClearedLetters  dead letters that were replayed or erased (immutable)
-    s|batch|index|name|writer|hash|n  FactFragment    of a RunSummary (immutable)
+    s|batch|index|name|writer|hash|n  FactFragment    of a PrunedRunsSummary (immutable)
     e|writer                          StewardClaim    this writer is the slot's steward
 """
 
@@ -26,6 +26,7 @@ import msgspec
 import xxhash
 
 from collect_node.plugin.faults import Fault
+from collect_node.plugin.nesting import check_packed_depth
 from sharding.ownership import NonNegativeInt, Token
 from state.envelope import Writer
 
@@ -580,7 +581,7 @@ class RunSample(Fact, frozen=True, array_like=True):
     streams: dict[str, BoundedInt]
 
 
-class RunSummary(Fact, frozen=True, array_like=True):
+class PrunedRunsSummary(Fact, frozen=True, array_like=True):
     """Takes the place of a task's old runs; see `state.summaries`.
 
     replaces: writer -> the number of its last summary that this summary includes.
@@ -664,6 +665,7 @@ def decode_fact(key: str, value: bytes, check: FactValidator = skip_validation) 
     """
     if (decoder := _decoders.get(key[:1])) is None:
         raise ValueError(f"fact of unknown kind: {key[:40]!r}")
+    check_packed_depth(value)
     fact = decoder.decode(value)
     check(fact)
     return fact
@@ -718,4 +720,5 @@ def assemble_fragments(
         )
     except zlib.error as error:
         raise ValueError(f"damaged pieces: {error}") from None
+    check_packed_depth(data)
     return msgspec.msgpack.decode(data, type=kind)

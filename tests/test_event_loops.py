@@ -6,7 +6,9 @@ import socket
 
 import pytest
 
-from tests import event_loops
+from tests.support import event_loops
+
+pytestmark = pytest.mark.costly
 
 
 @pytest.mark.parametrize("turns", range(6))

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import wheel
+from tests.tools import wheel
 
 pytestmark = pytest.mark.core
 
@@ -27,6 +27,7 @@ def list_undocumented(scope: ast.Module | ast.ClassDef) -> list[str]:
     return names
 
 
+@pytest.mark.costly
 def test_every_public_class_and_function_has_a_docstring() -> None:
     missing = [
         f"{path.relative_to(ROOT)}: {name}"
@@ -36,6 +37,7 @@ def test_every_public_class_and_function_has_a_docstring() -> None:
     assert not missing, "\n".join(missing)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("statement", "unwanted"),
     [
@@ -65,7 +67,7 @@ def test_the_small_wheel_needs_the_same_versions_as_the_full_one() -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 def test_commands_and_workers_ignore_foreign_packages(tmp_path: Path) -> None:
-    """This is the editable install. `python -m tests.wheel` does the same with an installed wheel."""
+    """This is the editable install. `python -m tests.tools.wheel` does the same with an installed wheel."""
     wheel.check_collection(Path(sys.executable).parent, tmp_path)
 
 

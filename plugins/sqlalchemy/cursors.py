@@ -17,7 +17,9 @@ from collect_node.plugin import Batch, Permanent, Position, Record, Rejected, Sc
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.values import convert_value, to_json_value
 from plugins.options.decoding import find_nearest_name
+from plugins.reading import future
 from plugins.reading.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
+from plugins.reading.future import HighestValue
 from plugins.sqlalchemy.columns import build_loader, dump_value, select_records
 
 _TIME_KINDS = ("date", "datetime", "timestamp")
@@ -57,27 +59,45 @@ class TableCursor:
         self._column = table.c[since.field]
         self._type = self._fields[since.field].type
 
-    def plan_window(self, max_time: str, last: BoundaryState) -> tuple[Position, BoundaryPlan]:
+    def find_highest_value(self, max_time: str, clock: Callable[[], float]) -> HighestValue:
+        """Find the highest usable value. `clock`: that of the node, because few dialects tell their own with a zone."""
+        top = present = self._select_maximum(~self._select_unusable(max_time))
+        now = clock()
+        if future.is_ahead(top, now):
+            present = self._select_maximum(self._column <= self._bind_value(future.find_present_limit(top, now)))
+        return HighestValue(top, present, now)
+
+    def _select_maximum(self, condition: sa.ColumnElement[bool]) -> Any:
+        maximum = self._db.scalar(sa.select(sa.func.max(self._column)).where(condition))
+        return to_json_value(build_loader(self._type)(maximum))
+
+    def plan_window(self, highest: HighestValue, max_time: str, last: BoundaryState) -> tuple[Position, BoundaryPlan]:
         """Return the end of the shard, and its boundary. `last`: the state of the previous run."""
-        top = self._db.scalar(sa.select(sa.func.max(self._column)).where(~self._select_unusable(max_time)))
-        top = to_json_value(build_loader(self._type)(top))
+        top = highest.value
         since = self._since
         if since.keyed:
-            return msgspec.to_builtins(_Window(top, max_time)), BoundaryPlan(BoundaryState(), [])
-        bound = ordering.pick_higher(top, since.value) if since.lag or top is None else top
-        rows = BoundaryRows(since, bound, last)
+            cursor = highest.find_cursor_limit(since) or top
+            return msgspec.to_builtins(_Window(cursor, max_time)), BoundaryPlan(BoundaryState(), [])
+
+        # Without keys in the sinks, the rows at the boundary must be identified, so that each is collected once.
+        stays_at_cursor = since.lag or top is None or highest.has_cursor_ahead(since)
+        bound = ordering.pick_higher(top, since.value) if stays_at_cursor else top
+        rows = BoundaryRows(since, bound, last, highest.find_overlap_start(since))
         identify = self._build_identifier()
         ranges = (self._select_range(group.first_value, group.value) for group in rows.groups)
         names = {since.field, *(self._schema.key or self._fields)}
         schema = Schema(tuple(field for field in self._schema.fields if field.name in names))
         query = sa.select(*(self._table.c[field.name] for field in schema.fields)).order_by(*self._table.primary_key)
         query = query.where(sa.or_(self._select_unusable(max_time), *ranges))
+
         with contextlib.closing(select_records(self._db, query, schema)) as records:
             for record in records:
-                if (value := self._get_usable_value(record, max_time)) is None:
+                value = self._get_usable_value(record, max_time)
+                if value is None:
                     rows.null_cursor.add(identify(record))
                 else:
                     rows.add_row(identify(record), value)
+
         plan = plan_boundary(since, rows, last)
         window = _Window(top, max_time, plan.end, plan.covers_bound, plan.groups, plan.state.null_cursor is not None)
         return msgspec.to_builtins(window), plan
@@ -91,7 +111,10 @@ class TableCursor:
         return sa.true() if low is None else sa.or_(self._column.is_(None), self._select_range(low), *ranges)
 
     def filter_records(self, records: Iterator[Record], end: Position) -> Iterator[Record]:
-        """If the sinks have keys, rows above the upper bound are collected now and again with the next run."""
+        """Yield the records that the run collects.
+
+        If the sinks have keys, rows above the upper bound are collected now and again with the next run.
+        """
         window = msgspec.convert(end, _Window)
         since = self._since
         identify = self._build_identifier()
@@ -101,13 +124,17 @@ class TableCursor:
             (group, group.value is not None and group.build_value_filter(since), group.build_key_filter())
             for group in window.groups
         ]
+
         for record in records:
-            if (value := self._get_usable_value(record, window.max_time)) is None:
+            value = self._get_usable_value(record, window.max_time)
+            if value is None:
                 is_wanted = since.keyed or not window.knows_unusable
                 groups = [(group, has_key) for group, has_value, has_key in tests if not has_value]
             else:
                 is_wanted = is_new(value) and (since.keyed or not is_past_end(value))
                 groups = [(group, has_key) for group, has_value, has_key in tests if has_value and has_value(value)]
+
+            # A row at the boundary is also collected if one of its groups names its key.
             key = identify(record) if groups else None
             if is_wanted or any(has_key(group.identify_row(key, value)) for group, has_key in groups):
                 yield record

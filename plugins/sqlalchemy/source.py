@@ -17,7 +17,7 @@ from collect_node.plugin import (
     Stream,
     about,
 )
-from plugins.capabilities import ListsColumns
+from plugins.capabilities import HandlesFutureTimes, ListsColumns
 from plugins.reading.boundary import BoundaryPlan, BoundaryState, find_future_limit
 from plugins.reading.snapshots import hash_columns, require_planned_columns
 from plugins.sqlalchemy.connection import DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
@@ -35,7 +35,7 @@ class SqlAlchemySourceOptions(SqlAlchemyOptions, kw_only=True):
     )
 
 
-class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns):
+class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns, HandlesFutureTimes):
     """Tables and views of other SQL databases, through SQLAlchemy."""
 
     declares_fields = True
@@ -59,7 +59,10 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns):
         return not options.table
 
     async def check_connection(self) -> None:
-        await (self.describe_stream("") if self.options.table else self.list_streams())
+        if self.options.table:
+            await self.describe_stream("")
+        else:
+            await self.list_streams()
 
     async def list_streams(self) -> list[str]:
         def list_names(db: "sa.Connection") -> list[str]:
@@ -83,18 +86,22 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns):
         table = await self._db.run(lambda db: self._open_table(db, request.stream))
         self.planned_columns = list(table.schema.index_fields())
         columns = hash_columns(self.planned_columns)
-        if (since := request.since) is None:
+        since = request.since
+        if since is None:
             return [ShardPlan(key="0", restarts=True, columns=columns)]
+
         name = self.options.table or request.stream
         max_time = find_future_limit(self.context.clock())
         last = msgspec.convert(request.source_state.get(name, ()), BoundaryState)
 
         def plan_window(db: "sa.Connection") -> tuple[Any, BoundaryPlan]:
             self._db.set_row_security(db)
-            return table.open_cursor(since).plan_window(max_time, last)
+            cursor = table.open_cursor(since)
+            highest = cursor.find_highest_value(max_time, self.context.clock)
+            self.highest_cursor = highest.report_to_node(since)
+            return cursor.plan_window(highest, max_time, last)
 
         end, boundary = await self._db.run(plan_window)
-        self.highest_cursor = end["cursor"]
         if boundary.state != last:
             self.source_state[name] = msgspec.to_builtins(boundary.state)
         if loss := boundary.describe_loss(name, since.field):
@@ -115,7 +122,8 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns):
     def _open_table(self, db: "sa.Connection", stream: str) -> "TableReader":
         from plugins.sqlalchemy.reading import TableReader
 
-        if not (name := self.options.table or stream):
+        name = self.options.table or stream
+        if not name:
             raise Permanent("this source cannot combine several tables into one; set table", code="options")
         self._db.set_row_security(db)
         return TableReader(db, self.context, name)

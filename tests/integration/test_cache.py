@@ -19,10 +19,10 @@ from node.services.cache.memory import OVERHEAD, MemoryLevel
 from node.services.cache.mesh import DiskCache
 from node.services.cache.redis import RedisLevel
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
-from tests.ports import reserve_ports
 from tests.scenarios.mesh import wait_until
-from tests.servers import run_redis
-from tests.waiting import HANG_TIMEOUT
+from tests.support.ports import reserve_ports
+from tests.support.servers import run_redis
+from tests.support.waiting import HANG_TIMEOUT
 
 ENTRIES = {f"key {number}": f"value {number}".encode() for number in range(40)}
 
@@ -52,6 +52,7 @@ def get_cache(app: NodeApp, tenant: str = "shop") -> TenantCache:
     return TenantCache(app.driver.rpc.call_local, tenant)
 
 
+@pytest.mark.costly
 async def test_nodes_share_the_entries_of_a_tenant(stack: AsyncExitStack, tmp_path: Path) -> None:
     first, second = await start_two_nodes(stack, tmp_path)
     await get_cache(first).put("test", {**ENTRIES, "large": bytes(MAX_CACHE_BYTES + 1)}, ttl=600)

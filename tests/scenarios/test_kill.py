@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from tests.plugins.databases import ScratchDatabase, postgres
-from tests.repetitions import choose_seed
 from tests.scenarios import flights
 from tests.scenarios.mesh import (
     Mesh,
@@ -26,6 +25,7 @@ from tests.scenarios.mesh import (
     wait_for_records,
     wait_until,
 )
+from tests.support.repetitions import choose_seed
 
 __all__ = ["postgres"]
 
@@ -86,7 +86,7 @@ async def _kill_one_and_stop_one(mesh: Mesh, task: str, rng: random.Random, seco
     print(f"{victim.name} killed, {stopped.name} stopped (with its workers: {whole})")
     stopped.send_signal(signal.SIGSTOP, workers=whole)
     await victim.kill()
-    await wait_until(victim.have_workers_ended, "the workers of the killed node end", 20)
+    await wait_until(victim.have_workers_ended, "the workers of the killed node end")
     await asyncio.sleep(seconds)
     await _wait_until_dead(survivor, [victim, stopped])
     stopped.send_signal(signal.SIGCONT, workers=whole)

@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.repetitions import list_seeds
 from tests.sim.clones import simulate_clones
+from tests.support.repetitions import list_seeds
 
-pytestmark = pytest.mark.core
+pytestmark = [pytest.mark.costly, pytest.mark.core]
 
 
 @pytest.mark.parametrize("seed", list_seeds(suite=1, campaign=10))

@@ -96,6 +96,9 @@ class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):
     `source`, `lost_runs`, `rows`, `transforms`: see `Bookmark`.
     `places`: digests of the address and of the running server, which both differ for a clone.
     `is_hidden`: the state may hold a masked or dropped value. `cursor`, `notes`: that state after the run.
+    `empty_fields`: see `SavedState`.
+    `rejected`: the rows that are still missing because the runs up to `rejected_until` have rejected them.
+    `run_letters`: the dead letters that all attempts at the job's run have stored so far.
     """
 
     source: str
@@ -106,6 +109,10 @@ class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):
     is_hidden: bool = False
     cursor: Any = None
     notes: dict[str, Any] = {}
+    empty_fields: tuple[str, ...] = ()
+    rejected: int = 0
+    rejected_until: str | None = None
+    run_letters: int = 0
 
 
 def hash_position(position: Any) -> int:
@@ -130,7 +137,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     stands for a record to skip.
     `passed`: for each of the `letters`, how many transforms its record has passed already.
     `letter_types`: for each of the `letters`, its `DeadLetter.types`. `letter_runs`: the run that has rejected it.
-    `known`: the fields that published runs have found, for the transforms.
+    `known`: the fields that published runs have found, for the transforms; see also `empty_fields`.
     `policy`: what the tenant may use. The node that runs the job sets it.
     `pause`: the job runs only under its slot's majority lease (`on_partition = "pause"`).
     `notes`: only for a job that plans: the source state that earlier runs have left.
@@ -141,7 +148,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     and whether no shard failed. `positions`: the `hash_position` of each of the `shards`.
     `dead`, `skipped`, `had_records`: only for a job that publishes: the records that its shards have rejected and
     filtered out, and whether an earlier run has published records.
-    `fingerprints`: only for a job that publishes: the node is private, and its command asks before it replaces edits.
+    `is_command`: the job belongs to a command such as `collect copy`, which runs it on a private node.
     `past`: only for a job that plans or publishes.
     `load_ms`: see `PluginContext.load_time`; 0: when the job starts.
     `schema`: the `Schema` that the plan has inferred, as JSON values.
@@ -210,7 +217,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     dead: int = 0
     skipped: int = 0
     had_records: bool = False
-    fingerprints: bool = False
+    is_command: bool = False
     cursor: Any = None
     arguments: Any = None
     is_first_run: bool = False

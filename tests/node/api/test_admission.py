@@ -10,9 +10,10 @@ from aiohttp import ClientSession
 
 from collect_node import AsyncClient, ProblemError
 from tests.node.running import RunningNode
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
+@pytest.mark.costly
 async def test_the_client_supports_every_enrollment_operation(tmp_path: Path) -> None:
     with closing(RunningNode(tmp_path, "first")) as first:
         async with AsyncClient([first.url]) as client:

@@ -22,7 +22,7 @@ from node.services.catalog import SERVICES
 from sharding.ids import parse_task_id
 from tests.node.core.harness import CoreHarness, make_member
 from tests.node.host import get_server_url, open_host, serve_services
-from tests.waiting import HANG_TIMEOUT, NEVER
+from tests.support.waiting import HANG_TIMEOUT, NEVER
 
 VALID_TASK: dict[str, Any] = {"source": {"plugin": "files", "path": "in.csv"}, "sink": {"plugin": "log"}}
 
@@ -43,17 +43,17 @@ class RefusingService(Service):
 class HttpNode:
     """A node that is reached by HTTP alone."""
 
-    def __init__(self, desk: CoreHarness, host: ServiceHost, server: HttpServer) -> None:
-        self.desk, self.host, self.stop, self.url = desk, host, server.stop, get_server_url(server)
+    def __init__(self, harness: CoreHarness, host: ServiceHost, server: HttpServer) -> None:
+        self.harness, self.host, self.stop, self.url = harness, host, server.stop, get_server_url(server)
         (self.intake,) = (service for service in host.services if isinstance(service, RefusingService))
 
 
 @asynccontextmanager
 async def run_node(folder: Path, name: str) -> AsyncIterator[HttpNode]:
-    desk = CoreHarness(name)
-    desk.set_members()
-    async with open_host(desk, folder) as host, serve_services(host, (*SERVICES, RefusingService)) as server:
-        yield HttpNode(desk, host, server)
+    harness = CoreHarness(name)
+    harness.set_members()
+    async with open_host(harness, folder) as host, serve_services(host, (*SERVICES, RefusingService)) as server:
+        yield HttpNode(harness, host, server)
 
 
 Nodes = tuple[HttpNode, HttpNode]
@@ -79,6 +79,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "RETRY_DELAY", 0.01)
 
 
+@pytest.mark.costly
 async def test_the_client_continues_with_another_node(nodes: Nodes) -> None:
     node, _ = nodes
     async with AsyncClient([make_dead_url(), node.url.removeprefix("http://")]) as client:
@@ -134,10 +135,11 @@ def make_member_at(name: str, http: str) -> Member:
     return msgspec.structs.replace(base, meta=msgspec.structs.replace(base.meta, http=http))
 
 
+@pytest.mark.costly
 async def test_the_client_continues_with_a_node_that_it_learned_of(nodes: Nodes) -> None:
     first, second = nodes
     same = second.url.removeprefix("http://")
-    first.desk.set_members(
+    first.harness.set_members(
         make_member("a"), make_member_at("b", second.url), make_member_at("c", same), make_member_at("d", "0.0.0.0:1")
     )
     async with AsyncClient([first.url]) as client:
@@ -147,19 +149,21 @@ async def test_the_client_continues_with_a_node_that_it_learned_of(nodes: Nodes)
         assert (await client.get_cluster()).node == "b"
 
 
+@pytest.mark.costly
 async def test_only_a_temporary_refusal_is_retried_on_another_node(nodes: Nodes) -> None:
     first, second = nodes
     first.intake.refusal = build_refusal(503, "not-ready", "starting")
     async with AsyncClient([first.url, second.url]) as client:
         task = parse_task_id((await client.submit_task(VALID_TASK)).id)
         assert task is not None
-        assert task.batch in second.desk.core.replicator.ensure_ledger(task.slot).batches
+        assert task.batch in second.harness.core.replicator.ensure_ledger(task.slot).batches
     second.intake.refusal = build_refusal(422, "invalid", "no")
     async with AsyncClient([second.url, first.url]) as client:
         with pytest.raises(ProblemError, match="no"):
             await client.submit_task(VALID_TASK)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("status", [503, 507])
 async def test_a_change_waits_until_one_of_several_nodes_is_back(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, status: int
@@ -203,18 +207,23 @@ async def test_all_attempts_use_the_same_idempotency_key() -> None:
     await runner.cleanup()
 
 
-async def test_a_node_that_hangs_is_given_up(nodes: Nodes) -> None:
+async def test_a_node_that_hangs_is_given_up(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "MIN_ROUNDS", 500)  # on a busy host, the other node is often too late as well
     with socket.create_server(("127.0.0.1", 0)) as hung:  # connects, and never answers
         url = f"http://127.0.0.1:{hung.getsockname()[1]}"
         async with AsyncClient([url, nodes[0].url], timeout=0.2) as client:
             assert (await client.get_cluster()).node == "a"
 
 
-async def test_not_found_is_no_answer_while_another_node_may_have_made_the_change(nodes: Nodes) -> None:
+@pytest.mark.costly
+async def test_not_found_is_no_answer_while_another_node_may_have_made_the_change(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def drop(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readline()
         writer.close()
 
+    monkeypatch.setattr(connection, "TIMEOUT", 0.2)  # how long a change is retried, not how long a node may take
     holder, stranger = nodes
     async with AsyncClient([holder.url]) as client:
         task = (await client.submit_task({**VALID_TASK, "schedule": "every 1d"})).id
@@ -223,7 +232,7 @@ async def test_not_found_is_no_answer_while_another_node_may_have_made_the_chang
             await client.control_task(task, "cancel")
     async with await asyncio.start_server(drop, "127.0.0.1") as server:
         silent = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        async with AsyncClient([silent, stranger.url], timeout=0.2) as client:
+        async with AsyncClient([silent, stranger.url]) as client:
             with pytest.raises(Unreachable, match=r"may have been carried out.*there is no task") as raised:
                 await client.control_task(task, "cancel")
             assert raised.value.urls == [silent]
@@ -251,6 +260,7 @@ async def test_a_node_that_dies_during_a_request_may_have_made_the_change(method
                 await client.request(method, "/v1/tasks/one", dict)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("answers", "status"),
     [
@@ -294,6 +304,7 @@ async def test_an_answer_of_another_service_is_an_error() -> None:
     await runner.cleanup()
 
 
+@pytest.mark.costly
 async def test_events_continue_through_another_node(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "STREAM_TIMEOUT", NEVER)
     first, second = nodes

@@ -24,7 +24,7 @@ from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
 from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.targets.test_runs import Shops, shops
 from tests.plugins.databases import ScratchDatabase
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 __all__ = ["shops"]
 pytestmark = pytest.mark.slow
@@ -255,8 +255,8 @@ async def test_a_missing_target_whose_slot_cannot_be_checked_raises_an_alert(sho
     await shops.plan()
     shops.write_list(**tenants.list_entries("a"))
     slots = await handle_slots(JobPlugins(TargetSlotsJob(1, drops=False).to_job(await shops.plan()), shops.host))
-    desk = CoreHarness()
-    desk.set_members()
-    (task,) = desk.submit(make_spec(), name="orders")
-    (symptom,) = _find_target_lag(desk.get_reader(task).live_task, slots, now_ms=desk.wall, limit=60)
+    harness = CoreHarness()
+    harness.set_members()
+    (task,) = harness.submit(make_spec(), name="orders")
+    (symptom,) = _find_target_lag(harness.get_reader(task).live_task, slots, now_ms=harness.wall, limit=60)
     assert "the target down may still have a replication slot" in symptom.example.text

@@ -14,7 +14,7 @@ from collect_node.plugin import Retryable
 from plugins.http.fetch import HttpRequest, fetch_response
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.plugins.http_server import serve_api
-from tests.waiting import NEVER, wait_until
+from tests.support.waiting import NEVER, wait_until
 
 
 async def test_the_timeout_runs_only_once_a_connection_is_free() -> None:
@@ -47,6 +47,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
         yield running
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("limit", "shards"), [(None, 1), (1, 1), (20, 1), (6, 3), (2, 3)])
 async def test_detail_pages_follow_the_limit_of_the_task(node: RunningNode, limit: int | None, shards: int) -> None:
     expected = limit or 5

@@ -12,7 +12,7 @@ from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent
 from plugins.http import sign_in
 from plugins.http.template import render_template
 from tests.plugins.http_server import ITEMS, NOW, FakeApi, respond_with, serve_api
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 
 @pytest.fixture
@@ -66,6 +66,7 @@ async def test_a_cursor_that_repeats_is_the_end_and_empty_pages_are_not(api: Fak
     assert len(api.requests) == 11
 
 
+@pytest.mark.costly
 async def test_cursors_without_end_fail_until_the_task_says_where_they_end(api: FakeApi) -> None:
     async def endless(request: web.Request) -> web.Response:
         at = int(request.query.get("cursor", 0))

@@ -33,6 +33,7 @@ from collect_node.plugin import (
     Since,
     SinkContext,
     build_schema,
+    ordering,
 )
 from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.copies import ALL_ROWS, CopyContext, Repair, RowSelection
@@ -48,7 +49,7 @@ from plugins.sqlalchemy import tables
 from plugins.sqlalchemy.reading import select_after
 from plugins.sqlalchemy.sink import SqlAlchemySink
 from plugins.sqlalchemy.source import SqlAlchemySource
-from plugins.sqlalchemy.state import TableState, define_tables
+from plugins.sqlalchemy.state import SinkTableState, define_tables
 from tests.node.spec.test_ignored_options import make_checker, make_task
 
 pytestmark = [
@@ -326,6 +327,32 @@ async def test_each_row_is_collected_once_without_a_key_in_the_sink(
         assert sorted(collected) == [row["id"] for row in db.read_table()]
 
 
+@pytest.mark.parametrize("keyed", [True, False])
+async def test_a_row_from_the_future_hides_nothing(db: Database, keyed: bool) -> None:
+    """The column has no zone, so the row is further ahead than any local time. The clock passes it."""
+    db.execute("CREATE TABLE t (id int PRIMARY KEY, seen timestamp)")
+    now = dt.datetime(2024, 1, 1, tzinfo=dt.UTC)
+    db.execute("INSERT INTO t VALUES (0, ?)", dt.datetime(2024, 1, 2))
+    state: dict[str, Any] = {}
+    cursor = None
+    collected = list[int]()
+    for run in range(1, 6):
+        db.execute("INSERT INTO t VALUES (?, ?)", run, now.replace(tzinfo=None))
+        since = Since("seen", cursor, inclusive=keyed, keyed=keyed)
+        request = CollectRequest(task="a", run=str(run), mode="incremental", since=since, source_state=state)
+        source = SqlAlchemySource()
+        context = make_context(SqlAlchemySource.Options(url=URL, table="t"), roots=db.roots)
+        await source.initialize(msgspec.structs.replace(context, clock=now.timestamp))
+        [shard] = await source.plan(request)
+        async for batch in source.collect(CollectContext(request=request, shard=shard)):
+            collected += [row["id"] for row in batch.records]
+            cursor = ordering.advance_cursor(cursor, [batch.max_cursor])
+        state |= source.source_state
+        await source.shutdown()
+        assert sorted(set(collected) if keyed else collected) == list(range(run + 1))
+        now += dt.timedelta(hours=4 if run < 3 else 30)
+
+
 async def test_another_driver_stores_every_type(tmp_path: Path) -> None:
     rows = [{"id": 1} | {f"c{n}": pair[0] for n, pair in enumerate(VALUES.values())} | {"c5": 0.1}]
     with contextlib.closing(sqlite3.connect(tmp_path / "a.db")) as lite:
@@ -374,7 +401,7 @@ async def test_a_mirror_follows_loads_and_changes(db: Database) -> None:
 @pytest.mark.parametrize("system", ["mssql", "oracle"])
 def test_the_statements_compile_for_other_databases(system: str) -> None:
     dialect = sa.make_url(f"{system}://").get_dialect()()
-    table = tables.define_table(dialect, "s", "t", TableState([*SCHEMA.fields], ["id", "c10"]))
+    table = tables.define_table(dialect, "s", "t", SinkTableState([*SCHEMA.fields], ["id", "c10"]))
     for created in (table, *define_tables("s")):
         assert "IDENTITY" not in str(sa.schema.CreateTable(created).compile(dialect=dialect))
     key = [*table.primary_key]

@@ -26,7 +26,7 @@ from tests.plugins.databases import ScratchDatabase, query_file
 from tests.plugins.duckdb.test_duckdb import open_as_analyst
 from tests.plugins.files.parquet_runs import query_duckdb
 from tests.plugins.lakes.formats import FORMATS
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 LEFT = """
     SELECT slot_name FROM pg_replication_slots WHERE database = current_database()
@@ -164,6 +164,7 @@ def test_a_lake_table_is_refused_stopped_and_loaded_alone(postgresql_logical: st
         run_psql(shop, statement)
 
 
+@pytest.mark.costly
 def test_options_that_cannot_work_are_named() -> None:
     Path("task.toml").touch()
     assert "leave out --sink-table, --follow;" in run_copy("task.toml", "--follow", "--sink-table", "t").stderr

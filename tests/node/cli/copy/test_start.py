@@ -19,7 +19,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from tests.node.cli.copy.conftest import COMMAND, read_result
-from tests.waiting import block_until
+from tests.support.waiting import block_until
 
 MAX_MODULES = 950
 """Imported by all processes of a tiny copy together, without numpy and pandas. Python 3.11 needs about 860."""
@@ -31,6 +31,7 @@ UNUSED_PARTS = ("node.api", "node.app", "node.membership.membership", "node.serv
 UNUSED_FEATURES = re.compile(r"(collect_node|node|plugins)\b.*[._](site|migrat|structure)")
 
 pytestmark = [
+    pytest.mark.costly,
     pytest.mark.real_start,
     pytest.mark.skipif(sys.platform != "linux", reason="workers are forked only on Linux"),
 ]

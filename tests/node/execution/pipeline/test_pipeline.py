@@ -15,7 +15,7 @@ from node.execution.host.plugin_host import Cadence
 from node.execution.jobs.job import COMMIT_GRACE_SECONDS, JobRun
 from tests.node.execution.conftest import JobHarness, job
 from tests.node.execution.samples import CountSource, MemoryStore, QueueSource
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 StoreFactory = Callable[[], tuple[dict[str, Any], MemoryStore]]
 COMMIT_EVERY_BATCH = Cadence(commit_bytes=1)
@@ -355,6 +355,7 @@ async def test_a_sink_that_is_ahead_waits_for_the_other_at_the_end_of_a_batch(
         bench.reports.clear()
 
 
+@pytest.mark.costly
 async def test_two_executors_of_one_shard_write_every_record_once(bench: JobHarness, store: StoreFactory) -> None:
     for seed in range(20):
         print("seed", seed)
@@ -471,7 +472,7 @@ async def test_a_failed_background_commit_ends_the_job(bench: JobHarness, store:
     job_run = bench.make_job_run(job({"total": 9, "size": 3, "hang_at": 6}, sink))
     running = await start_job(job_run)
     job_run.on_tick(bench.clock.now + 11)
-    await asyncio.wait_for(running, 5)
+    await asyncio.wait_for(running, HANG_TIMEOUT)
     assert (bench.reports[-1].state, bench.reports[-1].code) == ("failed", "disk-full")
 
 

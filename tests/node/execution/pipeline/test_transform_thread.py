@@ -9,7 +9,7 @@ import pytest
 
 from plugins.transforms.expressions import evaluation
 from tests.node.execution.pipeline.real_jobs import RealTask, query_sqlite, use_fields, use_function
-from tests.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT
 
 
 def create_task(folder: Path) -> RealTask:
@@ -40,6 +40,7 @@ class HeldQueries:
         monkeypatch.setattr(evaluation, "_select_items", select_late)
 
 
+@pytest.mark.costly
 async def test_the_loop_runs_while_an_expression_computes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     queries = HeldQueries(monkeypatch)
     run = asyncio.create_task(create_task(tmp_path).run_solo())

@@ -24,7 +24,7 @@ from node.services.resources.rates import LOCK_TTL
 from plugins.http.session import CONNECTIONS_PER_HOST
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.scenarios import mesh
-from tests.waiting import NEVER, wait_until
+from tests.support.waiting import NEVER, wait_until
 
 
 def simulate_mean_limit(limit: AdaptiveLimit, latency: Callable[[int], float | None]) -> float:
@@ -129,6 +129,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
         yield new_node
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("plugin", "raised"), [("http", CONNECTIONS_PER_HOST + 1), ("crawl", 3)])
 async def test_tasks_wait_until_the_limit_is_raised(
     node: RunningNode, plugin: str, raised: int, monkeypatch: pytest.MonkeyPatch
@@ -165,6 +166,7 @@ async def test_tasks_wait_until_the_limit_is_raised(
         assert {(await wait_for_task(client, task)).state for task in tasks} == {"succeeded"}
 
 
+@pytest.mark.costly
 async def test_the_limit_falls_when_a_real_target_answers_503(
     node: RunningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,7 +15,7 @@ from node.execution.host.shared_rate import SharedRate
 from node.problems import Refused
 from node.services.resources.rates import TokenSchedule
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def test_tokens_are_evenly_spaced_and_end_with_the_lock() -> None:
@@ -40,6 +40,7 @@ async def test_an_expired_token_is_not_used(monkeypatch: pytest.MonkeyPatch) -> 
     assert delays == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("setting", [True, False])
 async def test_tasks_wait_for_each_other_until_the_rate_is_raised(tmp_path: Path, setting: bool) -> None:
     requests = []

@@ -25,7 +25,7 @@ from tests.node.api.conftest import ROUTES
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import SMALL_TASK, YEARLY_TASK, create_tenant, make_copy_spec
 from tests.node.services.tenants.test_routes import make_example_path
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 KEEPS_NOTHING = {
     "AuditService": "it hides entries from before the epoch",
@@ -120,6 +120,7 @@ async def find_leaks(node: RunningNode, token: str) -> set[str]:
     return leaks
 
 
+@pytest.mark.costly
 async def test_a_new_tenant_inherits_nothing(tmp_path: Path) -> None:
     with closing(RunningNode(tmp_path)) as node:
         node.run(wait_until_ready(node.app))
@@ -154,6 +155,7 @@ async def test_a_new_tenant_inherits_nothing(tmp_path: Path) -> None:
     assert (tmp_path / "tenants/acme").is_dir()
 
 
+@pytest.mark.costly
 async def test_a_new_tenant_reaches_neither_the_tasks_nor_the_counts_of_the_former(tmp_path: Path) -> None:
     with closing(RunningNode(tmp_path)) as node:
         node.run(wait_until_ready(node.app))

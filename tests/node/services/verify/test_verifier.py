@@ -20,7 +20,7 @@ from tests.node.core.harness import make_member
 from tests.node.running import RunningNode, wait_for_task
 from tests.node.runtime.alone import LoneNode
 from tests.node.wire import FakeRpcNetwork
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 A, B = NodeId("a"), NodeId("b")
 
@@ -64,6 +64,7 @@ async def test_a_node_that_refuses_a_comparison_is_unchecked(tmp_path: Path, ope
     assert finding.what.endswith("it could not be asked: node b is busy")
 
 
+@pytest.mark.costly
 async def test_sinks_and_nodes_that_were_not_checked_are_named(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
