@@ -133,6 +133,7 @@ test-all: $(VENV)/compiled
 check: $(VENV)/ready
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/python -m tests.tools.disguised_ifs
 	$(BIN)/mypy
 	$(BIN)/python -m tests.tools.wheel
 	$(MKDOCS) build

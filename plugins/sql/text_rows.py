@@ -59,7 +59,7 @@ def split_lines(
     Returns these full parts, and the remaining lines.
     """
     offsets = list(itertools.accumulate(map(len, lines), initial=0))
-    parts = []
+    parts: list[Sequence[bytes]] = []
     start = 0
     while True:
         end = min(start + max_lines, bisect.bisect_left(offsets, offsets[start] + max_bytes))
