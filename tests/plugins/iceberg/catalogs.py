@@ -3,7 +3,7 @@
 import contextlib
 import uuid
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +35,8 @@ class Place:
     options: dict[str, Any]
     properties: dict[str, Any]
     database: ScratchDatabase | None = None
+    catalogs: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
+    """Closes the catalogs after the test. A table connects its catalog again, even if that was closed."""
 
     def make_context(self, kind: type[Any] = IcebergSinkOptions, /, **more: Any) -> PluginContext:
         options = msgspec.convert(self.options | more, kind)
@@ -58,7 +60,9 @@ class Place:
         url = self.options["catalog"]["url"]
         if url.startswith("http"):
             return RestCatalog("default", uri=url, **self.properties)
-        return SqlCatalog("default", uri=f"sqlite:///{self.folder}/catalog.db")
+        catalog = SqlCatalog("default", uri=f"sqlite:///{self.folder}/catalog.db")
+        self.catalogs.callback(catalog.close)
+        return catalog
 
     def read_rows(self) -> list[dict[str, Any]]:
         try:
@@ -89,4 +93,5 @@ async def place(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
         elif kind in ("postgresql", "mariadb"):
             place.database = ScratchDatabase(request.getfixturevalue(kind))
             place.options["catalog"] = {"url": place.database.url, "table": "sales.orders"}
-        yield place
+        with place.catalogs:
+            yield place
