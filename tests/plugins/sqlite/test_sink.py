@@ -39,7 +39,11 @@ async def make_sink(base: Path, table: str = "rows") -> SqlSink:
 
 async def open_sink(base: Path, run: str = R1, table: str = "rows", **context: Any) -> SqlSink:
     sink = await make_sink(base, table)
-    await sink.open(SinkContext(**{"task": "t", "run": run, "shard": "0", **context}))
+    try:
+        await sink.open(SinkContext(**{"task": "t", "run": run, "shard": "0", **context}))
+    except BaseException:
+        await sink.shutdown()
+        raise
     return sink
 
 
@@ -51,8 +55,10 @@ async def commit_rows(sink: SqlSink, rows: list[dict[str, Any]], expected: Any =
 
 async def publish_run(base: Path, run: str, **summary: Any) -> None:
     sink = await make_sink(base)
-    await sink.publish(RunSummary(**{"task": "t", "run": run, "shards": ("0",), **summary}))
-    await sink.shutdown()
+    try:
+        await sink.publish(RunSummary(**{"task": "t", "run": run, "shards": ("0",), **summary}))
+    finally:
+        await sink.shutdown()
 
 
 def read_stored(base: Path, table: str = "rows") -> list[dict[str, Any]]:
