@@ -47,13 +47,16 @@ _PLAIN_TIMES = {
 def to_arrow_type(source: Type) -> pa.DataType:
     """Return the Arrow type that holds the values of a type."""
     children = [pa.field(child.name, to_arrow_type(child.type)) for child in source.children]
+
     match source.kind:
         case "decimal" if source.precision is not None and source.precision <= MAX_DECIMAL_DIGITS:
-            return (pa.decimal128 if source.precision <= 38 else pa.decimal256)(source.precision, source.scale)
-        case "decimal" | "interval":
+            decimal_type = pa.decimal128 if source.precision <= 38 else pa.decimal256
+            return decimal_type(source.precision, source.scale)
+        case "decimal" | "interval":  # the two exceptions in the docstring of this module
             return pa.string()
         case "time":
-            return (pa.time32 if source.unit in ("s", "ms") else pa.time64)(source.unit)
+            time_type = pa.time32 if source.unit in ("s", "ms") else pa.time64
+            return time_type(source.unit)
         case "datetime" | "timestamp":
             return pa.timestamp(source.unit, "UTC" if source.kind == "timestamp" else None)
         case "duration":
@@ -71,20 +74,28 @@ def from_arrow_type(source: pa.DataType) -> Type:
     """Return the type of an Arrow type. Raises ValueError if there is none, as for a union."""
     if kind := next((kind for arrow_type, kind in _KINDS if arrow_type == source), None):
         return Type(kind)
+
+    # Extension types and dictionaries wrap another type.
     if isinstance(source, pa.BaseExtensionType):
         named = {"arrow.json": types.JSON, "arrow.bool8": types.BOOLEAN}
         return named.get(source.extension_name) or from_arrow_type(source.storage_type)
     if pa.types.is_dictionary(source):
         return from_arrow_type(source.value_type)
+
     if pa.types.is_decimal(source):
+        # Arrow allows a negative scale, and a scale above the precision. Our decimals have neither.
+        whole_digits = max(source.precision - source.scale, 0)
         scale = max(source.scale, 0)
-        return Type("decimal", max(source.precision - source.scale + scale, scale), scale)
+        return Type("decimal", whole_digits + scale, scale)
     if pa.types.is_fixed_size_binary(source):
         return Type("binary")
     if pa.types.is_timestamp(source):
         return Type("timestamp" if source.tz else "datetime", unit=source.unit)
-    if pa.types.is_time(source) or pa.types.is_duration(source):
-        return Type("time" if pa.types.is_time(source) else "duration", unit=source.unit)
+    if pa.types.is_time(source):
+        return Type("time", unit=source.unit)
+    if pa.types.is_duration(source):
+        return Type("duration", unit=source.unit)
+
     if pa.types.is_map(source):
         return types.build_map_type(from_arrow_type(source.key_type), from_arrow_type(source.item_type))
     if isinstance(source, LIST_TYPES):
@@ -122,9 +133,11 @@ def list_python_values(column: pa.Array | pa.ChunkedArray) -> list[Any]:
     own = from_arrow_type(column.type)
     if own.kind == "json":
         return [None if text is None else JsonText(text) for text in column.to_pylist()]
+
     if own.kind not in (*types.NESTED_KINDS, *types.TIMED_KINDS) and column.type == to_arrow_type(own):
         with contextlib.suppress(OverflowError, ValueError):  # a date after the year 9999
             return list(column.to_pylist())
+
     convert = build_converter(own)
     converter = ColumnConverter(parse_json=False)
     values = (value for chunk in _list_chunks(column) for value in converter.convert_column(chunk))
@@ -148,9 +161,11 @@ def require_arrow_value(target: Type, value: Any) -> Any:
         return value
     if target.kind == "list":
         raise ValueError("it has other dimensions")
+
     with contextlib.suppress(ValueError, OverflowError, TypeError, pa.ArrowException):
-        if value not in INFINITE_TIMES and (target.kind != "time" or 0 <= times.parse_duration(value) < times.DAY):
-            build_array([value], target)
+        is_outside_day = target.kind == "time" and not 0 <= times.parse_duration(value) < times.DAY
+        if value not in INFINITE_TIMES and not is_outside_day:
+            build_array([value], target)  # raises if Arrow cannot hold it
             return value
     raise ValueError("the format has no such value")
 
@@ -166,9 +181,12 @@ def build_array(values: Sequence[Any], target: Type) -> pa.Array:
     if target.kind in ("uuid", "json"):
         plain = values if target.kind == "json" else [value and value.bytes for value in values]
         return pa.ExtensionArray.from_storage(arrow_type, pa.array(plain, arrow_type.storage_type))
-    if target.kind == "decimal" and arrow_type == pa.string():
+    if target.kind == "decimal" and arrow_type == pa.string():  # it has no precision, or too many digits for Arrow
         return pa.array([None if value is None else format(value, "f") for value in values], arrow_type)
-    if target.kind in ("date", *types.TIMED_KINDS) and (target.unit != "us" or str in set(map(type, values))):
+
+    # Python's classes have microseconds, and values that they cannot hold are text. All else is built from integers.
+    is_temporal = target.kind in ("date", *types.TIMED_KINDS)
+    if is_temporal and (target.unit != "us" or str in set(map(type, values))):
         ticks = [None if value is None else _count_ticks(value, target) for value in values]
         return pa.array(ticks, pa.int32() if arrow_type.bit_width == 32 else pa.int64()).view(arrow_type)
     return pa.array(values, arrow_type)
@@ -181,7 +199,9 @@ def _count_ticks(value: str | dt.date | dt.time | dt.timedelta, target: Type) ->
         return times.count_nanoseconds(value) // step
     if value in INFINITE_TIMES:
         return INFINITE_TIMES[value] * (2**31 - 1 if target.kind == "date" else 2**63 - 1)
-    return (times.parse_duration if target.kind in ("time", "duration") else times.parse_instant)(value) // step
+    if target.kind in ("time", "duration"):
+        return times.parse_duration(value) // step
+    return times.parse_instant(value) // step
 
 
 def _build_nested_array(values: Sequence[Any], target: Type, arrow_type: pa.DataType) -> pa.Array:
@@ -192,12 +212,15 @@ def _build_nested_array(values: Sequence[Any], target: Type, arrow_type: pa.Data
             for child in target.children
         ]
         return pa.StructArray.from_arrays(children, fields=list(arrow_type), mask=mask)
+
+    # Lists and maps are stored as one array of all items, and the offset at which each value starts.
     offsets = [0]
     items = list[Any]()
     for value in values:
         items += value or ()
         offsets.append(len(items))
     starts = pa.array(offsets, pa.int32())
+
     if target.kind == "list":
         return pa.ListArray.from_arrays(starts, build_array(items, target.children[0].type), arrow_type, mask=mask)
     keys, mapped = (build_array([pair[side] for pair in items], target.children[side].type) for side in (0, 1))
@@ -207,25 +230,45 @@ def _build_nested_array(values: Sequence[Any], target: Type, arrow_type: pa.Data
 def cast_column(column: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | None:
     """Cast a column if the result is certain to be that of `convert_value`. None: convert it value by value."""
     arrow_type = to_arrow_type(target)
-    if column.type == arrow_type != pa.string() and not target.children:
+    # An Arrow string says nothing about the length of a text, and also stands for intervals and some decimals.
+    if column.type == arrow_type and arrow_type != pa.string() and not target.children:
         return column
     own = from_arrow_type(column.type)
     if column.null_count == len(column):
         return pa.chunked_array([build_array([None] * len(column), target)])
-    with contextlib.suppress(pa.ArrowException):
+
+    with contextlib.suppress(pa.ArrowException):  # a value does not fit
         if own.kind == "text":
             return _parse_column(column.cast(pa.string()), target)
         if own.kind == "uuid" and target == types.TEXT:
             return _format_uuids(column)
-        if own == target or (types.widen_type(own, target) == target and arrow_type != pa.string()):
-            # Arrow's cast between structs may drop fields
-            return column.cast(arrow_type) if own == target or own.kind not in types.NESTED_KINDS else None
-        if own.kind in types.INTEGER_RANGES and target.kind in (*types.INTEGER_RANGES, "float64"):
-            return column.cast(arrow_type)  # it checks each value
-        if own == types.FLOAT64 and target.kind in types.INTEGER_RANGES and pc.max(pc.abs(column)).as_py() <= 2**53:
-            return column.cast(arrow_type)
-        if {own.kind, target.kind} <= {"datetime", "timestamp"} or own.kind == target.kind in ("time", "duration"):
-            return column.cast(pa.timestamp(own.unit) if own.kind == "timestamp" else column.type).cast(arrow_type)
+        return _cast_between_types(column, own, target, arrow_type)
+    return None
+
+
+def _cast_between_types(
+    column: pa.ChunkedArray, own: Type, target: Type, arrow_type: pa.DataType
+) -> pa.ChunkedArray | None:
+    """Cast a column that is not text, if Arrow's cast is exact or raises. `arrow_type`: that of `target`."""
+    if own == target:
+        return column.cast(arrow_type)
+
+    is_widening = types.widen_type(own, target) == target
+    if is_widening and arrow_type != pa.string():
+        # Arrow's cast between structs may drop fields
+        return None if own.kind in types.NESTED_KINDS else column.cast(arrow_type)
+
+    if own.kind in types.INTEGER_RANGES and target.kind in (*types.INTEGER_RANGES, "float64"):
+        return column.cast(arrow_type)  # it checks each value
+    is_float_to_integer = own == types.FLOAT64 and target.kind in types.INTEGER_RANGES
+    if is_float_to_integer and pc.max(pc.abs(column)).as_py() <= 2**53:  # above that, a float is printed rounded
+        return column.cast(arrow_type)
+
+    are_instants = {own.kind, target.kind} <= {"datetime", "timestamp"}
+    changes_only_unit = own.kind == target.kind and own.kind in ("time", "duration")
+    if are_instants or changes_only_unit:
+        zoneless = pa.timestamp(own.unit) if own.kind == "timestamp" else column.type
+        return column.cast(zoneless).cast(arrow_type)
     return None
 
 
@@ -251,11 +294,16 @@ def count_texts(texts: pa.ChunkedArray, wanted: Collection[str]) -> dict[str, in
 
 
 def _parse_column(texts: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | None:
-    """Parse texts that Arrow reads as `convert_value` does. It also takes others, such as 0x1F, and rounds some."""
+    """Parse a column of text into the type `target`, or return None if it must be converted value by value.
+
+    Arrow accepts more spellings than `convert_value`, such as 0x1F, and rounds some numbers. So each case first checks
+    that the texts have a form which both read alike.
+    """
     arrow_type = to_arrow_type(target)
     match target.kind:
         case "text" | "interval":
-            return texts if target.length is None or pc.max(pc.utf8_length(texts)).as_py() <= target.length else None
+            fits = target.length is None or pc.max(pc.utf8_length(texts)).as_py() <= target.length
+            return texts if fits else None
         case "boolean":
             indices = pc.index_in(pc.ascii_lower(texts), pa.array(BOOLEAN_WORDS.keys()))
             is_known = indices.null_count == texts.null_count
@@ -264,10 +312,13 @@ def _parse_column(texts: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | Non
             return texts.cast(arrow_type) if pc.min(pc.binary_length(texts)).as_py() == len("2024-01-31") else None
         case "decimal":
             return _parse_decimals(texts, target) if arrow_type != pa.string() else None
-        case "float64" | "uuid":
-            return _parse_floats(texts) if target.kind == "float64" else _parse_uuids(texts)
+        case "float64":
+            return _parse_floats(texts)
+        case "uuid":
+            return _parse_uuids(texts)
         case kind if kind in types.INTEGER_RANGES:
             return texts.cast(arrow_type) if _are_plain_digits(texts, 1, MAX_DECIMAL_DIGITS) else None
+
     if target.kind not in _PLAIN_TIMES or not _match_texts(texts, _PLAIN_TIMES[target.kind]):
         return None
     if target.kind == "time":  # Arrow has no cast from text to a time
@@ -304,6 +355,7 @@ def _are_plain_digits(texts: pa.ChunkedArray, min_digits: int, max_digits: int) 
         texts = pc.ascii_ltrim(texts, "-")  # the cast refuses a second one
         if not pc.all(pc.ascii_is_decimal(texts)).as_py():
             return False
+
     lengths = pc.binary_length(texts)
     limits = pc.min_max(lengths).as_py()
     if limits["min"] < min_digits or limits["max"] > max_digits:
@@ -313,10 +365,12 @@ def _are_plain_digits(texts: pa.ChunkedArray, min_digits: int, max_digits: int) 
 
 
 def _parse_decimals(texts: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | None:
-    """Parse amounts with exactly the decimals of the type as integers, which is twice as fast."""
+    """Parse texts that fit into a decimal type without rounding. Returns None if any text may not."""
     precision = target.precision or 0
     scale = target.scale
     arrow_type = to_arrow_type(target)
+
+    # Amounts with exactly the decimals of the type are parsed as integers, which is twice as fast.
     if 0 < scale < precision <= 38:
         marks = pc.binary_slice(texts.cast(pa.binary()), -scale - 1, -scale)
         if pc.all(pc.equal(marks, pa.scalar(b".", pa.binary()))).as_py():
@@ -324,10 +378,13 @@ def _parse_decimals(texts: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | N
             if _are_plain_digits(digits, scale + 1, min(precision, 18)):
                 unscaled = digits.cast(pa.int64()).cast(pa.decimal128(19))
                 return pa.chunked_array([chunk.view(arrow_type) for chunk in unscaled.chunks], arrow_type)
+
     whole = rf"0|[1-9]\d{{0,{precision - scale - 1}}}" if precision > scale else "0"
     fraction = rf"(\.\d{{1,{scale}}})?" if scale else ""
     if _match_texts(texts, f"-?({whole}){fraction}"):
         return texts.cast(arrow_type)
+
+    # Further decimals are harmless if they are zeros, as in 1.500 for a scale of 2.
     if not (scale and _match_texts(texts, rf"-?({whole})(\.\d{{1,{scale}}}0*)?")):
         return None
     return pc.replace_substring_regex(texts, rf"(\.\d{{{scale}}})0+$", r"\1").cast(arrow_type)
@@ -337,6 +394,7 @@ def _parse_floats(texts: pa.ChunkedArray) -> pa.ChunkedArray | None:
     """Parse numbers. A text with more digits than a float always keeps must be the shortest text of its float."""
     if not _match_texts(texts, r"-?(0|[1-9]\d*)(\.\d+)?([eE][+-]?\d\d?)?|NaN|nan"):
         return None
+
     long = texts.filter(pc.greater(pc.binary_length(texts), pa.scalar(FLOAT_DIGITS, pa.int32())))
     others = long.filter(pc.not_equal(long.cast(pa.float64()).cast(pa.string()), long))
     try:

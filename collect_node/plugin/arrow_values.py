@@ -51,6 +51,7 @@ class ColumnConverter:
         types = pa.types
         if not column:
             return []
+
         if types.is_dictionary(kind):
             return self.convert_column(column.dictionary_decode(), wrapped)
         if isinstance(kind, pa.UuidType):
@@ -60,26 +61,23 @@ class ColumnConverter:
             return [None if text is None else decode(text) for text in column.storage.to_pylist()]
         if isinstance(kind, pa.BaseExtensionType) and not isinstance(kind, pa.Bool8Type):
             return self.convert_column(column.storage, wrapped and wrapped.storage)
+
         if types.is_struct(kind):
             return self._convert_struct(column, wrapped)
         if types.is_map(kind):
             maps = self.convert_column(_map_to_entries(column), wrapped and _map_to_entries(wrapped))
             return [items and [list(item.values()) for item in items] for items in maps]
         if isinstance(kind, LIST_TYPES):
-            lengths = pc.list_value_length(column).to_pylist()
-            # Arrow cannot flatten a column without items if they have an extension type
-            items = iter(self.convert_column(column.flatten(), wrapped and wrapped.flatten()) if any(lengths) else ())
-            return [None if length is None else list(itertools.islice(items, length)) for length in lengths]
-        if wrapped is not None and wrapped.type != kind:
-            return _format_int96(column, wrapped)
-        if types.is_temporal(kind):
-            return _name_infinite_times(column, _format_times(column))
-        if types.is_floating(kind):
-            return _convert_floats(column.cast(pa.float64()))
-        values: list[Any] = column.to_pylist()
-        if isinstance(next((value for value in values if value is not None), None), bytes):
-            return [None if value is None else base64.b64encode(value).decode() for value in values]
-        return values
+            return self._convert_list(column, wrapped)
+        return _convert_flat_column(column, wrapped)
+
+    def _convert_list(self, column: pa.Array, wrapped: pa.Array | None) -> list[Any]:
+        lengths = pc.list_value_length(column).to_pylist()
+        flat_items = list[Any]()
+        if any(lengths):  # Arrow cannot flatten a column without items if they have an extension type
+            flat_items = self.convert_column(column.flatten(), wrapped and wrapped.flatten())
+        items = iter(flat_items)
+        return [None if length is None else list(itertools.islice(items, length)) for length in lengths]
 
     def _convert_struct(self, column: pa.Array, wrapped: pa.Array | None) -> list[Any]:
         names = [field.name for field in column.type]
@@ -92,8 +90,24 @@ class ColumnConverter:
         ]
 
 
+def _convert_flat_column(column: pa.Array, wrapped: pa.Array | None) -> list[Any]:
+    """Return the values of a column that has no children and wraps no other type."""
+    if wrapped is not None and wrapped.type != column.type:  # only INT96 has another type in the two readings
+        return _format_int96(column, wrapped)
+    if pa.types.is_temporal(column.type):
+        return _name_infinite_times(column, _format_times(column))
+    if pa.types.is_floating(column.type):
+        return _convert_floats(column.cast(pa.float64()))
+
+    values: list[Any] = column.to_pylist()
+    first = next((value for value in values if value is not None), None)
+    if isinstance(first, bytes):
+        return [None if value is None else base64.b64encode(value).decode() for value in values]
+    return values
+
+
 def _convert_floats(column: pa.Array) -> list[Any]:
-    """NaN and infinity become text, because JSON has no such numbers."""
+    """Return the values of a column of floats. NaN and infinity become text, because JSON has no such numbers."""
     values: list[Any] = column.to_pylist()
     if pc.all(pc.is_finite(column), min_count=0).as_py():
         return values
@@ -113,19 +127,23 @@ def _map_to_entries(column: pa.Array) -> pa.Array:
 
 
 def _format_times(column: pa.Array) -> list[Any]:
+    """Return the JSON form of a column of dates, times, timestamps or durations."""
     kind = column.type
     if pa.types.is_duration(kind):
         return [None if value is None else _format_duration(value) for value in _to_nanoseconds(column)]
+
     zone = "Z" if getattr(kind, "tz", None) else ""
     if pa.types.is_timestamp(kind):
         text = pc.cast(column.view(pa.timestamp(kind.unit)), pa.string())
         text = pc.replace_substring(text, " ", "T", max_replacements=1)
-        text = pc.replace_substring_regex(text, r"(\.\d*[1-9])0*$|\.0*$", r"\1", max_replacements=1)
+        text = pc.replace_substring_regex(text, r"(\.\d*[1-9])0*$|\.0*$", r"\1", max_replacements=1)  # trailing zeros
         text = pc.binary_join_element_wise(text, zone, "")
     else:
         text = pc.cast(column, pa.string())
     if not pc.any(pc.starts_with(text, "<")).as_py():  # Arrow prints "<value out of range>" after the year 32767
         return list(text.to_pylist())
+
+    # Arrow has failed to print a value, so all are formatted from their integers.
     if pa.types.is_time(kind):
         return [None if value is None else times.format_clock(value) for value in _to_nanoseconds(column)]
     if pa.types.is_date(kind):

@@ -109,10 +109,11 @@ class Plugin(ABC, Generic[OptionsT]):
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         super().__init_subclass__(**keywords)
-        for base in () if "Options" in vars(cls) else vars(cls).get("__orig_bases__", ()):
-            for argument in get_args(base):
-                if isinstance(argument, type) and argument is not Any:
-                    cls.Options = argument
+        if "Options" not in vars(cls):  # take them from the brackets of `class MySource(Source[MyOptions])`
+            for base in vars(cls).get("__orig_bases__", ()):
+                for argument in get_args(base):
+                    if isinstance(argument, type) and argument is not Any:
+                        cls.Options = argument
         cls.uses_paths |= _defines_method(cls, "list_paths")
 
     async def initialize(self, context: PluginContext) -> None:
@@ -219,17 +220,18 @@ class Source(Plugin[OptionsT]):
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         super().__init_subclass__(**keywords)
-        if {"plan", "has_streams"} & vars(cls).keys() and "sharded" not in vars(
-            cls
-        ):  # otherwise its shards would be ignored
-            cls.sharded = True
+        plans_shards = "plan" in vars(cls) or "has_streams" in vars(cls)
+        if plans_shards and "sharded" not in vars(cls):
+            cls.sharded = True  # otherwise its shards would be ignored
         if "acknowledges" not in vars(cls):
             cls.acknowledges |= _defines_method(cls, "acknowledge")
+
         cls.repeats_keys |= cls.tracks_changes
         cls.warms_up |= _defines_method(cls, "warm_up")
         cls.discovers |= _defines_method(cls, "discover")
         cls.offers_streams |= _defines_method(cls, "has_streams")
         cls.describes_streams |= _defines_method(cls, "describe_stream")
+
         if issubclass(cls, FollowsLog):
             cls.captures_changes = True
         if not cls.replayable:
@@ -330,15 +332,18 @@ class RecordSource(Source[OptionsT]):
             if "aclose" not in dir(records):
                 raise Permanent("read_records must be an `async def` that uses `yield`", code="plugin")
             stack.push_async_callback(records.aclose)
+
+            # After an interruption, skip the stored records. If they are no longer the same, start again.
             for _ in range(count):
                 checksum.update(to_json(await anext(records, None)))
             if count and checksum.hexdigest() != stored_checksum:
                 self.context.log("the source has changed since the interruption; all its rows are read again")
-                restarts = restarts + 1
+                restarts += 1
                 count = 0
                 checksum = hashlib.blake2b(digest_size=16)
                 await stack.aclose()
                 records = await stack.enter_async_context(contextlib.aclosing(self.read_records()))
+
             while True:
                 copies = list[Record]()
                 encoded = []
@@ -351,6 +356,8 @@ class RecordSource(Source[OptionsT]):
                         break
                 if not batch.records:
                     return
+
+                # The copies are shallow, so a list or a dict inside a record may have changed since it was yielded.
                 if list(map(to_json, batch.records)) != encoded:
                     raise Permanent("read_records changes a value after yielding it; yield a copy", code="plugin")
                 checksum.update(b"".join(encoded))
@@ -358,6 +365,7 @@ class RecordSource(Source[OptionsT]):
                     self._spell_special_numbers(
                         row for row, text in zip(copies, encoded, strict=True) if b"null" in text
                     )
+
                 count += len(batch.records)
                 position = batch.end = [restarts, count, checksum.hexdigest()]
                 yield batch
@@ -628,7 +636,8 @@ async def read_source(source: Source[Any], context: PluginContext, options: Any)
                 request=request, shard=shard, batch_records=BATCH_RECORDS, batch_bytes=BATCH_BYTES, accepts_columns=True
             )
             async with contextlib.AsyncExitStack() as stack:
-                if isinstance(batches := source.collect(reading), AsyncGenerator):
+                batches = source.collect(reading)
+                if isinstance(batches, AsyncGenerator):
                     stack.push_async_callback(batches.aclose)
                 async for batch in batches:
                     yield batch
@@ -654,6 +663,7 @@ def find_fault(plugin: object, base: type) -> str | None:
         return "its Options lack forbid_unknown_fields=True, so misspelt options would go unnoticed"
     if _needs_arguments(plugin):
         return "its __init__ must take no arguments; use self.options in the other methods instead"
+
     capabilities = _CAPABILITIES.get(base, ())
     contracts = [RecordSource if issubclass(plugin, RecordSource) else base]
     contracts += [capability for capability in capabilities if issubclass(plugin, capability)]

@@ -30,19 +30,30 @@ def advance_bookmarks(text: str, run: RunSummary) -> str:
         Permanent: With the code "cursor-moved", if another run has continued the bookmark. Publish nothing then.
 
     """
-    stored = {} if run.replaces and not run.key else decode_bookmarks(text)
+    replaces_all_rows = run.replaces and not run.key  # with a key, it upserts
+    stored = {} if replaces_all_rows else decode_bookmarks(text)
     kept = {source: bookmark for source, bookmark in stored.items() if bookmark.generation >= run.generation}
-    if (new := run.bookmark) is not None:
-        if new.after is None:  # a job with another query every day would let them grow without end
-            kept = {
-                source: old for source, old in kept.items() if old.after is not None and old.run not in new.lost_runs
-            }
-        elif kept.get(new.source, new).run not in (new.after, new.run):
-            raise Permanent("another call of this job has moved the cursor; run it again", code=CURSOR_MOVED)
-        new = _sum_rejected_rows(kept.get(new.source), new)
-        kept = {source: old for source, old in kept.items() if not _is_overwritten(old, new)}
-        kept[new.source] = new
+    if run.bookmark is not None:
+        kept = _add_bookmark(kept, run.bookmark)
     return msgspec.json.encode(list(kept.values())).decode() if kept else ""
+
+
+def _add_bookmark(stored: dict[str, Bookmark], new: Bookmark) -> dict[str, Bookmark]:
+    """Return the bookmarks by source, with the new one and without those that it voids. Raises Permanent."""
+    if new.after is None:
+        # A full run deletes the bookmarks of other full runs: a job with another query every day would let them grow
+        # without end.
+        stored = {
+            source: old for source, old in stored.items() if old.after is not None and old.run not in new.lost_runs
+        }
+    elif new.source in stored and stored[new.source].run not in (new.after, new.run):
+        # The stored bookmark must be the one that the run has continued, or its own if it is published again.
+        raise Permanent("another call of this job has moved the cursor; run it again", code=CURSOR_MOVED)
+
+    new = _sum_rejected_rows(stored.get(new.source), new)
+    kept = {source: old for source, old in stored.items() if not _is_overwritten(old, new)}
+    kept[new.source] = new
+    return kept
 
 
 def _sum_rejected_rows(old: Bookmark | None, new: Bookmark) -> Bookmark:
@@ -58,6 +69,7 @@ def _sum_rejected_rows(old: Bookmark | None, new: Bookmark) -> Bookmark:
 
 
 def _is_overwritten(old: Bookmark, new: Bookmark) -> bool:
+    """Check whether the new run has upserted the same rows as the old one, but with other transforms."""
     return bool(new.rows) and old.rows == new.rows and old.transforms != new.transforms
 
 

@@ -204,7 +204,9 @@ class Alteration(msgspec.Struct, frozen=True, kw_only=True):
 
     def describe(self) -> str:
         """Say what has happened in the source, without any value."""
-        parts = [f"it was renamed to {self.new_name}"] * bool(self.new_name)
+        parts = []
+        if self.new_name:
+            parts.append(f"it was renamed to {self.new_name}")
         parts += [f"column {name} was dropped" for name in self.dropped]
         parts += [f"column {old} was renamed to {new}" for old, new in self.renamed.items()]
         parts += [f"column {name} has a wider type" for name in self.widened]

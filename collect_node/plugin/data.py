@@ -110,9 +110,9 @@ class Columns(Sequence[Record]):
 
     def _zip_values(self, columns: list[list[Any]]) -> list[Record]:
         names = self.table.column_names
-        return [dict(zip(names, row, strict=True)) for row in zip(*columns, strict=True)] or [
-            {} for _ in range(len(self))
-        ]
+        if not columns:  # a table without columns still has rows
+            return [{} for _ in range(len(self))]
+        return [dict(zip(names, row, strict=True)) for row in zip(*columns, strict=True)]
 
 
 class EncodedRows(Sequence[Record]):
@@ -197,9 +197,9 @@ class Batch(msgspec.Struct):
 
 def is_reload_record(batch: Batch) -> bool:
     """Check whether a batch of a history is the record that precedes a new load of its table."""
-    return not isinstance(batch.records, Columns) and any(
-        record.get(CHANGE) == "reload" for record in batch.records[:1]
-    )
+    if isinstance(batch.records, Columns):
+        return False
+    return any(record.get(CHANGE) == "reload" for record in batch.records[:1])
 
 
 def list_batch_fields(batch: Batch) -> list[str]:
@@ -575,6 +575,7 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
             value = value.isoformat()
         if not self.before:
             return value is not None and to_text(value) in self.values
+
         key = ordering.to_sort_key(value)
         bound = ordering.to_sort_key(self.before)
         return key is not None and bound is not None and key[0] == ordering.INSTANT and key < bound
@@ -590,17 +591,18 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
             return any(self.occurs_in(part, numbers=numbers) for part in parts)
         if not isinstance(data, str):
             return numbers and data is not None and to_text(data) in self.values
+
         if data in self.values:
             return numbers or not data.isdigit()
         if data.startswith(('"', "[", "{")):
             with contextlib.suppress(ValueError, RecursionError):  # some positions are JSON as text
                 return self.occurs_in(msgspec.json.decode(data), numbers=numbers)
-        return any(
-            re.search(rf"(?<![\w.@-]){re.escape(value)}(?![\w@-]|\.\w)", text)
-            for text in {data, unquote(data)}
-            for value in self.values
-            if value in text and not _SHORT_NUMBER.fullmatch(value)
-        )
+        return any(self._occurs_as_word(text) for text in {data, unquote(data)})  # it may be percent-encoded
+
+    def _occurs_as_word(self, text: str) -> bool:
+        """Check whether a value occurs in a text, but not as a part of a longer name, number or email address."""
+        candidates = (value for value in self.values if value in text and not _SHORT_NUMBER.fullmatch(value))
+        return any(re.search(rf"(?<![\w.@-]){re.escape(value)}(?![\w@-]|\.\w)", text) for value in candidates)
 
     @property
     def cutoff_day(self) -> str:

@@ -128,6 +128,7 @@ def report_duplicate_keys(
     for field in fields:
         if not may_hold_json_text(field):
             continue
+
         if isinstance(records, Columns):
             is_present = field.name in records.table.column_names
             count = count_arrow_duplicate_keys(records.table[field.name]) if is_present else 0
@@ -136,6 +137,7 @@ def report_duplicate_keys(
             if field.type.kind == "json":  # do not search the documents that are parsed already
                 values = [value for value in values if isinstance(value, JsonText)]
             count = count_duplicate_keys(iter_json_texts(values))
+
         if count:
             count_changed(field.name, DUPLICATE_KEY, count)
 

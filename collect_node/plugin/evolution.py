@@ -89,6 +89,14 @@ def _list_null_texts(field: Field | None, column: Field) -> tuple[str, ...]:
     return () if field is None or column.type.kind in ("text", "json") else field.null_texts
 
 
+def _replace_null_texts(values: list[Any], null_texts: Sequence[str]) -> tuple[list[Any], dict[str, int]]:
+    """Return the values with None in place of markers such as "NA", and how often each marker has occurred."""
+    counts = {text: count for text in null_texts if (count := values.count(text))}
+    if counts:
+        values = [None if type(value) is str and value in counts else value for value in values]
+    return values, counts
+
+
 def _find_codes(texts: list[Any], inferred: Type) -> dict[int, str]:
     """Return the misfits that would have made a column text if they had been in the sample of a CSV file."""
     return {index: "it may be a code" for index, text in enumerate(texts) if is_number_like_code(text, inferred)}
@@ -110,7 +118,8 @@ def holds_plain_text(field: Field | None) -> bool:
     """Check whether a field is a text column of a table or a CSV file. A string of a JSON document is not."""
     if field is None or field.type.kind != "text":
         return False
-    return not field.inferred or bool(field.null_texts) or (field.native or ("",))[0] == "sqlite"
+    system = field.native[0] if field.native else ""
+    return not field.inferred or bool(field.null_texts) or system == "sqlite"
 
 
 def parse_json_texts(values: list[Any]) -> tuple[list[Any], dict[int, str]]:
@@ -132,8 +141,11 @@ def convert_column(
     """Return the values in the type `target`, and the reasons of the misfits by index. `own`: the declared type."""
     convert = build_converter(target, on_special)
     # A JSON form is ambiguous without its type: "1.50" may be a decimal, and 1.1 a float32.
-    is_plain = own in (None, target) or target.kind == "text"
-    decode = None if is_plain or own is None or own.kind in ("text", "json") else build_converter(own)
+    decode = None
+    may_be_ambiguous = own != target and target.kind != "text"
+    if may_be_ambiguous and own is not None and own.kind not in ("text", "json"):
+        decode = build_converter(own)
+
     converted = list[Any]()
     misfits = dict[int, str]()
     for value in values:
@@ -163,8 +175,11 @@ def _spell_key(value: Any, target: Type) -> str:
         return str(value)
     if not isinstance(value, Decimal | float):
         return str(convert_value(value, types.TEXT))
-    text = format(Decimal(str(value or abs(value))), "f")
-    return text.rstrip("0").removesuffix(".") if "." in text and target.precision is None else text
+
+    text = format(Decimal(str(value or abs(value))), "f")  # `abs`: a negative zero is zero
+    if "." in text and target.precision is None:
+        return text.rstrip("0").removesuffix(".")
+    return text
 
 
 def is_respelled_key(text: str, value: Any, field: Field | None, target: Type) -> bool:
@@ -287,22 +302,28 @@ class SchemaEvolution:
 
         table = batch.records.table
         fields = self._adopt_declared_fields(batch.schema)
-        if any(name not in fields for name in table.column_names) or self._find_missing_columns(table.column_names):
+        has_undeclared_field = any(name not in fields for name in table.column_names)
+        if has_undeclared_field or self._find_missing_columns(table.column_names):
             return None
+
         self._changed_values = {}
         self._require_distinct_columns(table.column_names)
         for index, name in enumerate(table.column_names):
             column = self.get_column(name)
             own = fields[name].type
+            # Base64 and JSON texts are decoded value by value.
             is_json_form = arrow.from_arrow_type(table[name].type) == types.TEXT and own.kind in ("binary", "json")
-            needs_rows = self._parses_json(fields[name], column)
-            cast = None if is_json_form or needs_rows else self._cast_column(table[name], fields[name], column)
+            if is_json_form or self._parses_json(fields[name], column):
+                return None
+
+            cast = self._cast_column(table[name], fields[name], column)
             if cast is None or (cast.null_count and not column.nullable):
                 return None
             if self._converts_text_key(name, fields[name], column) and not arrow.keeps_spelling(table[name], cast):
                 return None
             table = table.set_column(index, name, cast)
             self._count_other_spelling(name, fields[name], len(cast) - cast.null_count)
+
         self._report_changed_values()
         return table
 
@@ -315,6 +336,7 @@ class SchemaEvolution:
         return None if self._find_missing_columns(fields) else {name: self.get_column(name) for name in fields}
 
     def _parses_json(self, field: Field | None, column: Field) -> bool:
+        """Check whether a text field goes into a JSON column that the user has created or named in `types`."""
         is_chosen = column.name in self._fixed or column.name in self._overrides
         return is_chosen and column.type.kind == "json" and holds_plain_text(field)
 
@@ -322,12 +344,16 @@ class SchemaEvolution:
         return name in self._key and _has_text_keys(field, column.type)
 
     def _cast_column(self, values: "pa.ChunkedArray", field: Field, column: Field) -> "pa.ChunkedArray | None":
+        """Cast the values to the type of their column, with null for markers such as "NA". None: a value may misfit."""
         from collect_node.plugin import arrow
 
         null_texts = _list_null_texts(field, column) if values.type == "string" else ()
-        cast = None if null_texts and column.type.kind == "interval" else arrow.cast_column(values, column.type)
+        # An interval takes any text, so the cast would succeed and keep the markers.
+        keeps_markers = bool(null_texts) and column.type.kind == "interval"
+        cast = None if keeps_markers else arrow.cast_column(values, column.type)
         if cast is not None or not null_texts:
             return cast
+
         for text, count in arrow.count_texts(values, null_texts).items():
             self._count_null_texts(column, text, count)
         return arrow.cast_column(arrow.replace_with_nulls(values, null_texts), column.type)
@@ -342,14 +368,16 @@ class SchemaEvolution:
         """
         columns = transpose_records(batch.records)
         fields = self._adopt_declared_fields(self._infer_open_fields(batch.schema, columns))
-        errors = dict[int, str]()
         self._source_names.update(columns)
-        if len(columns) + len(self._columns) > MAX_FIELDS < len({*map(self._fold_case, columns), *self._columns}):
+        if self._has_too_many_fields(columns):
             reason = f"there are more than {MAX_FIELDS} fields; collect those with changing names as a list"
             raise RecordsRefused([RecordError(max(batch.records, key=len), reason, code="column")])
         self._changed_values = {}
         self._require_distinct_columns(columns)
+
+        # A NOT NULL column that the batch lacks gets nulls, so that its records are refused below.
         columns |= {name: [None] * len(batch.records) for name in self._find_missing_columns(columns)}
+        errors = dict[int, str]()
         # In the order of the schema, a record with two misfits gets the same reason in any batch.
         names = [name for name in fields | columns if name in columns]
         converted = {name: self._convert_field(name, fields.get(name), columns[name], errors) for name in names}
@@ -357,6 +385,8 @@ class SchemaEvolution:
             raise RecordsRefused(
                 [RecordError(batch.records[index], errors[index], code="type") for index in sorted(errors)]
             )
+
+        # All records fit, so the values that were not stored exactly can be reported.
         for name, values in converted.items():
             if self.get_column(name).name != name:
                 self._count_other_spelling(name, fields.get(name), sum(value is not None for value in values))
@@ -364,6 +394,12 @@ class SchemaEvolution:
         parsed = [field for name, field in fields.items() if parses_json_text(field.type, self.get_column(name).type)]
         report_duplicate_keys(batch.records, parsed, self._context.count_changed_values)
         return converted
+
+    def _has_too_many_fields(self, names: Collection[str]) -> bool:
+        """Check whether these fields would give the destination more than `MAX_FIELDS` columns."""
+        if len(names) + len(self._columns) <= MAX_FIELDS:  # a shortcut
+            return False
+        return len({*map(self._fold_case, names), *self._columns}) > MAX_FIELDS
 
     def _require_distinct_columns(self, names: Collection[str]) -> None:
         """Raise Permanent if two fields would be stored in one column."""
@@ -395,12 +431,11 @@ class SchemaEvolution:
 
     def _infer_open_fields(self, declared: Schema, columns: Mapping[str, list[Any]]) -> Schema:
         """Give a new field that is declared only for its position the type that it would get without the schema."""
-        inferred = {
-            field.name: replace(field, type=infer_type(columns.get(field.name, ())))
-            for field in declared.fields
-            if field.inferred and field.type == types.NULL and field.native is None
-            if self._fold_case(field.name) not in self._columns
-        }
+        inferred = {}
+        for field in declared.fields:
+            has_no_type = field.inferred and field.type == types.NULL and field.native is None
+            if has_no_type and self._fold_case(field.name) not in self._columns:
+                inferred[field.name] = replace(field, type=infer_type(columns.get(field.name, ())))
         return Schema(tuple((declared.index_fields() | inferred).values()), declared.key) if inferred else declared
 
     def _adopt_declared_fields(self, declared: Schema) -> dict[str, Field]:
@@ -422,10 +457,12 @@ class SchemaEvolution:
             return
         if column.name in self._fixed:
             return
+
         if field.nullable and not column.nullable:
             column = self._change_column(replace(column, nullable=True), "may now be null")
         if column.type != types.NULL and (field.inferred or field.name in self._overrides):
-            return
+            return  # an inferred field widens its column only by its values, and a type in `types` never changes
+
         wanted = self._choose_field(field)
         if not {column.type.kind, field.type.kind} <= _NUMBER_KINDS:  # for numbers, the values decide
             self._require_common_type(column, field, wanted)
@@ -465,7 +502,7 @@ class SchemaEvolution:
         return "" if is_known or column.type == types.NULL else f"was added as {column.type}"
 
     def _check_twin(self, new: str, existing: str) -> None:
-        """A source that has both spellings needs both columns."""
+        """Refuse a column that differs only in case from one of the user, unless the source has both spellings."""
         if existing not in self._source_names:
             raise build_twin_error("column", new, existing)
 
@@ -497,41 +534,82 @@ class SchemaEvolution:
             column = self._add_column(Field(name, infer_type(values), inferred=True))
         if self._is_verbatim(column, field, values):
             return values
-        if column.type == types.NULL and column.name not in self._fixed:
+        if column.type == types.NULL and column.name not in self._fixed:  # the field has had no value so far
             column = self._widen_column(column, self._choose_field(Field(name, infer_type(values), inferred=True)))
+
+        # Read the texts that have a meaning of their own: markers such as "NA", codes such as "+4930", and JSON.
         own = None if field is None or field.inferred else field.type
-        nulls = {text: count for text in _list_null_texts(field, column) if (count := values.count(text))}
-        if nulls:
-            values = [None if type(value) is str and value in nulls else value for value in values]
-        pinned = column.name in self._fixed or name in self._overrides
-        codes = _find_codes(values, column.type) if field and field.null_texts and own is None and not pinned else {}
+        is_pinned = column.name in self._fixed or name in self._overrides  # the user has chosen its type
+        values, null_counts = _replace_null_texts(values, _list_null_texts(field, column))
+        is_inferred_from_text = field is not None and field.inferred and bool(field.null_texts)
+        text_misfits = dict[int, str]()
+        if is_inferred_from_text and not is_pinned:
+            text_misfits = _find_codes(values, column.type)
         if self._parses_json(field, column):
-            values, codes = parse_json_texts([value or None for value in values] if own is None else values)
+            if own is None:
+                values = [value or None for value in values]  # an empty field is how CSV writes null
+            values, text_misfits = parse_json_texts(values)
+
         earlier_type = column.type
-        converted, misfits = self._convert_values(column, own, values)
-        if misfits and field and own and not pinned:
-            self._require_common_type(column, field, self._choose_field(field))
-        while misfits and own is None:
-            wider = column.type if pinned else widen_for_values(column.type, [values[index] for index in misfits])
-            if self._context.scope and self._has_destination and types.widen_type(wider, column.type) != wider:
-                wider = self._choose_lossless_type(column, wider)
-            if column == (column := self._widen_column(column, column, wider)):
-                break
-            converted, misfits = self._convert_values(column, own, values)
+        column, converted, misfits = self._fit_values(field, own, column, values, is_pinned=is_pinned)
         if self._converts_text_key(name, field, column):
             misfits = self._check_text_keys(column, earlier_type, values, converted) | misfits
-        for text, count in nulls.items():
+        for text, count in null_counts.items():
             self._count_null_texts(column, text, count)
-        for index, reason in (misfits | codes).items():
-            remedy = "change the column" if column.name in self._fixed else "name another type in the sink's `types`"
-            shown = repr(values[index]) if isinstance(values[index], str) else str(values[index])
-            errors.setdefault(index, f"{name}: {shown[:100]} does not fit into {column.type}: {reason}; {remedy}")
-        if not column.nullable and column.name not in self._fixed and (column.name, _ZERO_DATE) in self._changed_values:
-            column = self._change_column(replace(column, nullable=True), "may now be null, in place of a zero date")
-        if not column.nullable and column.name not in self._fixed and None in converted:
-            for index in (index for index, value in enumerate(converted) if value is None):
-                errors.setdefault(index, f"{name}: has no value that can be stored, and its column is NOT NULL")
+
+        for index, reason in (misfits | text_misfits).items():
+            errors.setdefault(index, self._describe_misfit(name, column, values[index], reason))
+        if not column.nullable and column.name not in self._fixed:
+            self._check_required_values(name, column, converted, errors)
         return converted
+
+    def _fit_values(
+        self, field: Field | None, own: Type | None, column: Field, values: list[Any], *, is_pinned: bool
+    ) -> tuple[Field, list[Any], dict[int, str]]:
+        """Convert values, and widen an inferred column for those that do not fit.
+
+        Args:
+            own: The type that the source has declared; None if it is inferred.
+            is_pinned: The user has chosen the type of the column, so it never changes.
+
+        Returns:
+            The column afterwards, the converted values, and the reasons of the misfits by index.
+
+        """
+        converted, misfits = self._convert_values(column, own, values)
+        if not misfits or is_pinned:
+            return column, converted, misfits
+
+        if field is not None and own is not None:
+            # `_adopt_field` has let another type of number pass. Now that a value does not fit, the stream stops.
+            self._require_common_type(column, field, self._choose_field(field))
+            return column, converted, misfits
+
+        is_shared = bool(self._context.scope) and self._has_destination
+        while misfits:
+            wider = widen_for_values(column.type, [values[index] for index in misfits])
+            if is_shared and types.widen_type(wider, column.type) != wider:  # as from int64 to float64
+                wider = self._choose_lossless_type(column, wider)
+            widened = self._widen_column(column, column, wider)
+            if widened == column:  # no type holds the remaining misfits
+                break
+            column = widened
+            converted, misfits = self._convert_values(column, own, values)
+        return column, converted, misfits
+
+    def _describe_misfit(self, name: str, column: Field, value: Any, reason: str) -> str:
+        remedy = "change the column" if column.name in self._fixed else "name another type in the sink's `types`"
+        shown = repr(value) if isinstance(value, str) else str(value)
+        return f"{name}: {shown[:100]} does not fit into {column.type}: {reason}; {remedy}"
+
+    def _check_required_values(self, name: str, column: Field, converted: list[Any], errors: dict[int, str]) -> None:
+        """Add the nulls of a NOT NULL column to `errors`. If a zero date has become null, allow nulls instead."""
+        if (column.name, _ZERO_DATE) in self._changed_values:
+            self._change_column(replace(column, nullable=True), "may now be null, in place of a zero date")
+        elif None in converted:
+            for index, value in enumerate(converted):
+                if value is None:
+                    errors.setdefault(index, f"{name}: has no value that can be stored, and its column is NOT NULL")
 
     def _check_text_keys(
         self, column: Field, earlier_type: Type, values: list[Any], converted: list[Any]
@@ -548,7 +626,10 @@ class SchemaEvolution:
         return misfits
 
     def _choose_lossless_type(self, column: Field, wanted: Type) -> Type:
-        """In a table that scopes share, the rows and the declared types of the other scopes must still fit."""
+        """Return a type for the column that loses no stored value, in place of `wanted`; its own if there is none.
+
+        In a table that scopes share, the rows and the declared types of the other scopes must still fit.
+        """
         exact = (types.DECIMAL, types.parse_type("decimal(38,19)")) if wanted == types.FLOAT64 else ()
         stored = (
             candidate
@@ -559,11 +640,15 @@ class SchemaEvolution:
 
     def _convert_values(self, column: Field, own: Type | None, values: list[Any]) -> tuple[list[Any], dict[int, str]]:
         """Return the converted values, and the reasons of the misfits by index. `own`: the type that was declared."""
+        # The values are converted again after the column was widened, and must be counted only once.
         self._changed_values = {key: count for key, count in self._changed_values.items() if key[0] != column.name}
         if (own is None or own.kind == column.type.kind) and has_python_form(values, column.type):
             return values, {}
+
         on_special = functools.partial(self._handle_special_value, column)
         converted, misfits = convert_column(values, own, column.type, on_special)
+
+        # If nobody has declared the type, the user is told of values that had another one.
         if own is None and column.name not in self._overrides:
             if column.type.kind == "text":
                 blobs = sum(type(value) is bytes for value in values)
@@ -579,7 +664,7 @@ class SchemaEvolution:
             others = sum(count for kind, count in classes.items() if not issubclass(kind, str | bytes | None))
             self._count_changed_values(column, "a value that is not text was stored as text", others)
         elif column.type.kind == "boolean":
-            others = (classes[int] + classes[str]) * bool(classes[bool])  # SQLite has only 0 and 1
+            others = classes[int] + classes[str] if classes[bool] else 0  # SQLite has only 0 and 1
             self._count_changed_values(column, "a number or a text was stored as a boolean", others)
         elif column.type.kind in ("int64", "float64"):
             pairs = zip(values, converted, strict=True) if classes[int] or classes[float] else ()
@@ -591,6 +676,8 @@ class SchemaEvolution:
             if (stored := self._on_special(column, target, value)) is None:
                 self._count_changed_values(column, f"{value} was stored as null", 1)
             return stored
+
+        # A zero date is stored if the sink can hold it, and becomes null otherwise.
         with contextlib.suppress(ValueError):
             return self._on_special(column, target, value)
         self._count_changed_values(column, _ZERO_DATE, 1)
@@ -598,7 +685,8 @@ class SchemaEvolution:
 
     def _count_null_texts(self, column: Field, text: str, count: int) -> None:
         if text:  # an empty field is how CSV writes null
-            self._null_reasons.add(reason := describe_null_text(text))
+            reason = describe_null_text(text)
+            self._null_reasons.add(reason)
             self._count_changed_values(column, reason, count)
 
     def _count_changed_values(self, column: Field, reason: str, count: int) -> None:

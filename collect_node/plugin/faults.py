@@ -50,7 +50,8 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def mask(self, hide: Callable[[str], str]) -> "Fault":
         """Apply to the texts of a plugin what its message gets. Even the name of a table may equal a secret."""
         table, column, cause = (hide(text)[:MAX_NAME_LENGTH] for text in (self.table, self.column, self.cause))
-        cause = self.cause if self.cause in (CHANGES_LOST, OTHER_WRITER, TABLE_STOPPED, WAITING) else cause
+        if self.cause in (CHANGES_LOST, OTHER_WRITER, TABLE_STOPPED, WAITING):  # programs compare these fixed phrases
+            cause = self.cause
         return msgspec.structs.replace(self, table=table, column=column, cause=cause)
 
 

@@ -104,7 +104,7 @@ def send_message(connection: socket.socket, message: Any) -> None:
 
 
 def receive_message(connection: socket.socket) -> Any:
-    """Raises OSError, and ValueError if the message is incomplete."""
+    """Receive the only message from the other side. Raises OSError, and ValueError if it is incomplete."""
     with connection.makefile("rb") as stream:
         return _MessageCodec().decode(stream.read())
 
@@ -113,27 +113,36 @@ def describe_exception(
     error: BaseException, subject: str, *, is_fatal: bool = False, has_row: bool = True
 ) -> FunctionFault:
     """Describe an exception of the user's code by its innermost line that is not part of a library."""
-    callers = (__file__, *_OWN_FOLDERS)
-    frames = [
-        frame for frame in traceback.extract_tb(error.__traceback__)[1:] if not frame.filename.startswith(callers)
-    ]
-    own = (
-        [frame for frame in frames if not _is_library_file(frame.filename)]
-        or [frame for frame in frames if frame.name == subject]
-        or frames[:1]
-    )
-    place = f" in {own[-1].filename}, line {own[-1].lineno}" if own else ""
+    frame = _find_user_frame(error, subject)
+    place = "" if frame is None else f" in {frame.filename}, line {frame.lineno}"
     detail = " ".join(str(traceback.TracebackException.from_exception(error)).split())[:MAX_MESSAGE_LENGTH]
+
     hint = ""
     if has_row and isinstance(error, AttributeError) and detail.startswith("'dict' object"):
         hint = f" ({_TABLE_HINT})"
     elif isinstance(error, TypeError) and "'decimal.Decimal'" in detail and "'float'" in detail:
         hint = f" ({_DECIMAL_HINT})"
+
     return FunctionFault(
         summary=f"{subject} raised {type(error).__name__}{place}{hint}",
         detail=detail,
         is_fatal=is_fatal or isinstance(error, _FATAL_ERRORS),
     )
+
+
+def _find_user_frame(error: BaseException, function_name: str) -> traceback.FrameSummary | None:
+    """Return the line of a traceback to show to the user; None if it has only our own frames."""
+    callers = (__file__, *_OWN_FOLDERS)
+    frames = [
+        frame for frame in traceback.extract_tb(error.__traceback__)[1:] if not frame.filename.startswith(callers)
+    ]
+    if outside_libraries := [frame for frame in frames if not _is_library_file(frame.filename)]:
+        return outside_libraries[-1]
+
+    # The function is itself part of an installed package.
+    if in_function := [frame for frame in frames if frame.name == function_name]:
+        return in_function[-1]
+    return frames[0] if frames else None
 
 
 def _is_library_file(name: str) -> bool:
@@ -166,9 +175,11 @@ class LocalFunction:
         self.name = code.co_name if code else type(function).__name__
         self._label = f"{self.name} in {code.co_filename}, line {code.co_firstlineno}," if code else self.name
         self.is_generator = inspect.isgeneratorfunction(plain)
+
         if inspect.iscoroutinefunction(plain) or inspect.isasyncgenfunction(plain):
             raise InvalidFunction(f"{self._label} is an `async def`; write a plain `def`")
-        if code and plain is function and not self.is_generator and not _returns_value(code):
+        is_unwrapped = plain is function  # otherwise a wrapper may return what the function does not
+        if code and is_unwrapped and not self.is_generator and not _returns_value(code):
             raise InvalidFunction(f"{self._label} returns nothing, which would drop every row; add `return row`")
         self.takes = self._choose_input()
 
@@ -180,6 +191,7 @@ class LocalFunction:
             raise InvalidFunction(f"{self._label} must take one argument: a row, or an Arrow batch") from None
         except ValueError:  # a function written in C may have no signature
             return "row"
+
         annotation = signature.parameters[name].annotation
         match = _ANNOTATION.search(str(getattr(annotation, "__name__", annotation)).strip("'\""))
         if match and match[1] not in ("Table", "RecordBatch"):
@@ -195,7 +207,8 @@ class LocalFunction:
         """Return what becomes of each row. The list ends at a fatal fault. The given rows stay as they are."""
         outcomes: list[list[Record] | FunctionFault] = []
         for row in rows:
-            outcomes.append(outcome := self._call_with_row(row))
+            outcome = self._call_with_row(row)
+            outcomes.append(outcome)
             if isinstance(outcome, FunctionFault) and outcome.is_fatal:
                 break
         return outcomes
@@ -222,6 +235,7 @@ class LocalFunction:
         argument = table
         if self.takes == "record batch":
             argument = pa.record_batch([column.combine_chunks() for column in table.columns], schema=table.schema)
+
         try:
             result = self._function(argument)
             if isinstance(result, list | Iterator):
@@ -285,12 +299,15 @@ def _to_storable_value(value: Any, name: str) -> Any:
     if isinstance(value, list | tuple):
         items = [_to_storable_value(item, name) for item in value]
         return tuple(items) if type(value) is tuple else items
+
     if isinstance(value, dt.date | dt.timedelta):
         return _to_storable_time(value, name)
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
+
     if base := next((base for base in (str, int, float, Decimal) if isinstance(value, base)), None):
         return base(value)
+    # These kinds of NumPy are booleans, integers, floats, texts, bytes and objects.
     if type(value).__module__ == "numpy" and value.dtype.kind in "biufUSO":
         return _to_storable_value(value.tolist(), name)
     raise _UnstorableValue(f"returned a {type(value).__name__} in the field {name!r}; convert it to a text or a list")

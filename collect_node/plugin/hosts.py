@@ -48,6 +48,7 @@ def normalize_host(host: str, *, http: bool = False) -> str:
     with contextlib.suppress(ValueError):
         if "%" not in host:
             return str(ipaddress.ip_address(host))
+
     name = host.lower()
     if not host.isascii():
         from yarl import URL
@@ -58,6 +59,7 @@ def normalize_host(host: str, *, http: bool = False) -> str:
                 name = ""
         except ValueError:
             name = ""
+
     name = name.removesuffix(".")
     if len(name) > MAX_NAME_LENGTH or not _NAME.fullmatch(name):
         raise InvalidHost(host)
@@ -75,6 +77,7 @@ def parse_hosts(address: str) -> list[str]:
     user, _, servers = authority[2].rpartition("@")
     if not _USER.fullmatch(user) or _hides_delimiter(user):
         raise InvalidHost(f"…@{servers}")  # the user may come with a password
+
     hosts = []
     for text in [servers] if http else servers.split(","):
         server = _SERVER.fullmatch(text)

@@ -127,16 +127,20 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
         upserts = shard.mode == "upsert"
         if upserts and not (shard.key or shard.changes):
             raise Permanent("mode upsert needs key, the fields that identify a row", code="options")
+
+        # Visible rows must not be changed by a run that is older than the last one to open the destination.
         this = (shard.generation, shard.run)
         if upserts or shard.changes:
             require_current_run(this, self.opened)
             self.opened = this
+
         if shard.run not in self.runs:
             require_current_run(this, self.published)
             if shard.changes:  # such a run may never be published, so its predecessors are removed now
                 self.runs = {}
             starts_over = not shard.changes and self._is_new_generation(shard.generation)
             deletes = shard.replaces and choose_on_delete(on_delete, changes=False) == "delete"
+            # An upsert that replaces the stored rows is hidden too, until it is complete.
             is_staged = not shard.changes and (not upserts or starts_over or deletes)
             self.runs[shard.run] = RunEntry(shard.generation, upserts, is_staged, starts_over)
         return self.runs[shard.run]
@@ -185,27 +189,35 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
 
         """
         own = self.runs.get(run.run) or RunEntry(run.generation, upserts=bool(run.key))
-        replaces = run.replaces and (not own.upserts or choose_on_delete(on_delete, changes=False) == "delete")
-        publication = decide_publication(replace(run, replaces=replaces), self.published)
-        if publication is Publication.LATE and not (run.replaces or own.upserts) and own.is_staged and run.records:
+        keeps_absent_rows = own.upserts and choose_on_delete(on_delete, changes=False) != "delete"
+        publication = decide_publication(replace(run, replaces=run.replaces and not keeps_absent_rows), self.published)
+
+        # A late upsert or replacement is simply outdated. But the rows of a late append are lost, which is an error.
+        appends_hidden_rows = own.is_staged and not (run.replaces or own.upserts)
+        if publication is Publication.LATE and appends_hidden_rows and run.records:
             raise build_superseded_error(run.run, self.history.run)
         if publication in (Publication.LATE, Publication.DEFER) or self._would_undo_newer_run(run, own):
             return None
-        shards = [own.shards[key] for key in run.shards if key in own.shards]
-        if len(shards) < len(run.shards) and sum(shard.records for shard in shards) < run.records:
-            raise Retryable("rows that this run has committed are missing; run the task again", code="sink-lost")
+
+        shards = _require_shards(own, run)
         self.bookmarks = advance_bookmarks(self.bookmarks, run)
+
         empties = publication is Publication.REPLACE and own.is_staged
-        changes = _take_staged_rows(own, shards, [table] if empties and STREAM_PLACEHOLDER not in table else [])
+        names_one_table = STREAM_PLACEHOLDER not in table
+        changes = _take_staged_rows(own, shards, [table] if empties and names_one_table else [])
         for change in changes:
             change.replaces = empties
             change.starts_over = empties and self._is_new_generation(run.generation)
             change.may_merge = own.upserts
+
         self.published = (run.generation, run.run)
         if run.complete:
-            rank = rank_run(*self.published)
-            self.runs = {name: entry for name, entry in self.runs.items() if rank_run(entry.generation, name) >= rank}
+            self._forget_older_runs(run)
         return changes
+
+    def _forget_older_runs(self, run: RunSummary) -> None:
+        rank = rank_run(run.generation, run.run)
+        self.runs = {name: entry for name, entry in self.runs.items() if rank_run(entry.generation, name) >= rank}
 
     def verify_shards(
         self, run: str, shards: Sequence[str], is_stored: Callable[[Staged], bool], *, discard: bool
@@ -246,9 +258,18 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
         return overwrites and any(entry.shards and not entry.is_staged for entry in newer)
 
 
+def _require_shards(own: RunEntry[Staged], run: RunSummary) -> list[ShardEntry[Staged]]:
+    """Return the entries of the finished shards. Raises Retryable if one is missing, unless it had no records."""
+    shards = [own.shards[key] for key in run.shards if key in own.shards]
+    if len(shards) < len(run.shards) and sum(shard.records for shard in shards) < run.records:
+        raise Retryable("rows that this run has committed are missing; run the task again", code="sink-lost")
+    return shards
+
+
 def _take_staged_rows(
     run: RunEntry[Staged], shards: Sequence[ShardEntry[Staged]], emptied: Sequence[str]
 ) -> list[TableChange[Staged]]:
+    """Move the hidden rows of these shards into one change for each table. The `emptied` tables always get one."""
     return [
         TableChange(
             table=table,

@@ -130,7 +130,8 @@ def get_field(record: Mapping[str, Any], field: str) -> Any:
         return record.get(field)
     key, _, rest = field.partition(".")
     inner = record.get(key)
-    inner = from_json(inner.encode()) if isinstance(inner, JsonText) else inner
+    if isinstance(inner, JsonText):
+        inner = from_json(inner.encode())
     return get_field(inner, rest) if isinstance(inner, dict) else None
 
 
@@ -165,17 +166,22 @@ def get_domain(value: Any) -> int | None:
 
 
 def _parse_text(text: str) -> SortKey | None:
+    """Return the sort key of a string: as an instant or a number if it is a valid one, otherwise as text."""
     if not text:
         return None
     bare = text.strip(" ")
-    if bare and (bare[0].isdigit() or bare[0] in "+-."):
-        if match := _INSTANT.fullmatch(bare):
-            if (nanoseconds := _parse_instant(bare, match["fraction"])) is not None:
-                return (INSTANT, nanoseconds)
-        elif len(bare) <= MAX_NUMBER_LENGTH and (match := _NUMBER.fullmatch(bare)):
-            number = _parse_fraction(bare) if match["real"] or match["bare"] else int(bare)
-            if not isinstance(number, float) or math.isfinite(number):
-                return (NUMBER, number)
+    if not bare or not (bare[0].isdigit() or bare[0] in "+-."):  # a shortcut: neither pattern can match
+        return (STRING, text)
+
+    if match := _INSTANT.fullmatch(bare):
+        nanoseconds = _parse_instant(bare, match["fraction"])
+        return (STRING, text) if nanoseconds is None else (INSTANT, nanoseconds)
+
+    match = _NUMBER.fullmatch(bare) if len(bare) <= MAX_NUMBER_LENGTH else None
+    if match:
+        number = _parse_fraction(bare) if match["real"] or match["bare"] else int(bare)
+        if not isinstance(number, float) or math.isfinite(number):  # 1e999 overflows
+            return (NUMBER, number)
     return (STRING, text)
 
 
@@ -184,7 +190,8 @@ def _parse_instant(text: str, fraction: str | None) -> int | None:
         text = text.replace(fraction, "", 1)
     try:
         moment = datetime.fromisoformat(text.upper())
-        moment = moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment
+        if moment.tzinfo is None:
+            moment = moment.replace(tzinfo=UTC)
         whole = (moment - EPOCH) // timedelta(seconds=1)
     except (ValueError, OverflowError):
         return None
@@ -223,6 +230,7 @@ def from_sort_key(key: SortKey) -> Any:
         return str(value.digits)
     if domain != INSTANT:
         return value
+
     seconds, rest = divmod(value, 10**9)
     text = (EPOCH + timedelta(seconds=seconds)).strftime("%Y-%m-%dT%H:%M:%S").rjust(19, "0")
     return f"{text}.{rest:09d}".rstrip("0") + "Z" if rest else f"{text}Z"
@@ -343,6 +351,7 @@ def split_range(from_: Any, to: Any, step: str | float | None = None) -> list[tu
         return []
     if step is None:
         return [(from_sort_key(low), from_sort_key(high))]
+
     cuts = [low]
     following = _build_stepper(low, step)
     while (cut := following(cuts[-1], len(cuts))) < high:
@@ -364,18 +373,27 @@ def _build_stepper(low: SortKey, step: str | float) -> Callable[[SortKey, int], 
         return lambda _, count: (NUMBER, start + count * size[1])
     if domain == STRING:
         raise ValueError(f"step {step!r} cannot cut a range of text; leave step out")
+    return _build_time_stepper(start, step)
+
+
+def _build_time_stepper(start: int, step: str | float) -> Callable[[SortKey, int], SortKey]:
+    """Do what `_build_stepper` does, for a range of instants. `start`: its lower bound in nanoseconds."""
     match = _STEP.fullmatch(step.strip()) if isinstance(step, str) else None
     if match is None:
         raise ValueError(f'step {step!r} does not fit a range of instants; give one like "1d", "2h" or "month"')
-    amount = match[1]
-    unit = match[2]
+    amount, unit = match.groups()
+
+    # A duration, such as "2h", is counted from the start.
     if unit in _SECONDS and amount and float(amount) > 0:
         length = round(float(amount) * _SECONDS[unit] * 10**9)
         return lambda _, count: (INSTANT, start + count * length)
+
+    # A calendar unit, such as "month" or "2 weeks", cuts at the borders of the calendar.
     calendar = _CALENDAR.get(unit) or _CALENDAR.get(unit.removesuffix("s"))
-    if calendar is None or not (amount or "1").isdigit() or int(amount or 1) < 1:
+    digits = amount or "1"
+    if calendar is None or not digits.isdigit() or int(digits) < 1:
         raise ValueError(f"step {step!r} is unknown; give a duration (ms s m h d w) or day, week, month, quarter, year")
-    multiple = int(amount or 1)
+    multiple = int(digits)
     return lambda cut, _: (INSTANT, _find_next_border(cut[1], calendar, multiple))
 
 
@@ -390,11 +408,12 @@ def _find_next_border(nanoseconds: int, unit: str, multiple: int) -> int:
         size = _DAYS[unit] * multiple
         shift = 3 if unit == "week" else 0
         return ((days + shift) // size * size + size - shift) * 86_400 * 10**9
+
     size = _MONTHS[unit] * multiple
     moment = EPOCH + timedelta(days=days)
     year, month = divmod((moment.year * 12 + moment.month - 1) // size * size + size, 12)
     if year > 9999:
-        return 1 << 80
+        return 1 << 80  # later than any instant
     return int((datetime(year, month + 1, 1, tzinfo=UTC) - EPOCH).total_seconds()) * 10**9
 
 
@@ -405,8 +424,10 @@ def move_back(value: Any, amount: float) -> Any:
         return value
     if isinstance(key[1], LongNumber):
         return to_canonical(Context(MAX_PREC).subtract(key[1].digits, _to_decimal(amount)))
-    amount = int(amount) if amount == int(amount) else amount  # a float would round a large integer
-    return from_sort_key((key[0], key[1] - (round(amount * 1e9) if key[0] == INSTANT else amount)))
+    if amount == int(amount):
+        amount = int(amount)  # a float would round a large integer
+    distance = round(amount * 1e9) if key[0] == INSTANT else amount
+    return from_sort_key((key[0], key[1] - distance))
 
 
 _SCALAR_TYPES = (str, int, float, Decimal)
@@ -438,7 +459,10 @@ class MaxValue(NamedTuple):
                 continue
             if isinstance(value, str):
                 text = max(text, value)
-            texts, others = (texts + 1, others) if key[0] == STRING else (texts, others + 1)
+            if key[0] == STRING:
+                texts += 1
+            else:
+                others += 1
             if top is None or key > top:
                 best = value
                 top = key
@@ -454,7 +478,8 @@ class MaxValue(NamedTuple):
 
     def to_cursor(self, *, text: bool) -> Any:
         """Return the cursor that these values suggest. `text`: the previous cursor shows that the column holds text."""
-        if not self.text or not (text or (self.texts >= MIN_TEXT_VALUES and self.texts > self.others)):
+        is_mostly_text = self.texts >= MIN_TEXT_VALUES and self.texts > self.others
+        if not self.text or not (text or is_mostly_text):
             return self.best
         return self.text if is_text(self.text) else {"text": self.text}
 
@@ -479,17 +504,25 @@ def merge_reported(known: Any, reported: Any) -> Any:
     """
     old = to_sort_key(known)
     new = to_sort_key(reported)
-    differ = old is not None and new is not None and old[0] != new[0]
-    return reported if differ and (is_text_cursor(reported) or not is_text(reported)) else pick_higher(known, reported)
+    domains_differ = old is not None and new is not None and old[0] != new[0]
+    if domains_differ and (is_text_cursor(reported) or not is_text(reported)):
+        return reported
+    return pick_higher(known, reported)
 
 
 def advance_cursor(before: Any, maxima: Iterable[Any]) -> Any:
     """Return the cursor after a run. `before`: the previous cursor. `maxima`: the highest value of each shard."""
     comparable = [maximum for maximum in maxima if to_sort_key(maximum) is not None]
     best = functools.reduce(pick_higher, comparable, before)
-    texts = sum(map(is_text_cursor, comparable))
-    if is_text(best) or not (is_text_cursor(before) or (texts >= MIN_TEXT_VALUES and 2 * texts > len(comparable))):
+    if is_text(best):
         return best
+
+    texts = sum(map(is_text_cursor, comparable))
+    is_mostly_text = texts >= MIN_TEXT_VALUES and 2 * texts > len(comparable)
+    if not (is_text_cursor(before) or is_mostly_text):
+        return best
+
+    # The column holds text, and `best` only looks like a number or an instant. So all strings are compared as text.
     values = (unwrap_cursor(maximum) for maximum in (before, *comparable))
     top = max(text for text in values if isinstance(text, str) and not is_null_marker(text))
     return top if is_text(top) else {"text": top}

@@ -21,8 +21,10 @@ async def may_have_removed_rows(
     """Check whether a table may have a row that the batch `removes`. True if that is not cheap to rule out."""
     names = batch.schema.key
     keys = [[record.get(name) for name in names] for record in batch.records]
-    if not batch.is_only_version or any(type(value) not in (int, str) for key in keys for value in key):
+    has_plain_keys = all(type(value) in (int, str) for key in keys for value in key)
+    if not (batch.is_only_version and has_plain_keys):
         return True
+
     wanted = set(map(tuple, keys))
     classes = {tuple(map(type, key)) for key in keys}
     copy = CopyContext(task=task, stream=batch.stream, key=names, mode="upsert")
@@ -32,6 +34,7 @@ async def may_have_removed_rows(
             searched += len(rows.records)
             if rows.rejected or searched > _MAX_SEARCHED_ROWS:
                 return True
+            # A stored key of other classes, such as "7" for 7, may be one of the wanted ones.
             stored = (tuple(map(row.get, names)) for row in rows.records)
             if any(tuple(map(type, key)) not in classes or key in wanted for key in stored):
                 return True
@@ -56,8 +59,11 @@ async def refuse_outdated_records(
     known = {field.name.lower(): field for field in columns.fields} | columns.index_fields()
     names = [*columns.key, version_field]
     fields = [field for name in names if (field := known.get(name) or known.get(name.lower()))]
-    if len(fields) < len(names) or not batch.records:
+    lacks_column = len(fields) < len(names)  # then no stored row has a version
+    if lacks_column or not batch.records:
         return
+
+    # Look up the stored version of each key. A list of values is the key, followed by the version.
     records = list(batch.records)
     given = [_list_values(record, names, fields) for record in records]
     stored: dict[bytes, Any] = dict.fromkeys(to_json(values[:-1]) for values in given)
@@ -66,6 +72,7 @@ async def refuse_outdated_records(
             *key, version = _list_values(row, [field.name for field in fields], fields)
             if to_json(key) in stored:  # a sink may yield its whole table
                 stored[to_json(key)] = version
+
     reason = f"the table has a newer version of this row, by {version_field}"
     errors = [
         RecordError(record, reason, code="outdated")

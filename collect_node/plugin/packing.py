@@ -71,7 +71,7 @@ class ValueCodec:
         }
 
     def encode(self, value: Any) -> bytes:
-        """Raises TypeError."""
+        """Encode a value as MessagePack. Raises TypeError for a class that cannot be stored."""
         return msgspec.msgpack.encode(self.pack_value(value))
 
     def decode(self, data: Any, kind: Any = Any) -> Any:

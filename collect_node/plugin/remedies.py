@@ -80,7 +80,8 @@ class SetOption(msgspec.Struct, frozen=True):
         value = json.dumps(self.value, ensure_ascii=False)
         values = {"setting": shlex.quote(f"{self.name}={self.value if isinstance(self.value, str) else value}")}
         option = self.name.removeprefix("source.")
-        text = self.text or f"set {option} = {value}{' in the source' * (option != self.name)}"
+        place = " in the source" if option != self.name else ""
+        text = self.text or f"set {option} = {value}{place}"
         return str(Phrase(self.name if self.name in wording else "set", text, values))
 
 
@@ -121,7 +122,7 @@ class Rerun(msgspec.Struct, frozen=True):
     def _list_arguments(self) -> dict[str, str]:
         return {
             "task": self.task,
-            "site": " --site SITE" * self.at_site,
+            "site": " --site SITE" if self.at_site else "",
             "option": "" if self.name == "run" else f" --{self.name}",
             "stream": "".join(f" --stream {shlex.quote(table)}" for table in self.tables),
         }

@@ -69,20 +69,27 @@ def rank_run(generation: int, run: str) -> RunRank:
 def select_published_runs(finished_runs: Iterable[FinishedRun]) -> PublishedResult:
     """Select the runs that make up the published result."""
     runs = sorted(finished_runs, key=lambda run: rank_run(run.generation, run.run))
-    complete = [run for run in runs if run.complete]
-    floor: RunRank | None = None
-    if complete:
-        generation = complete[-1].generation
-        base = [run for run in complete if run.replaces and run.generation == generation][-1:]
-        floor = rank_run(generation, base[0].run) if base else (generation, (-1,), "")
-        appended = [run for run in runs if run.generation == generation and not run.replaces]
-        runs = base + [run for run in appended if rank_run(generation, run.run) > floor]
+    if complete := [run for run in runs if run.complete]:
+        runs, floor = _select_from_generation(runs, complete[-1].generation)
     else:
-        runs = runs[max((index for index, run in enumerate(runs) if run.replaces), default=0) :]
+        # While no run is complete, readers see the last one that replaces, and all later ones.
+        start = max((index for index, run in enumerate(runs) if run.replaces), default=0)
+        runs, floor = runs[start:], None
+
     if not runs:
         return PublishedResult([], 0, complete=False, floor=None)
     is_complete = all(run.complete for run in runs)
     return PublishedResult([run.run for run in runs], runs[-1].generation, is_complete, floor)
+
+
+def _select_from_generation(runs: list[FinishedRun], generation: int) -> tuple[list[FinishedRun], RunRank | None]:
+    """Return the visible runs of a generation that has a complete run, and their `PublishedResult.floor`."""
+    own = [run for run in runs if run.generation == generation]
+    base = [run for run in own if run.complete and run.replaces][-1:]
+    # If no run has replaced the result, the floor lies below all runs of this generation.
+    floor: RunRank = rank_run(generation, base[0].run) if base else (generation, (-1,), "")
+    appended = [run for run in own if not run.replaces and rank_run(generation, run.run) > floor]
+    return base + appended, floor
 
 
 def decide_publication(run: RunSummary, previous: tuple[int, str] | None) -> Publication:
@@ -98,6 +105,7 @@ def decide_publication(run: RunSummary, previous: tuple[int, str] | None) -> Pub
         return Publication.REPLACE if run.replaces else Publication.APPEND
     if previous == (run.generation, run.run):
         return Publication.APPEND
+
     table = RunSummary(task=run.task, generation=previous[0], run=previous[1], replaces=True)
     result = select_published_runs([table, run])
     if result.is_superseded(run.generation, run.run):

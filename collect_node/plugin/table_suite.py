@@ -573,7 +573,8 @@ async def _check_joined_column(driver: SinkDriver, mode: str) -> None:
         await driver.load(_NOTED_ROWS, mode, _NOTED_SCHEMA)
         driver.expect_rows({1: "theirs", 2: None, 9: "mine"}, "rows from elsewhere do not stop a new field", "note")
         named = ["note" in text for text in set(driver.warnings)]
-        assert named == [True] * (mode == "upsert"), f"only an upsert warns of a filled column: {driver.warnings}"
+        expected = [True] if mode == "upsert" else []
+        assert named == expected, f"only an upsert warns of a filled column: {driver.warnings}"
         driver.warnings.clear()
         await driver.load([{"id": 3, "v": 3, "note": "theirs"}], mode, _NOTED_SCHEMA)
         assert not driver.warnings, f"a later run does not warn again: {driver.warnings}"

@@ -150,10 +150,12 @@ async def check_source(
     assert (fault := find_fault(kind, Source)) is None, f"shape: {fault}"
     request = request or CollectRequest(task=TASK_ID, run=FIRST_RUN)
     assert request.mode in kind.modes, f"modes: {request.mode!r} is not among them"
+
     suite = _SourceSuite(make, make_context(options, roots=roots, http=http), request)
     plans = await suite.check_plan(sharded=kind.sharded)
     if not kind.replayable:
         return await suite.check_queue(plans[0], sizes[0], expected)
+
     all_records: list[Record] = []
     for plan in plans:
         whole = [await suite.check_shard(plan, size) for size in sizes]
@@ -162,6 +164,7 @@ async def check_source(
                 f"shard {plan.key}: batch size {size} gives other rows than batch size {sizes[0]}"
             )
         all_records += whole[0]
+
     if expected is not None:
         assert count_records(all_records) == count_records(expected), "the rows of all shards differ from `expected`"
     if kind.limits_own_rate and all_records:
@@ -305,10 +308,11 @@ class _SourceSuite:
             msgspec.json.encode(batch.records)
             position = batch.end
             batches.append(batch)
+
         if stored := batches[:acknowledged]:
             await source.acknowledge(stored[-1].end)
         await source.shutdown()
-        await source.shutdown()
+        await source.shutdown()  # a second call must be harmless
         return batches
 
 
@@ -431,6 +435,7 @@ class _SinkSuite:
         await sink.commit(None, Checkpoint(25, max_cursor=max_cursor))
         await sink.commit(25, Checkpoint(30, max_cursor=max_cursor))
         await sink.shutdown()
+
         sink, position = await self.open_sink()
         if self._make().effect is Effect.EXACTLY_ONCE:
             assert position == 30, f"open: the position is {position!r}; the last commit stored 30"
@@ -440,6 +445,7 @@ class _SinkSuite:
             assert is_complete or not isinstance(sink, Verifiable), "open: the checkpoint is incomplete"
             assert count in (None, 25), f"open: committed_records is {count}; the sink stored 25 rows"
             assert cursor in (None, max_cursor), f"open: max_cursor is {cursor!r}, not {max_cursor!r}"
+
         await sink.write(_make_batch(self.records, 30, 40))
         await sink.commit(position, Checkpoint(40))
         await sink.shutdown()

@@ -142,6 +142,7 @@ class Tree:
         files: set[str] = set()
         drive = parts[:-1][: count_drive_parts(self.root, pattern)]
         queue = collections.deque([("".join(f"{part}/" for part in drive), _skip_globstars({len(drive)}, parts))])
+
         while queue:
             if time.monotonic() > deadline:
                 raise TimeoutError(
@@ -166,15 +167,20 @@ class Tree:
             folder = self.open_folder(parent)
         except (FileNotFoundError, NotADirectoryError, OutsideRoot):
             return
+
         with contextlib.closing(folder):
             entries = {entry.name: entry for entry in folder.list_entries()}
+            # A part such as `[a].csv` may be the exact name of an entry. It is then not read as a wildcard.
             exact = {parts[index] for index in indexes if parts[index] in entries}
             for name, entry in entries.items():
                 matched = {index + 1 for index in indexes if _matches_part(name, parts[index], exact)}
-                literal = any(parts[index - 1] == name for index in matched)
-                is_folder = entry.is_dir(follow_symlinks=False) or (literal and entry.is_dir())
-                if is_folder and not _is_hidden(name):
+
+                # A link to a folder is followed only if the pattern names it literally.
+                is_literal = any(parts[index - 1] == name for index in matched)
+                is_folder = entry.is_dir(follow_symlinks=False) or (is_literal and entry.is_dir())
+                if is_folder and not _is_hidden(name):  # `**` matches this folder, and may match more below it
                     matched |= {index for index in indexes if parts[index] == "**"}
+
                 if matched and (is_folder or entry.is_file()):
                     yield name, is_folder, _skip_globstars(matched, parts)
 
@@ -187,6 +193,8 @@ class Tree:
         links = 0
         if path.startswith("/"):
             raise OutsideRoot(errno.EACCES, "lies outside of its root", path)
+
+        # `trail` has the open folders from the root to the present one.
         while todo:
             part = todo.popleft()
             if part in ("", "."):
@@ -196,13 +204,14 @@ class Tree:
                 if not trail:
                     raise OutsideRoot(errno.EACCES, "lies outside of its root", path)
             elif (target := trail[-1].read_link(part)) is not None:
-                if (links := links + 1) > MAX_LINKS:
+                links += 1
+                if links > MAX_LINKS:
                     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
-                if target.startswith("/"):
+                if target.startswith("/"):  # continue from the root
                     target = self._make_relative(target, path)
                     del trail[1:]
                 todo.extendleft(reversed(target.split("/")))
-            elif any(rest not in ("", ".") for rest in todo):
+            elif any(rest not in ("", ".") for rest in todo):  # it is not the last name
                 trail.append(trail[-1].open_folder(part, make=make))
             else:
                 return trail.pop(), part

@@ -236,32 +236,43 @@ def widen_type(first: Type, second: Type) -> Type | None:
         return first
     if first == NULL:
         return second
+
     if kinds <= {*INTEGER_RANGES, "decimal"}:
         return _widen_exact_numbers(first, second)
-    if kinds <= {*FLOAT_KINDS, *INTEGER_RANGES} - {"int64", "uint64"}:
+    if kinds <= {*FLOAT_KINDS, *INTEGER_RANGES} - {"int64", "uint64"}:  # a float64 has only 53 bits for an integer
         return FLOAT64
-    if kinds == {"text"}:
+    if kinds == {"text"}:  # it has no limit unless both have one
         return Type("text", length=first.length and second.length and max(first.length, second.length))
+
     if kinds == {"date", "datetime"}:
         return first if first.kind == "datetime" else second
     if kinds == {"duration", "interval"}:
         return Type("interval")
-    if (len(kinds) == 1 and first.kind in TIMED_KINDS) or kinds == {"time", "duration"}:
-        return Type(min(kinds), unit=min(first.unit, second.unit, key=NANOSECONDS.__getitem__))
-    return _widen_children(first, second) if len(kinds) == 1 and first.kind in NESTED_KINDS else None
+    is_same_kind = len(kinds) == 1
+    if (is_same_kind and first.kind in TIMED_KINDS) or kinds == {"time", "duration"}:
+        finer_unit = min(first.unit, second.unit, key=NANOSECONDS.__getitem__)
+        return Type("duration" if "duration" in kinds else first.kind, unit=finer_unit)
+
+    if is_same_kind and first.kind in NESTED_KINDS:
+        return _widen_children(first, second)
+    return None
 
 
 def _widen_exact_numbers(*numbers: Type) -> Type:
+    """Return the narrowest integer type that holds these integer and decimal types, or else a decimal."""
     if all(number.kind != "decimal" for number in numbers):
         limits = [limit for number in numbers for limit in INTEGER_RANGES[number.kind]]
         for kind, (low, high) in INTEGER_RANGES.items():
             if low <= min(limits) and max(limits) <= high:
                 return Type(kind)
-    if DECIMAL in numbers:
+
+    # One of them is a decimal, or no integer type is wide enough, as for int64 and uint64.
+    if DECIMAL in numbers:  # it has no limits
         return DECIMAL
     scale = max(number.scale for number in numbers)
-    digits = [(number.precision or len(str(INTEGER_RANGES[number.kind][1]))) - number.scale for number in numbers]
-    return Type("decimal", max(digits) + scale, scale)
+    precisions = [number.precision or len(str(INTEGER_RANGES[number.kind][1])) for number in numbers]
+    whole_digits = max(precision - number.scale for precision, number in zip(precisions, numbers, strict=True))
+    return Type("decimal", whole_digits + scale, scale)
 
 
 def _widen_children(first: Type, second: Type) -> Type | None:

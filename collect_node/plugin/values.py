@@ -58,6 +58,7 @@ def to_json_value(value: Any) -> Any:
     """Return the JSON form of a value, at any depth. Raises ValueError for a class that has none."""
     if type(value) in JSON_CLASSES:
         return value
+
     match value:
         case float():
             return float(value) if math.isfinite(value) else str(float(value))
@@ -72,7 +73,8 @@ def to_json_value(value: Any) -> Any:
         case bytes() | bytearray() | memoryview():
             return base64.b64encode(value).decode()
         case dt.datetime():
-            return times.format_instant(times.count_nanoseconds(value)) + "Z" * (value.tzinfo is not None)
+            text = times.format_instant(times.count_nanoseconds(value))
+            return text if value.tzinfo is None else f"{text}Z"
         case dt.date():
             return value.isoformat()
         case dt.time() | dt.timedelta():
@@ -86,9 +88,9 @@ def to_json_value(value: Any) -> Any:
 
 def is_special_number(value: Any) -> bool:
     """Check whether a value is NaN or infinite."""
-    return (isinstance(value, float) and not math.isfinite(value)) or (
-        isinstance(value, Decimal) and not value.is_finite()
-    )
+    if isinstance(value, float):
+        return not math.isfinite(value)
+    return isinstance(value, Decimal) and not value.is_finite()
 
 
 def count_special_numbers(value: Any) -> int:
@@ -113,17 +115,23 @@ def build_converter(target: Type, on_special: SpecialHandler = _keep_special_val
         children = {child.name: build_converter(child.type, on_special) for child in target.children}
         nested = functools.partial(_convert_nested, target.kind, children)
         return _build_array_converter(target, nested, on_special) if target.kind == "list" else nested
+
     convert = _CONVERTERS["integer" if target.kind in INTEGER_RANGES else target.kind]
     is_temporal = target.kind in ("date", *types.TIMED_KINDS)
     has_special_values = is_temporal or target.kind in ("decimal", *types.FLOAT_KINDS)
 
     def convert_flat(value: Any) -> Any:
-        if type(value) is JsonText and target.kind not in ("json", "text") and (value := to_json_value(value)) is None:
-            return None
+        if type(value) is JsonText and target.kind not in ("json", "text"):
+            value = to_json_value(value)
+            if value is None:  # JSON's null
+                return None
+
         try:
             result = convert(target, value)
         except (ArithmeticError, TypeError, RecursionError):
             raise ValueError("it is out of range") from None
+
+        # A date or a time is special if it has stayed text, and a number if it is not finite.
         if has_special_values and (type(result) is str if is_temporal else is_special_number(result)):
             return on_special(target, result)
         return result
@@ -140,7 +148,8 @@ def has_python_form(values: Sequence[Any], target: Type) -> bool:
     present = [value for value in values if value is not None] if type(None) in classes else values
     classes.discard(type(None))
     if len(classes) != 1:
-        return not classes
+        return not classes  # true if all values are null
+
     if classes == {int} and target.kind in INTEGER_RANGES:
         low, high = INTEGER_RANGES[target.kind]
         return bool(low <= min(present) and max(present) <= high)
@@ -148,6 +157,8 @@ def has_python_form(values: Sequence[Any], target: Type) -> bool:
         return target.kind == "float64" and all(map(math.isfinite, present))
     if classes == {str}:
         return target.kind == "text" and (target.length is None or max(map(len, present)) <= target.length)
+
+    # A type of these classes has no range or length to check.
     return classes <= {bool, bytes, dt.date, uuid.UUID, JsonText} and _TYPE_BY_CLASS[classes.pop()] == target
 
 
@@ -164,7 +175,8 @@ def _to_number(value: Any) -> int | Decimal:
     if isinstance(value, float):
         return Decimal(repr(float(value)))
     if isinstance(value, str):
-        if _NUMBER.fullmatch(text := value.strip()) or _NOT_FINITE.fullmatch(text):
+        text = value.strip()
+        if _NUMBER.fullmatch(text) or _NOT_FINITE.fullmatch(text):
             return Decimal(text)
         if text.lstrip("+-")[:2].isdigit() and text.lstrip("+-").startswith("0"):
             raise ValueError("it would lose its leading zero")
@@ -178,9 +190,12 @@ def _convert_boolean(_: Type, value: Any) -> bool:
 
 
 def _convert_integer(target: Type, value: Any) -> int:
-    (low, high) = INTEGER_RANGES[target.kind]
-    if type(value) is str and _PLAIN_INTEGER.fullmatch(value) and low <= (whole := int(value)) <= high:
-        return whole  # as below, in a third of the time
+    low, high = INTEGER_RANGES[target.kind]
+    if type(value) is str and _PLAIN_INTEGER.fullmatch(value):
+        whole = int(value)
+        if low <= whole <= high:
+            return whole  # as below, in a third of the time
+
     number = _to_number(value)
     if is_special_number(number) or not low <= number <= high:
         raise ValueError("it is out of range")
@@ -196,8 +211,10 @@ def _convert_float(target: Type, value: Any) -> float:
         return result
     if not (result == number or Decimal(repr(result)) == number or _is_printed_float(value, result)):
         raise ValueError("it would be rounded")
+
     if target.kind == "float32":
         single: float = struct.unpack("f", struct.pack("f", result))[0]
+        # The value may also be a short decimal form of the float32, as 0.1 is. Nine digits identify any float32.
         if single != result and all(float(f"{single:.{digits}g}") != result for digits in range(1, 10)):
             raise ValueError("it would be rounded")
         return single
@@ -246,17 +263,21 @@ def _convert_binary(_: Type, value: Any) -> bytes:
 def _convert_instant(target: Type, value: Any) -> dt.date | str:
     """Convert to a date, a datetime or a timestamp."""
     if isinstance(value, str):
-        if value in ("infinity", "-infinity") or ZERO_DATE.fullmatch(value):
+        if value in ("infinity", "-infinity") or ZERO_DATE.fullmatch(value):  # special values stay text
             return str(value)
+        # The usual form is left to the parser of `datetime`, which has microseconds and no year 0.
         if target.unit == "us" and _PLAIN_INSTANT.fullmatch(value) and not value.startswith("0000"):
             value = dt.date.fromisoformat(value) if len(value) == 10 else dt.datetime.fromisoformat(value)
     elif not isinstance(value, dt.date):
         raise ValueError("it is not a date or time")  # noqa: TRY004 -- callers expect one error
+
+    # A value that has the class and the zone of the type needs no calculation.
     zone = dt.UTC if target.kind == "timestamp" else None
     if target.kind == "date" and type(value) is dt.date:
         return value
     if target.kind != "date" and type(value) is dt.datetime and target.unit == "us" and value.tzinfo is zone:
         return value
+
     nanoseconds = times.parse_instant(value.strip()) if isinstance(value, str) else times.count_nanoseconds(value)
     if nanoseconds % (times.DAY if target.kind == "date" else NANOSECONDS[target.unit]):
         raise ValueError("it would be rounded")
@@ -283,6 +304,8 @@ def _convert_clock(target: Type, value: Any) -> dt.time | dt.timedelta | str:
     nanoseconds = times.parse_duration(value.strip()) if isinstance(value, str) else times.count_nanoseconds(value)
     if nanoseconds % NANOSECONDS[target.unit]:
         raise ValueError("it would be rounded")
+
+    # The value stays text if Python cannot hold it: it has nanoseconds, or is a time of day such as 24:00.
     if nanoseconds % 1000 or (target.kind == "time" and not 0 <= nanoseconds < times.DAY):
         return times.format_clock(nanoseconds)
     length = dt.timedelta(microseconds=nanoseconds // 1000)
@@ -290,7 +313,7 @@ def _convert_clock(target: Type, value: Any) -> dt.time | dt.timedelta | str:
 
 
 def _convert_interval(_: Type, value: Any) -> str:
-    """Text stays as it is, because systems write intervals in many ways."""
+    """Convert to an interval. Text stays as it is, because systems write intervals in many ways."""
     if isinstance(value, str):
         return str(value)
     if not isinstance(value, dt.time | dt.timedelta):
@@ -315,12 +338,15 @@ def _refuse_value(_: Type, value: Any) -> None:
 
 
 def _build_array_converter(target: Type, convert_list: Converter, on_special: SpecialHandler) -> Converter:
-    """Treat a list with other dimensions than its type as special. An array of PostgreSQL may have any number."""
+    """Wrap the converter of a list type, so that a list with other dimensions than the type is a special value.
+
+    An array of PostgreSQL may have any number of dimensions, whatever its column declares.
+    """
     item = target
     dimensions = 0
     while item.kind == "list":
         item = item.children[0].type
-        dimensions = dimensions + 1
+        dimensions += 1
     if item.kind in types.NESTED_KINDS:
         return convert_list
     convert_item = build_converter(item, on_special)
@@ -329,14 +355,18 @@ def _build_array_converter(target: Type, convert_list: Converter, on_special: Sp
         return list(map(convert_items, value)) if type(value) is list else _apply_unless_null(convert_item, value)
 
     def convert_array(value: Any) -> Any:
+        # The dimensions of the value are those of its first item that is not null.
         first = value
         depth = 0
         while type(first) is list and first:
             first = next((part for part in first if part is not None), None)
-            depth = depth + 1
+            depth += 1
         if item.kind == "json" and type(first) is not JsonText:  # in the JSON form, an item may itself be a list
             return convert_list(value)
-        if depth > dimensions or (0 < depth < dimensions and not isinstance(first, list | tuple | JsonText | None)):
+
+        # A null, an empty list or unparsed JSON may stand for the remaining dimensions.
+        is_too_shallow = 0 < depth < dimensions and not isinstance(first, list | tuple | JsonText | None)
+        if depth > dimensions or is_too_shallow:
             return on_special(target, convert_items(value))
         return convert_list(value)
 
@@ -348,13 +378,16 @@ def _apply_unless_null(convert: Converter, value: Any) -> Any:
 
 
 def _convert_nested(kind: str, children: dict[str, Converter], value: Any) -> Any:
-    value = to_json_value(value) if isinstance(value, JsonText) else value
+    """Convert a list, a struct or a map. `children`: the converters of its parts, by their names in the type."""
+    if isinstance(value, JsonText):
+        value = to_json_value(value)
+
     match kind, value:
         case _, None:
             return None
         case "list", list() | tuple():
             return [None if item is None else children["item"](item) for item in value]
-        case "struct", dict() if value.keys() <= children.keys():
+        case "struct", dict() if value.keys() <= children.keys():  # a further key would be lost
             return {name: None if value.get(name) is None else to(value[name]) for name, to in children.items()}
         case "map", dict():
             return _convert_nested(kind, children, list(value.items()))
@@ -383,6 +416,7 @@ def infer_type(values: Sequence[Any]) -> Type:
     """Infer the type of a field from the classes of its values. Text stays text, whatever it spells."""
     present = [value for value in values if value is not None]
     groups: dict[Type, list[Any]] = {}
+    # Values of one class have one type, except that a `datetime` may have a zone or not.
     if len(set(map(type, present))) == 1 and not isinstance(present[0], dt.datetime):
         groups[_classify_value(present[0])] = present
     else:
@@ -390,6 +424,7 @@ def infer_type(values: Sequence[Any]) -> Type:
             groups.setdefault(_classify_value(value), []).append(value)
     if not groups:
         return types.NULL
+
     chosen = choose_commonest_type(Counter({kind: len(group) for kind, group in groups.items()}))
     return _infer_number_type(groups[chosen]) if chosen == types.DECIMAL else chosen
 
@@ -423,8 +458,11 @@ def _infer_number_type(numbers: Sequence[Any]) -> Type:
     whole = [number for number in numbers if isinstance(number, int)]
     if len(whole) == len(numbers) and min(whole) >= -(2**63) and max(whole) < 2**63:
         return types.INT64
+
+    # A float holds integers exactly only up to 2**53.
     if not any(isinstance(number, Decimal) for number in numbers) and max(map(abs, whole), default=0) <= 2**53:
         return types.FLOAT64
+
     finite = [Decimal(_to_number(number)) for number in numbers if not is_special_number(number)]
     scale = max([0, *(-int(number.as_tuple().exponent) for number in finite)])
     digits = max([1, *(number.adjusted() + 1 for number in finite)]) + scale
@@ -446,13 +484,16 @@ def widen_for_values(current: Type, values: Sequence[Any]) -> Type:
     if current.kind in (*INTEGER_RANGES, *types.FLOAT_KINDS, "decimal"):
         numbers = [number for number in map(_parse_number, values) if number is not None]
         return _widen_for_numbers(current, numbers) if numbers else current
-    if current.kind == "text":
+    if current.kind == "text":  # a text is too long
         return types.TEXT
+
     if current.kind in ("date", *types.TIMED_KINDS):
+        # A date may gain a time of day, but no zone. The other kinds may gain microseconds.
         wider = Type("datetime") if current.kind == "date" else Type(current.kind)
-        zoneless = [value for value in values if current.kind != "date" or not _has_zone(value)]
-        if any(_fits_type(value, wider) for value in zoneless):
+        candidates = [value for value in values if current.kind != "date" or not _has_zone(value)]
+        if any(_fits_type(value, wider) for value in candidates):
             return types.widen_type(current, wider) or current
+
     return infer_type(values) if current == types.NULL else current
 
 
