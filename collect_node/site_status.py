@@ -32,7 +32,8 @@ def choose_status(site: Site, tasks: Sequence[SiteTask]) -> str:
     ids = {None, *(task.task for task in tasks)}
     if problems := [problem.status for problem in site.problems if problem.task in ids]:
         return min(problems, key=STATUSES.index)
-    return "paused" if site.state == "online" and tasks and all(task.paused for task in tasks) else site.state
+    are_all_paused = bool(tasks) and all(task.paused for task in tasks)
+    return "paused" if site.state == "online" and are_all_paused else site.state
 
 
 def sort_sites(sites: Iterable[Site]) -> list[Site]:
@@ -45,18 +46,20 @@ def summarize_sites(sites: Iterable[Site], task_id: str | None = None) -> SiteSu
     counts = Counter[str]()
     tasks = list[SiteTask]()
     for site in sites:
-        if (own := [task for task in site.tasks if task_id in (None, task.task)]) or task_id is None:
+        own = [task for task in site.tasks if task_id in (None, task.task)]
+        if own or task_id is None:  # the summary of all tasks also counts a site that has none
             counts[choose_status(site, own)] += 1
             tasks += own
-    return SiteSummary(
-        count=counts.total(),
-        statuses={status: counts[status] for status in STATUSES if status in counts},
-        backlog_records=sum(task.backlog_records for task in tasks),
-        backlog_bytes=sum(task.backlog_bytes for task in tasks),
-        data_age=max((task.data_age for task in tasks if task.data_age is not None), default=None),
-        delivered_records=sum(task.delivered_records for task in tasks),
-        dead_letters=sum(task.dead_letters for task in tasks),
-    )
+
+    statuses = {status: counts[status] for status in STATUSES if status in counts}
+    ages = [task.data_age for task in tasks if task.data_age is not None]
+    summary = SiteSummary(count=counts.total(), statuses=statuses, data_age=max(ages, default=None))
+    for task in tasks:
+        summary.backlog_records += task.backlog_records
+        summary.backlog_bytes += task.backlog_bytes
+        summary.delivered_records += task.delivered_records
+        summary.dead_letters += task.dead_letters
+    return summary
 
 
 def format_summary(summary: SiteSummary) -> str:

@@ -91,8 +91,9 @@ class ArrowStream:
 
     def _take_batch(self, reader: object) -> "pa.RecordBatch | None":
         with self._lock:
-            self._reader = self._reader or reader
-            if self._reader != reader or not (self._close.alive or self.result):
+            self._reader = self._reader or reader  # only the first reader gets batches
+            was_closed_early = not self._close.alive and self.result is None
+            if self._reader != reader or was_closed_early:
                 raise InvalidInput("this stream is closed or has been read before; call read() again")
             while not self._batches and self.result is None:
                 if (table := self._receive_table()) is not None:
@@ -110,8 +111,9 @@ class ArrowStream:
                 kind = None
             if kind is FrameKind.TABLE:
                 return pa.ipc.open_stream(pa.py_buffer(payload)).read_all()
+
             result = self._finish()
-            if kind is None:
+            if kind is None:  # the channel has closed before END, although the child reports no failure
                 result.state = "failed"
                 result.error = CopyFailure(code="timeout", message="the time was up before all rows were taken")
                 raise CopyFailed(result)

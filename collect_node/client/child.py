@@ -53,6 +53,7 @@ class CopyProcess:
         self._owner = os.getpid()
         self._output: tuple[bytes, bytes | None] = (b"", None)
         self._has_ended = threading.Event()
+
         self._socket, child_socket = socket.socketpair()
         self.address = format_caller_address(child_socket.fileno())
         """The source or sink that stands for the caller."""
@@ -74,6 +75,7 @@ class CopyProcess:
         finally:
             os.close(reader)
             child_socket.close()
+
         threading.Thread(target=self._collect_output, name="collect copy", daemon=True).start()
 
     def _collect_output(self) -> None:

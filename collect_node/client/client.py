@@ -133,7 +133,10 @@ class AsyncClient(Connection):
         return [after for _, after in await self._apply_tasks(task, reload=reload, yes=yes)]
 
     async def _apply_tasks(self, task: TaskInput, *, reload: bool, yes: bool) -> list[tuple[Task | None, Task]]:
+        """Apply all tasks of a file, and return each as it was before (None if it is new) and as it is now."""
         files = load_tasks(task)
+
+        # Find the losses of all tasks first, so that a refusal changes none of them.
         losses: list[Loss] = []
         for file in files:
             if not isinstance(file.get("name"), str):
@@ -145,6 +148,7 @@ class AsyncClient(Connection):
         if losses and not yes:
             detail = describe_losses(losses)
             raise Unconfirmed(Problem(type="unconfirmed", title="", status=UNCONFIRMED, detail=detail, losses=losses))
+
         changes: list[tuple[Task | None, Task]] = []
         for file in files:
             changes += [await self.apply_task(spec, reload=reload, yes=yes) for spec in list_sink_tasks(file)]
@@ -464,6 +468,8 @@ class AsyncClient(Connection):
         """
         streams = _list_strings(streams)
         await self._learn_nodes()
+
+        # The node refuses a second comparison while one is running.
         while True:
             try:
                 started = await self.start_diff(
@@ -482,12 +488,17 @@ class AsyncClient(Connection):
                 if error.code != "running":
                     raise
             await asyncio.sleep(runs.POLL_INTERVAL)
+
         polls = runs.poll_mesh(lambda: self.get_diff(started.task, run=started.run), started)
         async with contextlib.aclosing(polls) as answers:
-            while (result := (await anext(answers))[0]).state == "running":
+            async for result, _ in answers:
+                if result.state != "running":
+                    break
                 if on_progress is not None:
                     on_progress(result)
-        if repair and (losses := result.list_losses()):
+
+        losses = result.list_losses() if repair else []
+        if losses:
             raise Unconfirmed.from_losses(losses)
         return result
 
@@ -519,7 +530,8 @@ class AsyncClient(Connection):
 
         """
         body = {"quick": quick, "repair": repair, "streams": _list_strings(streams), "rate": rate, "site": site}
-        body |= {"target": target} if target else {}  # version 3.0.0 refuses the key
+        if target:  # version 3.0.0 refuses the key
+            body["target"] = target
         return await self._change(
             "POST", DiffResult, "tasks", ref, "diff", tenant=tenant, json=body, query={"yes": yes}
         )
@@ -788,7 +800,10 @@ class AsyncClient(Connection):
         yes: bool = False,
     ) -> Task:
         """Delete dead letters of a task without delivering them: all, or those with this `cause` or these `ids`."""
-        query: Query = {"cause": cause, "ids": None if ids is None else ",".join(_list_strings(ids)) or ",", "yes": yes}
+        listed = None
+        if ids is not None:
+            listed = ",".join(_list_strings(ids)) or ","  # an empty list must select none, and not all
+        query: Query = {"cause": cause, "ids": listed, "yes": yes}
         return await self._change("DELETE", Task, "tasks", ref, "dead-letters", tenant=tenant, query=query)
 
     # ---- sites
@@ -979,7 +994,9 @@ class AsyncClient(Connection):
             ProblemError: With status 409 if another client holds the lock, or if the renewal came too late.
 
         """
-        body = {"ttl": ttl, "holder": holder, **({} if token is None else {"token": token})}
+        body: dict[str, Any] = {"ttl": ttl, "holder": holder}
+        if token is not None:
+            body["token"] = token
         return await self._change("PUT", Lock, "locks", name, json=body, tenant=tenant)
 
     async def get_lock(self, name: str, *, tenant: str | None = None) -> Lock:
@@ -1064,7 +1081,9 @@ class AsyncClient(Connection):
             tenant: Restrict the token to this tenant.
 
         """
-        body = {"name": name, "role": role, "expires": expires} | ({"tenant": tenant} if tenant else {})
+        body = {"name": name, "role": role, "expires": expires}
+        if tenant:
+            body["tenant"] = tenant
         return await self.request("POST", "/v1/access-tokens", CreatedAccessToken, json=body)
 
     async def list_access_tokens(self) -> list[AccessToken]:
@@ -1134,7 +1153,8 @@ class AsyncClient(Connection):
     ) -> SecretChange:
         """Store a secret on all nodes, or only on `nodes`. If you give `hosts`, tasks can send it only to these."""
         body = {"value": value, "hosts": None if hosts is None else _list_strings(hosts)}
-        body |= {"nodes": names} if (names := _list_strings(nodes)) else {}
+        if names := _list_strings(nodes):
+            body["nodes"] = names
         return await self._change("PUT", SecretChange, "secrets", name, json=body)
 
     async def delete_secret(self, name: str) -> SecretChange:

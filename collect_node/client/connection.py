@@ -64,6 +64,57 @@ class _NoResponse(Exception):
         self.sent = sent
 
 
+class _FailedAttempts:
+    """What the nodes have answered to one request so far. `full_disks`: how many had no space in this round."""
+
+    def __init__(self, method: str) -> None:
+        self.full_disks = 0
+        self._method = method
+        self._last_refusal: ProblemError | None = None
+        self._silence_reason = ""
+        self._unsure = set[str]()
+        """The nodes that may have carried out the request."""
+        self._not_found = dict[str, ProblemError]()
+
+    def add_silence(self, url: str, error: _NoResponse) -> None:
+        """Note that a node has not answered."""
+        self._silence_reason = str(error)
+        if error.sent:
+            self._unsure.add(url)
+
+    def add_refusal(self, url: str, error: ProblemError) -> bool:
+        """Note that a node has refused the request. Returns whether that is final, so that no other node is asked."""
+        status = error.problem.status
+        if status in FAILOVER_STATUSES:
+            self._last_refusal = error
+            if status == DISK_FULL:
+                self.full_disks += 1
+            elif not error.problem.type.endswith(NOT_BEGUN):
+                self._unsure.add(url)
+            return False
+
+        # A partitioned node may not know a new task. So its 404 for a change is final only if no other node can have
+        # made that change.
+        self._unsure.discard(url)
+        if status == 404 and self.describe_doubt():
+            self._not_found[url] = error
+            return False
+        return True
+
+    def describe_doubt(self) -> str:
+        """Return the end of an error message if a node may have made the change; otherwise ""."""
+        return "; the request may have been carried out" if self._unsure and self._method != "GET" else ""
+
+    def build_error(self, urls: list[str]) -> ProblemError | Unreachable:
+        """Build the error for a request that none of these nodes has served."""
+        doubt = self.describe_doubt()
+        if self._last_refusal is not None:
+            return _add_doubt(self._last_refusal, doubt)
+        answers = "".join(f"; {url} answers: {error}" for url, error in self._not_found.items())
+        silent = [url for url in urls if url not in self._not_found]
+        return Unreachable(silent or urls, self._silence_reason + doubt + answers)
+
+
 class RequestOptions(TypedDict, total=False):
     """The optional parts of a request.
 
@@ -119,17 +170,22 @@ class Connection:
     ) -> None:
         if urls is not None and not urls:
             raise InvalidInput("the client needs the URL of at least one node")
-        urls = [urls] if isinstance(urls, str) else urls
+        if isinstance(urls, str):
+            urls = [urls]
+
+        # What the caller has left out comes from the environment or from a context.
         self._token_source = None if token is not None else (tuple(urls or ()), token_file, context)
         """The arguments of `resolve_target`, unless the caller gave the token itself."""
         if urls is None or token is None:
             target = resolve_target(urls or (), token_file, context)
             urls = target.urls
-            token = target.token if token is None else token
+            if token is None:
+                token = target.token
         self._urls = [normalize_url(url) for url in urls]
         self._token = token and token.strip()  # a token that was read from a file ends with a newline
         self._token_urls = () if token else tuple(self._urls)
         """The local nodes whose token is read for each request, because it changes with the key of the mesh."""
+
         self._timeout = timeout
         self._retry_period = min(timeout, TIMEOUT)
         self._tls = tls
@@ -197,53 +253,32 @@ class Connection:
         return _decode_response(await self._try_nodes(method, path, headers, body), shape)
 
     async def _try_nodes(self, method: str, path: str, headers: dict[str, str], body: bytes | None) -> bytes:
-        """Try all nodes in turn, for several rounds, and return the body of the first successful response.
-
-        A partitioned node may not know a new task. So its 404 for a change is final only if no other node can have
-        made that change. `unsure` holds the nodes that may have.
-        """
-        failure: ProblemError | None = None
-        reason = ""
-        unsure = set[str]()
-        not_found = dict[str, ProblemError]()
-        deadline = time.monotonic() + (self._retry_period if method != "GET" and len(self._urls) > 1 else 0.0)
+        """Try all nodes in turn, for several rounds, and return the body of the first successful response."""
+        attempts = _FailedAttempts(method)
+        outlasts_restart = method != "GET" and len(self._urls) > 1
+        deadline = time.monotonic() + (self._retry_period if outlasts_restart else 0.0)
         for rounds in itertools.count(1):
-            full_disks = 0
+            attempts.full_disks = 0
             for url in self.urls:
                 try:
                     with _translate_errors():
                         async with await self._send_request(method, url + path, headers, body) as response:
                             content = await response.read()
                 except _NoResponse as error:
-                    reason = str(error)
-                    if error.sent:
-                        unsure.add(url)
+                    attempts.add_silence(url, error)
                 except ProblemError as error:
-                    if error.problem.status not in FAILOVER_STATUSES:
-                        unsure.discard(url)
-                        doubt = _describe_doubt(method, unsure)
-                        if error.problem.status == 404 and doubt:
-                            not_found[url] = error
-                            continue
+                    if attempts.add_refusal(url, error):
                         self._try_first(url)
-                        raise _add_doubt(error, doubt) from None
-                    if error.problem.status != DISK_FULL and not error.problem.type.endswith(NOT_BEGUN):
-                        unsure.add(url)
-                    failure = error
-                    full_disks += error.problem.status == DISK_FULL
+                        raise _add_doubt(error, attempts.describe_doubt()) from None
                 else:
                     self._try_first(url)
                     return content
+
             delay = compute_retry_delay(rounds, deadline - time.monotonic())
-            if delay is None or full_disks == len(self._urls):
+            if delay is None or attempts.full_disks == len(self._urls):
                 break
             await asyncio.sleep(delay)
-        doubt = _describe_doubt(method, unsure)
-        if failure:
-            raise _add_doubt(failure, doubt)
-        answers = "".join(f"; {url} answers: {error}" for url, error in not_found.items())
-        silent = [url for url in self._urls if url not in not_found]
-        raise Unreachable(silent or self._urls, reason + doubt + answers)
+        raise attempts.build_error(self._urls)
 
     async def _send_request(
         self, method: str, url: str, headers: dict[str, str], body: bytes | None = None, *, idle: float = 0.0
@@ -256,7 +291,10 @@ class Connection:
         try:
             return await self._send_attempt(method, url, headers, body, idle)
         except ProblemError as error:
-            if error.problem.status != 401 or (renewed := headers | self._reload_token()) == headers:
+            if error.problem.status != 401:
+                raise
+            renewed = headers | self._reload_token()
+            if renewed == headers:
                 raise
         headers.update(renewed)
         return await self._send_attempt(method, url, headers, body, idle)
@@ -359,10 +397,10 @@ class Connection:
             try:
                 async for event in self._read_events(url, task, after):
                     failures = 0
-                    if broken and after is None:
+                    if broken and after is None:  # without an id to resume at, events may have been missed
                         yield Event(id="", kind="reset", data={"reason": "the stream was interrupted"})
                     broken = False
-                    if event is not None:
+                    if event is not None:  # None is a heartbeat
                         after = event.id or after
                         yield event
                 reason = "the node ended the stream"
@@ -370,7 +408,9 @@ class Connection:
                 if isinstance(error, ProblemError) and error.problem.status not in FAILOVER_STATUSES:
                     raise
                 reason = str(error)
-            failures = failures + 1
+
+            # Continue with the next node, and try this one last.
+            failures += 1
             broken = True
             self._urls = [*(other for other in self._urls if other != url), url]
             if failures >= MIN_ROUNDS * len(self._urls):
@@ -461,10 +501,6 @@ async def _send_once(request: "aiohttp.ClientRequest", send: "aiohttp.ClientHand
     """Keep aiohttp from repeating a PUT or DELETE, which would hide that the node may have received it."""
     with _translate_errors():
         return await send(request)
-
-
-def _describe_doubt(method: str, unsure: set[str]) -> str:
-    return "; the request may have been carried out" if unsure and method != "GET" else ""
 
 
 def _add_doubt(failure: ProblemError, doubt: str) -> ProblemError:

@@ -133,6 +133,7 @@ def copy(
         options["targets"] = _format_address(targets)
     elif targets is not None:
         options["set"] = _format_settings({"targets.values": list(map(dict, targets)), **(set or {})})
+
     sinks = [] if sink is None else [_format_address(sink)]
     with contextlib.ExitStack() as stack:
         options |= _build_row_options(stack, where=where, compute=compute, transform=transform, limit=limit)
@@ -142,6 +143,8 @@ def copy(
             child = start()
             child.send_arguments(words)
             return _report_result(child.wait("the same call continues the copy"), check=check)
+
+        # The source is Python data, which the child reads from its socket.
         check_data(source, sink)
         child = start()
         child.send_arguments(_build_words([child.address, *sinks], options))
@@ -230,10 +233,12 @@ def _build_words(addresses: list[str], options: Options) -> list[str]:
     words = ["copy", *addresses, "--output=json"]
     for name, value in options.items():
         if isinstance(value, bool):
-            words += [f"--{name}"] * value
-        else:
-            values = [os.fspath(value)] if isinstance(value, str | os.PathLike) else value or ()
-            words += [f"--{name}={each}" for each in values]
+            if value:
+                words.append(f"--{name}")
+        elif isinstance(value, str | os.PathLike):
+            words.append(f"--{name}={os.fspath(value)}")
+        elif value:
+            words += [f"--{name}={each}" for each in value]
     return words
 
 

@@ -55,8 +55,10 @@ class ProblemError(ClientError):
         self.remedy = next((item.remedy for item in problem.errors if item.remedy), None)
         text = problem.detail
         for item in problem.errors:
-            text += "" if text.endswith(item.message) else f"\n{item.pointer or '/'}: {item.message}"
-            text += f"; {item.remedy}" if item.remedy else ""
+            if not text.endswith(item.message):  # the detail may quote it already
+                text += f"\n{item.pointer or '/'}: {item.message}"
+            if item.remedy:
+                text += f"; {item.remedy}"
         super().__init__(text)
 
 

@@ -108,7 +108,10 @@ def _cut_batch(batch: pa.RecordBatch) -> Iterator[Piece]:
 
 
 def _convert_array(name: str, array: pa.Array | pa.ChunkedArray) -> TypedColumn | list[Any]:
-    """Decode dictionaries and views, whose slices would each be sent with all of their texts."""
+    """Return a column in the plain Arrow type of its type. Raises InvalidInput if it has none.
+
+    Dictionaries and views are decoded, because each of their slices would be sent with all of their texts.
+    """
     if isinstance(array, pa.ChunkedArray):
         array = array.combine_chunks()
     if pa.types.is_run_end_encoded(array.type):
@@ -139,9 +142,9 @@ def _cast_array(array: pa.Array, target: Type) -> pa.Array:
         items = _cast_array(array.flatten(), target.children[0].type)
         return pa.ListArray.from_arrays(offsets, items, arrow_type, mask=array.is_null())
     if isinstance(array, pa.ExtensionArray):
-        return (
-            array.storage.cast(arrow_type) if target.kind in ("json", "boolean") else _cast_array(array.storage, target)
-        )
+        if target.kind in ("json", "boolean"):
+            return array.storage.cast(arrow_type)
+        return _cast_array(array.storage, target)
     return array.cast(arrow_type)
 
 
@@ -156,7 +159,7 @@ def _cut_polars_frame(frame: Any) -> Iterator[Piece]:
 
 
 def _convert_polars_series(series: Any) -> TypedColumn | list[Any]:
-    """Arrow has no integers of 128 bits."""
+    """Convert a column of Polars. Objects and integers of 128 bits, which Arrow lacks, become Python values."""
     if str(series.dtype) in ("Object", "Int128", "UInt128"):
         return list(series.to_list())
     return _convert_array(series.name, series.to_arrow())
@@ -198,7 +201,7 @@ def _choose_index_levels(frame: Any, columns: list[str]) -> dict[int, str]:
 
 
 def _convert_pandas_series(name: str, series: Any) -> TypedColumn | list[Any]:
-    """NaN means a missing value in pandas, so it becomes null. Periods and intervals become their text."""
+    """Convert a column of pandas. NaN means a missing value there, so it is null. Periods and intervals are text."""
     pandas = sys.modules["pandas"]
     dtype = series.dtype.categories.dtype if isinstance(series.dtype, pandas.CategoricalDtype) else series.dtype
     if isinstance(dtype, pandas.PeriodDtype | pandas.IntervalDtype):
@@ -232,6 +235,7 @@ def _convert_decimals(values: list[Decimal | None]) -> TypedColumn | None:
     unsigned = pc.ascii_ltrim(texts, "-")
     if not pc.all(pc.ascii_is_decimal(pc.replace_substring(unsigned, ".", ""))).as_py():
         return None
+
     lengths = pc.binary_length(unsigned)
     points = pc.find_substring(unsigned, ".")
     whole_digits = pc.if_else(pc.less(points, 0), lengths, points)

@@ -121,7 +121,8 @@ def _iter_words(root: Any) -> Iterator[str]:
             yield type(value).__qualname__
         else:
             seen[id(value)] = value
-            pending += (parts := _list_parts(value))
+            parts = _list_parts(value)
+            pending += parts
             yield f"{type(value).__qualname__} {len(parts)}"
 
 
@@ -131,8 +132,9 @@ def _list_parts(value: Any) -> list[Any]:
         return list(value)
     if isinstance(value, dict):
         return [part for item in list(value.items()) for part in item]
-    if isinstance(value, set | frozenset):
+    if isinstance(value, set | frozenset):  # the order of a set differs between processes
         return sorted("\0".join(_iter_words(item)) for item in list(value))
+
     if isinstance(value, CodeType):
         return [value.co_code, value.co_exceptiontable, *value.co_names, *value.co_consts]
     if isinstance(value, functools.partial):
@@ -147,16 +149,21 @@ def _list_parts(value: Any) -> list[Any]:
 
 
 def _list_function_parts(function: FunctionType) -> list[Any]:
+    """List what a function depends on: its code, defaults and closure, and the globals that it uses."""
     code = function.__code__
-    if code.co_filename.startswith(LIBRARY_FOLDERS):
+    if code.co_filename.startswith(LIBRARY_FOLDERS):  # it counts by its name, but may wrap a function of the user
         return [function.__module__, function.__qualname__, vars(function).get("__wrapped__")]
+
     parts: list[Any] = [code, function.__defaults__, function.__kwdefaults__]
     for cell in function.__closure__ or ():
         with contextlib.suppress(ValueError):  # a variable without a value yet
             parts.append(cell.cell_contents)
+
     uses = list(_iter_name_uses(code))
     names = [use.argval for use in uses if use.opname in ("LOAD_GLOBAL", "LOAD_NAME")]
     parts += [function.__globals__[name] for name in names if name in function.__globals__]
+
+    # Of the user's own modules, add the members that the code names, as in `helpers.clean(row)`.
     modules = [vars(part) for part in parts if isinstance(part, ModuleType) and _is_own_module(part)]
     return parts + [members[use.argval] for members in modules for use in uses if use.argval in members]
 

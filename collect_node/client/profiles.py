@@ -93,6 +93,8 @@ class ColumnProfile:
         if (common := self._find_common_type(counts)) is not None:
             is_widened = common == types.FLOAT64 and len(counts) > 1
             return Field(name, common, inferred=is_widened or (self._has_python_values and common in _JSON_TYPES))
+
+        # No type holds all values, so the commonest kind decides. All numbers count as one, and nested values as JSON.
         kinds = Counter[Type]()
         number = self._find_common_type([each for each in counts if each.kind in _NUMBER_KINDS])
         for each, count in counts.items():
@@ -120,8 +122,10 @@ class ColumnProfile:
 
     def _find_common_type(self, candidates: Collection[Type]) -> Type | None:
         kinds = {candidate.kind for candidate in candidates} - {"null"}
-        if kinds <= _NUMBER_KINDS and kinds.intersection(types.FLOAT_KINDS) and kinds.difference(types.FLOAT_KINDS):
+        mixes_floats = kinds.intersection(types.FLOAT_KINDS) and kinds.difference(types.FLOAT_KINDS)
+        if kinds <= _NUMBER_KINDS and mixes_floats:
             return types.DECIMAL if "decimal" in kinds or self._has_large_integers else types.FLOAT64
+
         common: Type | None = types.NULL
         for candidate in candidates:
             common = common and types.widen_type(common, candidate)

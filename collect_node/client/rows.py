@@ -34,13 +34,13 @@ class NanosecondText(str):
 
 def is_frame(data: object) -> bool:
     """Check for a DataFrame or an Arrow stream."""
+    if hasattr(data, "__arrow_c_stream__"):
+        return True
     pandas = sys.modules.get("pandas")
+    if pandas and isinstance(data, pandas.DataFrame | pandas.Series):
+        return True
     polars = sys.modules.get("polars")
-    return bool(
-        hasattr(data, "__arrow_c_stream__")
-        or (pandas and isinstance(data, pandas.DataFrame | pandas.Series))
-        or (polars and isinstance(data, polars.LazyFrame))
-    )
+    return polars is not None and isinstance(data, polars.LazyFrame)
 
 
 def to_mapping(row: object) -> Mapping[Any, Any] | None:
@@ -95,14 +95,19 @@ def normalize_field(name: str, value: Any) -> Any:
 
 
 def _normalize_value(value: Any) -> Any:
+    """Return a value in the classes of the type system, at any depth. An object of a subclass becomes its base."""
     if type(value) in _PLAIN_CLASSES or type(value) is JsonText:
         return value
-    if (pandas := sys.modules.get("pandas")) and (value is pandas.NA or value is pandas.NaT):
+
+    pandas = sys.modules.get("pandas")
+    if pandas and (value is pandas.NA or value is pandas.NaT):
         return None
-    if (numpy := sys.modules.get("numpy")) and isinstance(value, numpy.generic | numpy.ndarray):
+    numpy = sys.modules.get("numpy")
+    if numpy and isinstance(value, numpy.generic | numpy.ndarray):
         return _normalize_numpy_value(value)
-    if (fields := to_mapping(value)) is not None:
+    if (fields := to_mapping(value)) is not None:  # before tuples, because a named tuple is an object
         return _normalize_object(fields)
+
     match value:
         case list() | tuple():
             return [_normalize_value(item) for item in value]
@@ -130,7 +135,7 @@ def _build_class_error(value: Any) -> ValueError:
 
 
 def _normalize_object(fields: Mapping[Any, Any]) -> Record:
-    """As in JSON, the names become text."""
+    """Return the plain form of a nested object. As in JSON, the names become text."""
     plain = {str(_normalize_value(name)): _normalize_value(item) for name, item in fields.items()}
     if len(plain) < len(fields):
         raise ValueError("two keys of a dict have the same text; rename one of them")
@@ -147,6 +152,7 @@ def _normalize_time(value: dt.date | dt.time | dt.timedelta) -> Any:
         return _spell_nanoseconds("duration", times.count_nanoseconds(length) + rest) if rest else length
     if not isinstance(value, dt.datetime):
         return dt.date(value.year, value.month, value.day)
+
     offset = value.utcoffset()
     moment = dt.datetime.combine(value.date(), value.time())
     if offset is not None:
@@ -172,7 +178,7 @@ def _normalize_numpy_value(value: Any) -> Any:
 
 
 def _spell_nanoseconds(kind: str, nanoseconds: int) -> NanosecondText:
-    format_time = times.format_clock if kind == "duration" else times.format_instant
-    text = NanosecondText(format_time(nanoseconds) + "Z" * (kind == "timestamp"))
+    spelled = times.format_clock(nanoseconds) if kind == "duration" else times.format_instant(nanoseconds)
+    text = NanosecondText(f"{spelled}Z" if kind == "timestamp" else spelled)
     text.value_type = Type(kind, unit="ns")
     return text

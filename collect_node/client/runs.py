@@ -70,13 +70,17 @@ class _AwaitedRun:
         return self.view
 
     def _update(self, task: Task) -> None:
+        """Set `view` from the latest answer about the task."""
         run = task.run
         if self._run_id is None and run is not None and is_recurring(task):
+            # The run in progress counts, or else the last one if the task only waits for its next time.
             is_new = self._earlier_run is None or run.id != self._earlier_run.id
             if is_new or run.state not in TERMINAL or task.state == "scheduled":
                 self._run_id = run.id
+
         task = replace(task, started_run=self._run_id)
         if self._run_id is None:
+            # The task itself is awaited. While it has not ended, a run that has is an earlier one, and is not shown.
             is_earlier = run is not None and run.state in TERMINAL and task.state not in TERMINAL
             self.view = replace(task, run=None, streams=[]) if is_earlier else task
         elif run is None or not is_same_run(run.id, self._run_id) or run.state == "pending":
@@ -119,9 +123,11 @@ async def wait_for_runs(
         return [await run.refresh(read) for run in runs]
 
     result = summarize_runs([run.view for run in runs])
+    # The loop checks the deadline between two answers. This limit also ends a request that hangs.
+    hard_timeout = None if deadline == math.inf else max(0.0, deadline - monotonic()) + GRACE_PERIOD
     try:
         async with (
-            asyncio.timeout(None if deadline == math.inf else max(0.0, deadline - monotonic()) + GRACE_PERIOD) as limit,
+            asyncio.timeout(hard_timeout) as limit,
             contextlib.aclosing(poll_mesh(read_runs, result.tasks)) as answers,
         ):
             async for views, outage in answers:
@@ -146,26 +152,41 @@ def compute_deadline(timeout: float | None) -> float:
 def summarize_runs(tasks: Sequence[Task]) -> RunResult:
     """Add up the runs of these tasks."""
     runs = [task.run for task in tasks if task.run]
+    # A quarantined task is paused, but counts as failed.
     states = ["failed" if task.state == "paused" and has_run_ended(task) else task.state for task in tasks]
     result = RunResult(
         state=min(states, key=STATES_BY_SEVERITY.index, default="succeeded"),
-        records=sum(run.records.written for run in runs),
-        dead_letters=sum(run.records.dead for run in runs),
+        seconds=_measure_seconds(tasks),
         streams=[stream for task in tasks for stream in _list_stream_results(task)],
-        changed_values=dict(sum((Counter(run.records.changed_values) for run in runs), Counter[str]())),
         tasks=list(tasks),
     )
-    if spans := [
-        (run.started_at, run.finished_at or task.as_of) for task in tasks if (run := task.run) and run.started_at
-    ]:
-        start = min(start for start, _ in spans)
-        end = max(end for _, end in spans)
-        result.seconds = max(0.0, (dt.datetime.fromisoformat(end) - dt.datetime.fromisoformat(start)).total_seconds())
+
+    changed_values = Counter[str]()
+    for run in runs:
+        result.records += run.records.written
+        result.dead_letters += run.records.dead
+        changed_values += Counter(run.records.changed_values)
+    result.changed_values = dict(changed_values)
+
     if result.state in TERMINAL and result.state != "succeeded":
-        _, result.code, result.remedy = _explain_failure(tasks[states.index(result.state)])
+        worst = tasks[states.index(result.state)]
+        _, result.code, result.remedy = _explain_failure(worst)
         failed = (task for task in tasks if task.state != "succeeded")
         result.error = "\n".join(f"{task.name or task.id}: {_explain_failure(task)[0]}" for task in failed)
     return result
+
+
+def _measure_seconds(tasks: Sequence[Task]) -> float:
+    """Return the time from the first start of their runs to the last end. A run in progress counts until now."""
+    starts = []
+    ends = []
+    for task in tasks:
+        if task.run and task.run.started_at:
+            starts.append(task.run.started_at)
+            ends.append(task.run.finished_at or task.as_of)
+    if not starts:
+        return 0.0
+    return max(0.0, (dt.datetime.fromisoformat(max(ends)) - dt.datetime.fromisoformat(min(starts))).total_seconds())
 
 
 def _list_stream_results(task: Task) -> list[StreamResult]:
@@ -185,24 +206,36 @@ def _list_stream_results(task: Task) -> list[StreamResult]:
 
 def _explain_failure(task: Task) -> tuple[str, str, str | None]:
     """Return the error, the code and the remedy of a run that did not succeed."""
-    run = task.run
-    ref = (task.tenant == "default" and task.name) or task.id
+    ref = (task.tenant == "default" and task.name) or task.id  # in another tenant, a name would need --tenant
     if task.state == "cancelled":
         return "the run was cancelled", "cancelled", None
     if task.state == "paused":
         remedy = f"remove the cause, then use `collect task resume {ref}`"
         return f"{task.reason}; {remedy}", QUARANTINED, remedy
+
+    run = task.run
     if error := task.reason or (run and run.error):
-        causes = ((stream.error, stream.fault) for stream in task.streams if stream.error)
-        return (
-            error,
-            (run and run.error_code) or "failed",
-            split_remedy(*next(causes, (error, run.fault if run else None)))[1] or None,
-        )
+        code = (run and run.error_code) or "failed"
+        return error, code, _find_remedy(task, error)
+
+    # Without an error, the run is partial.
     if task.targets and task.targets.list_error:
         return f"the previous list of targets was used: {task.targets.list_error}", "previous-list", None
-    count = (run and run.records.dead) or task.dead_letters
-    remedy = f"`collect task errors {ref}` lists them, and `collect task retry {ref} --dead-letters` replays them"
+    return _explain_dead_letters(task, ref)
+
+
+def _find_remedy(task: Task, error: str) -> str | None:
+    """Return the remedy of the first table that has failed, or else that of the run's `error`."""
+    for stream in task.streams:
+        if stream.error:
+            return split_remedy(stream.error, stream.fault)[1] or None
+    return split_remedy(error, task.run.fault if task.run else None)[1] or None
+
+
+def _explain_dead_letters(task: Task, ref: str) -> tuple[str, str, str]:
+    count = (task.run and task.run.records.dead) or task.dead_letters
     if task.changes or task.targets:
         remedy = f"`collect task errors {ref}` lists them; {explain_reload(ref, has_targets=bool(task.targets))}"
+    else:
+        remedy = f"`collect task errors {ref}` lists them, and `collect task retry {ref} --dead-letters` replays them"
     return f"{count:,} dead letter{'' if count == 1 else 's'}; {remedy}", "dead-letters", remedy

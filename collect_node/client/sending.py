@@ -52,10 +52,10 @@ def check_data(data: object, sink: object) -> None:
     if isinstance(data, bytes | bytearray) or not (is_frame(data) or isinstance(data, Iterable | AsyncIterable)):
         hint = "call the function" if callable(data) else f"pass a path, a URL, {_ACCEPTED}"
         raise InvalidInput(f"source: an object of the class {type(data).__name__} cannot be copied; {hint}")
-    is_finished = (inspect.isgenerator(data) and data.gi_frame is None) or (
-        inspect.isasyncgen(data) and data.ag_frame is None
-    )
-    if is_finished or any(data is iterator for iterator in _spent):
+
+    is_finished_generator = inspect.isgenerator(data) and data.gi_frame is None
+    is_finished_async_generator = inspect.isasyncgen(data) and data.ag_frame is None
+    if is_finished_generator or is_finished_async_generator or any(data is iterator for iterator in _spent):
         raise InvalidInput("source: this iterator has been read before, so its rows would be missing; create it again")
 
 
@@ -96,7 +96,7 @@ class _DataSender:
 
     def send_all(self) -> None:
         """Send all rows and their schema. Raises ChannelClosed, InvalidInput, and whatever the data raises."""
-        self._child.receive_frame()
+        self._child.receive_frame()  # READY
         self._has_begun = True
         if is_frame(self._data):
             self._add_frame(self._data)
@@ -257,7 +257,7 @@ class _DataSender:
             else:
                 arrays[name] = column.array
                 profile.add_type(column.type, piece.rows - column.array.null_count)
-        if objects:
+        if objects:  # Arrow has no type for them, so the whole piece is sent as rows
             objects |= {name: arrow.list_python_values(array) for name, array in arrays.items()}
             for values in zip(*(objects[name] for name in piece.columns), strict=True):
                 self._queue_row(dict(zip(piece.columns, values, strict=True)))

@@ -47,16 +47,23 @@ def _embed_manifest(task: Any, folder: Path) -> Any:
 
     for option in ("manifest", "components"):
         path = source.get(option)
-        files = [base / path for base in (folder, Path())] if isinstance(path, str) and not is_embedded(path) else []
-        if (file := next(filter(os.path.isfile, files), None)) is None:
+        if not isinstance(path, str) or is_embedded(path):
             continue
+        file = next(filter(os.path.isfile, (folder / path, Path(path))), None)
+        if file is None:
+            continue
+
         try:
             content = file.read_bytes()
         except OSError as error:
             raise InvalidInput(f"the {option} {file} cannot be read: {error.strerror}") from None
-        if len(embedded := embed_file(content)) <= MAX_EMBEDDED_BYTES:
+        embedded = embed_file(content)
+        if len(embedded) <= MAX_EMBEDDED_BYTES:
             source[option] = embedded
-        if b"class_name" in content and (beside := file.with_name("components.py")).is_file():
+
+        # A manifest that names Python classes gets the components.py beside it, which the next round embeds.
+        beside = file.with_name("components.py")
+        if b"class_name" in content and beside.is_file():
             source.setdefault("components", str(beside.absolute()))
     return task
 
@@ -94,20 +101,24 @@ def list_sink_tasks(table: dict[str, Any]) -> list[dict[str, Any]]:
         return [table]
     common = {key: value for key, value in table.items() if key != "sinks"}
     steps = table["steps"] if isinstance(table.get("steps"), list) else []
-    return [
-        {**common, "name": f"{table['name']}.{sink}", "sink": options}
-        | ({"steps": _select_steps(steps, sink)} if steps else {})
-        for sink, options in table["sinks"].items()
-    ]
+    tasks = []
+    for sink, options in table["sinks"].items():
+        task = {**common, "name": f"{table['name']}.{sink}", "sink": options}
+        if steps:
+            task["steps"] = _select_steps(steps, sink)
+        tasks.append(task)
+    return tasks
 
 
 def _select_steps(steps: list[Any], sink: str) -> list[Any]:
     """Return the steps that name this sink or no sink, without that key."""
-    return [
-        {key: value for key, value in step.items() if key != "sink"} if isinstance(step, dict) else step
-        for step in steps
-        if not isinstance(step, dict) or step.get("sink", sink) == sink
-    ]
+    selected = []
+    for step in steps:
+        if not isinstance(step, dict):
+            selected.append(step)
+        elif step.get("sink", sink) == sink:
+            selected.append({key: value for key, value in step.items() if key != "sink"})
+    return selected
 
 
 def _guess_format(text: str) -> str:

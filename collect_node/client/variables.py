@@ -47,7 +47,8 @@ class _VariableFiller:
             return value
         table = {}
         for key, item in value.items():
-            if (name := self.fill_value(key, (*path, key))) in table:
+            name = self.fill_value(key, (*path, key))
+            if name in table:
                 self.problems.append(f"{'.'.join((*path, name))} is there twice once its variables are filled in")
             table[name] = self.fill_value(item, (*path, key))
         return table
@@ -60,7 +61,7 @@ class _VariableFiller:
             if "command" not in path:  # a shell has more forms, such as ${file%.csv}
                 remedy = "write ${NAME} or ${NAME:-default}, or $${ for the text itself"
                 self.problems.append(f"{place} has {match[0]}..., which is not a valid variable; {remedy}")
-        elif name is None:
+        elif name is None:  # the escape `$${`
             return "${"
         elif _UNDECODED_BYTE.search(self._environment.get(name, "")):
             self.problems.append(f"{place} needs the environment variable {name}, which is not UTF-8; set it again")

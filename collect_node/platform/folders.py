@@ -126,7 +126,9 @@ else:
             depth = 3 if parts[:1] == ("UNC",) else 1
             if len(parts) < depth:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
-            return "\\\\?\\" + "\\".join(parts) + "\\" * (len(parts) == depth)
+            path = "\\\\?\\" + "\\".join(parts)
+            is_drive_or_share = len(parts) == depth
+            return f"{path}\\" if is_drive_or_share else path
 
         def _locate_new(self, name: str) -> str:
             if self._parts:
@@ -134,7 +136,7 @@ else:
             return self._locate(name)
 
         def _is_folder(self, name: str) -> bool:
-            """Raises OSError for a link, as opening it does on POSIX."""
+            """Check whether an entry is a folder. Raises OSError for a link, as opening it does on POSIX."""
             status = self.read_status(name, follows_links=False)
             if status.st_reparse_tag in _LINK_TAGS:
                 raise OSError(errno.ELOOP, "is a link", name)

@@ -49,7 +49,8 @@ def build_child_options(
         for handle in handles:
             os.set_handle_inheritable(handle, True)
         startup = subprocess.STARTUPINFO(lpAttributeList={"handle_list": handles})
-        return options | {"startupinfo": startup, "creationflags": subprocess.CREATE_NEW_PROCESS_GROUP * is_detached}
+        flags = subprocess.CREATE_NEW_PROCESS_GROUP if is_detached else 0
+        return options | {"startupinfo": startup, "creationflags": flags}
     return options | {"pass_fds": files, "start_new_session": is_detached}
 
 
@@ -69,7 +70,8 @@ def start_child(
 
         offer = SocketOffer(connection)
         variables = offer.variables
-        if program == sys.executable != (real := getattr(sys, "_base_executable", program)):
+        real = getattr(sys, "_base_executable", program)
+        if program == sys.executable and program != real:
             variables |= {"__PYVENV_LAUNCHER__": program}  # a venv's python.exe is only the parent of the real one
             program = real
         try:
@@ -94,7 +96,7 @@ def spawn_helper(arguments: Sequence[str], connection: "socket.socket") -> "subp
 
 @contextlib.contextmanager
 def _block_interrupts() -> Iterator[None]:
-    """A new process inherits the block, and lifts it when it has set its handler."""
+    """Hold back SIGINT during the block. A new process inherits that, until it has set its handler."""
     if sys.platform == "win32":
         yield
     else:
@@ -235,7 +237,10 @@ if sys.platform != "win32":
 
 
 def _run_child(main: Callable[[], object], descriptor: int) -> NoReturn:
-    """Never return or raise: the callers' `finally` blocks would remove the files of the parent."""
+    """Run `main` in a fork, and exit.
+
+    Never return or raise: the callers' `finally` blocks would remove the files of the parent.
+    """
     try:
         _release_descriptors(keep={2, descriptor})
         main()

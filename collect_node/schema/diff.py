@@ -105,7 +105,8 @@ class DiffResult(msgspec.Struct, kw_only=True):
 def describe_stream_diff(stream: StreamDiff) -> str:
     """Summarise the outcome in one line, such as "2 missing, 3 changed (email)"."""
     columns = sorted(stream.columns, key=lambda name: -stream.columns[name])
-    named = f" ({', '.join(columns[:5])}{', …' * (len(columns) > 5)})" if columns else ""
+    more = ", …" if len(columns) > 5 else ""
+    named = f" ({', '.join(columns[:5])}{more})" if columns else ""
     found = {
         "missing": stream.missing,
         "extra": stream.extra,
@@ -119,6 +120,7 @@ def describe_stream_diff(stream: StreamDiff) -> str:
         "superseded": stream.superseded,
         "still changing": stream.unsettled,
     }
+
     first, second = (", ".join(f"{n:,} {word}" for word, n in part.items() if n) for part in (found, explained))
     first = first or (stream.state if stream.state in ("equal", "running") else "")
     return "; ".join(filter(None, (first, second, stream.error and f"not compared: {stream.error}")))

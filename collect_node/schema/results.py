@@ -43,7 +43,9 @@ class RunResult(msgspec.Struct, kw_only=True):
 
     def __repr__(self) -> str:
         """Leave out the details, which would fill a screen."""
-        names = ("state", "records", "dead_letters", "seconds", *["error"] * bool(self.error))
+        names = ["state", "records", "dead_letters", "seconds"]
+        if self.error:
+            names.append("error")
         return f"RunResult({', '.join(f'{name}={getattr(self, name)!r}' for name in names)})"
 
 

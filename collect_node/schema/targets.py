@@ -6,6 +6,7 @@ from typing import Any, Literal, get_args
 import msgspec
 
 from collect_node.plugin.faults import Fault
+from collect_node.plurals import format_count
 from collect_node.schema.tasks import ResultPage
 
 TargetState = Literal["failed", "missing", "pending", "succeeded"]
@@ -47,10 +48,13 @@ def format_states(states: Mapping[str, int]) -> str:
     """Format the numbers of targets as in "3 targets: 1 failed, 2 succeeded"."""
     counts = ", ".join(f"{states[state]:,} {state}" for state in TARGET_STATES if states.get(state))
     total = sum(states.values())
-    return f"{total:,} target{'s' * (total != 1)}: {counts}" if counts else "the targets are not read yet"
+    return f"{format_count(total, 'target')}: {counts}" if counts else "the targets are not read yet"
 
 
 def format_cursors(target: TargetItem) -> str:
     """Format the first cursor of a target, and count those of its other tables."""
     texts = [f"{table} = {value}" if table else str(value) for table, value in target.cursors.items()]
-    return f"{texts[0]:.60}" + f" and {len(texts) - 1:,} more" * (len(texts) > 1) if texts else ""
+    if not texts:
+        return ""
+    more = f" and {len(texts) - 1:,} more" if len(texts) > 1 else ""
+    return f"{texts[0]:.60}{more}"
