@@ -134,7 +134,8 @@ class Registry:
             entry = self._entries[kind, name]
         except KeyError:
             entry = None
-        if (plugin := (entry and entry.loaded) or self.find_plugin(kind, name)) is None:
+        plugin = (entry and entry.loaded) or self.find_plugin(kind, name)
+        if plugin is None:
             raise UnknownPlugin(kind, name, self.list_names(kind), None if entry is None else entry.error)
         return plugin
 
@@ -232,12 +233,14 @@ class Registry:
         version = self.get_version(kind, name)
         if plugin is None:
             return PluginInfo(kind=kind, name=name, version=version, error=entry.error)
+
         mark = maturity.PLUGINS.get(name, maturity.UNTESTED) if _is_built_in(plugin) else maturity.UNTESTED
+        summary = (plugin.__doc__ or "").strip().partition("\n")[0]
         return PluginInfo(
             kind=kind,
             name=name,
             version=version,
-            description=(plugin.__doc__ or "").strip().partition("\n")[0],
+            description=summary,
             modes=sorted(plugin.modes),
             effect=plugin.effect.value if issubclass(plugin, Source | Sink) else None,
             sharded=plugin.sharded if issubclass(plugin, Source) else True,

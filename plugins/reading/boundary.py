@@ -53,10 +53,14 @@ concatenated digests of the keys in Base64.
 class BoundaryState(msgspec.Struct, array_like=True):
     """The state that a run saves for the next one.
 
-    `value`: the upper bound of the run. `ties`: the keys of the rows with that value. `null_cursor`: the keys of the
-    rows without a usable value. Both are None if they are unknown or too many. `tie_count`, `null_cursor_count`: the
-    number of these rows. `low`: where the overlap begins; the ties are then all its
-    rows. `checksum`: that of the ties of an overlap.
+    Attributes:
+        value: The upper bound of the run.
+        ties: The keys of the rows with that value, or of all rows of the overlap. None: unknown, or too many.
+        null_cursor: The same for the rows without a usable value.
+        tie_count, null_cursor_count: The numbers of these rows.
+        low: Where the overlap begins; None if there is none.
+        checksum: That of the ties of an overlap.
+
     """
 
     value: Any = None
@@ -71,9 +75,13 @@ class BoundaryState(msgspec.Struct, array_like=True):
 class KeyGroup(msgspec.Struct, omit_defaults=True):
     """Rows to collect by their keys, if they still have the cursor value `value`, or still have none if it is None.
 
-    `keys`: None stands for all rows with that value. `without`: keys to leave out. `low`: the group is an overlap,
-    with all values from this one to `value`. `above_cursor`: only its rows above the cursor, or only the others.
-    `below`: leave out the rows from this value on.
+    Attributes:
+        keys: None stands for all rows with that value.
+        without: Keys to leave out.
+        low: If set, the group is an overlap, with all values from this one to `value`.
+        above_cursor: True: only its rows above the cursor. False: only the others.
+        below: Leave out the rows from this value on.
+
     """
 
     value: Any
@@ -139,20 +147,29 @@ class BoundaryRows:
                 "choose another field, or remove lag",
                 code="field",
             )
+
+        # The rows to compare with those that the last run has noted: its overlap, unless the cursor is above that now.
         self.cursor_group = KeyGroup(since.value, None)
         if last_state.low is not None and ordering.build_cursor_filter(since.value, inclusive=True)(last_state.value):
             self.cursor_group = KeyGroup(last_state.value, None, low=last_state.low, above_cursor=False)
+
+        # The rows to note for the next run.
         self.bound_group = KeyGroup(bound, None, low=ordering.move_back(bound, since.lag) if since.lag else None)
         if overlap_start is not None and _is_below(overlap_start, self.bound_group.first_value):
             self.bound_group.low = overlap_start
+
         self.at_cursor = KeyList()
         self.at_bound = KeyList()
         self.null_cursor = KeyList()
-        ends = [(self.cursor_group, self.at_cursor)] * (since.value is not None)
-        ends += [(self.bound_group, self.at_bound)] * (bound is not None)
+        ends = []
+        if since.value is not None:  # a first run may have no cursor
+            ends.append((self.cursor_group, self.at_cursor))
+        if bound is not None:
+            ends.append((self.bound_group, self.at_bound))
         self.groups = [group for group, _ in ends]
         self.has_overlap = any(group.low is not None for group in self.groups)
 
+        # An overlap without `lag` is for times in the future. `narrow_overlap` may need it without its lowest value.
         self.above_present = KeyList()
         self._future_group = None
         if not since.lag and has_zone(self.bound_group.low):
@@ -205,12 +222,14 @@ class BoundaryPlan(NamedTuple):
                 "within lag of the cursor or in the future, which is too many to remember, and these rows have "
                 f"changed. Shorten lag or give every sink a key, then {Rerun()}"
             )
+        if not self.unidentified:
+            return ""
         return (
             f"{source}: {format_count(self.unidentified, 'new row')} may be missing from the copy. "
             f"They have the same {field!r} as "
             "rows that were already collected, and their keys are not unique or too many to remember. Give every "
             "sink a key, or use a more precise cursor field"
-        ) * bool(self.unidentified)
+        )
 
 
 def find_future_limit(now: float) -> str:
@@ -223,33 +242,60 @@ def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -
     rows.narrow_overlap()
     bound = rows.bound_group.value
     low = rows.bound_group.low
-    keys = (rows.at_bound.compact_keys(), rows.null_cursor.compact_keys())
-    counts = (rows.at_bound.count, rows.null_cursor.count)
-    state = BoundaryState(bound, *keys, *counts, low, None if low is None else rows.at_bound.checksum)
-    groups = list[KeyGroup]()
-    unidentified = 0
-    overflowed = False
-    cursor = ordering.to_sort_key(rows.cursor_group.value)
-    previous = ordering.to_sort_key(last_state.value)
-    if not since.inclusive and cursor and previous and previous[0] == cursor[0] and previous <= cursor:
-        collected, count = (last_state.ties, last_state.tie_count) if previous == cursor else ([], 0)
-        unidentified += _count_unidentified_rows(rows.at_cursor, collected, count)
-        overflowed = collected is None and last_state.checksum not in (None, rows.at_cursor.checksum)
-        if collected is not None:
-            saved_keys = state.ties if ordering.to_sort_key(bound) == cursor and not rows.has_overlap else None
-            groups += _group_new_rows(rows.cursor_group, rows.at_cursor, collected, saved_keys)
-    if rows.has_overlap and groups and groups[0].keys is None:  # it may collect rows that this plan has not seen
+    state = BoundaryState(
+        value=bound,
+        ties=rows.at_bound.compact_keys(),
+        null_cursor=rows.null_cursor.compact_keys(),
+        tie_count=rows.at_bound.count,
+        null_cursor_count=rows.null_cursor.count,
+        low=low,
+        checksum=None if low is None else rows.at_bound.checksum,
+    )
+    groups, unidentified, overflowed = _plan_rows_at_cursor(since, rows, last_state, state)
+
+    # A group without keys may collect rows that this plan has not seen, and so has not noted for the next run.
+    if rows.has_overlap and groups and groups[0].keys is None:
         if state.ties is not None and _can_split_overlap(groups[0], low):
             groups = [replace(groups[0], below=low), replace(groups[0], low=low, keys=state.ties)]
         else:
             state.ties = None
+
+    # If the bound is above the cursor, the run collects exactly the rows that it has noted there.
     if state.ties and ordering.build_cursor_filter(since.value, inclusive=since.inclusive)(bound):
         groups.insert(0, KeyGroup(bound, state.ties, low=low, above_cursor=None if low is None else True))
+
+    # Rows without a usable cursor value are new unless the last run has noted them.
     if state.null_cursor:
         collected = last_state.null_cursor or []
         unidentified += _count_unidentified_rows(rows.null_cursor, collected, last_state.null_cursor_count)
         groups += _group_new_rows(KeyGroup(None, None), rows.null_cursor, collected, state.null_cursor)
     return BoundaryPlan(state, groups, unidentified, overflowed)
+
+
+def _plan_rows_at_cursor(
+    since: Since, rows: BoundaryRows, last_state: BoundaryState, state: BoundaryState
+) -> tuple[list[KeyGroup], int, bool]:
+    """Find the rows that have appeared at the cursor, or in the last overlap, since the previous run.
+
+    Returns the `groups`, `unidentified` and `overflowed` of `BoundaryPlan` for them. `state`: that of this run.
+    """
+    cursor = ordering.to_sort_key(rows.cursor_group.value)
+    previous = ordering.to_sort_key(last_state.value)
+    if since.inclusive or cursor is None or previous is None:  # the run reads them anyway, or nothing was noted
+        return [], 0, False
+    if previous[0] != cursor[0] or previous > cursor:  # the notes are about another domain, or a later value
+        return [], 0, False
+
+    # If the cursor is above the last bound, that run has noted no row at the cursor.
+    collected, count = (last_state.ties, last_state.tie_count) if previous == cursor else ([], 0)
+    unidentified = _count_unidentified_rows(rows.at_cursor, collected, count)
+    if collected is None:  # there were too many keys to note, so only a count or a checksum shows a change
+        return [], unidentified, last_state.checksum not in (None, rows.at_cursor.checksum)
+
+    # If the bound is still at the cursor, the keys that this run notes are those of the same rows.
+    is_bound_at_cursor = ordering.to_sort_key(state.value) == cursor and not rows.has_overlap
+    all_keys = state.ties if is_bound_at_cursor else None
+    return _group_new_rows(rows.cursor_group, rows.at_cursor, collected, all_keys), unidentified, False
 
 
 def _can_split_overlap(group: KeyGroup, low: Any) -> bool:
@@ -279,6 +325,7 @@ def _count_unidentified_rows(rows: KeyList, collected: Keys | None, count: int |
 
 
 def _compact_keys(keys: Sequence[Position]) -> Keys | None:
+    """Return the keys as ranges, or else as digests; None if there are too many for both."""
     ranges: list[tuple[Position, Position]] = []
     for key in keys:
         if ranges and type(key) is int and type(ranges[-1][1]) is int and ranges[-1][1] == key - 1:

@@ -25,9 +25,13 @@ Sample = Callable[[str], Iterable[Any]]
 class RecordFilter(msgspec.Struct):
     """The filter of a shard. It keeps a record if `keep` is None or `keep(record[field])` is true.
 
-    `layout`: the format of the values. `bounds`: what they are compared with. `incomparable`: values that cannot be
-    compared. `drop_reason`: the reason for all other dropped records; if "", another shard may keep them, so they are
-    not counted. `reports`: this shard reports the records that no shard can keep, since several shards may see them.
+    Attributes:
+        layout: The format of the values.
+        bounds: What they are compared with, for messages.
+        incomparable: The values that cannot be compared.
+        drop_reason: The reason for all other dropped records. If "", another shard may keep them, so none is counted.
+        reports: This shard reports the records that no shard can keep, since several shards may see them.
+
     """
 
     field: str
@@ -51,20 +55,24 @@ class RecordFilter(msgspec.Struct):
         if self.keep is None:
             return records, []
         kept, dropped = self.filter_values(ordering.get_column(records, self.field))
-        return records if all(kept) else list(itertools.compress(records, kept)), dropped
+        if not all(kept):
+            records = list(itertools.compress(records, kept))
+        return records, dropped
 
     def filter_values(self, values: Sequence[Any]) -> tuple[list[bool], list[Dropped]]:
         """Return for each value of the field whether the shard keeps its record, and why it drops the others."""
         assert self.keep is not None
         kept = list(map(self.keep, values))
-        others = itertools.compress(values, map(operator.not_, kept))
-        return kept, [] if all(kept) else self.count_dropped_records(others)
+        if all(kept):
+            return kept, []
+        return kept, self.count_dropped_records(itertools.compress(values, map(operator.not_, kept)))
 
     def count_dropped_records(self, values: Iterable[Any]) -> list[Dropped]:
         """Count the dropped records with these values, by reason."""
         dropped = list(values)
-        if not self.incomparable and {list, dict}.isdisjoint(map(type, dropped)):
+        if not self.incomparable and {list, dict}.isdisjoint(map(type, dropped)):  # all have the same reason
             return [Dropped(self.drop_reason, len(dropped), expected=True)] if self.drop_reason and dropped else []
+
         counts: collections.Counter[str] = collections.Counter()
         examples: dict[str, str] = {}
         for value in dropped:
@@ -104,15 +112,20 @@ def build_record_filter(
             return _build_range_filter(request, covers, sample, layouts, reports=reports)
         if request.since is None:
             return None
+
         since = request.since
         incomparable = set[Any]()
         layout = choose_layout(since.field, ordering.get_domain(since.value), sample, layouts)
         if since.value is None or new:
             return RecordFilter(since.field, None, layout)
+
         cursor = since.value
         if ordering.get_domain(cursor) == ordering.STRING and layout is not formats.STANDARD:
             key = layout.read(cursor)  # the user may have set it in the source's form
-            cursor, layout = (cursor, formats.STANDARD) if key is None else (ordering.from_sort_key(key), layout)
+            if key is None:
+                layout = formats.STANDARD
+            else:
+                cursor = ordering.from_sort_key(key)
         keep = ordering.build_cursor_filter(cursor, inclusive=since.inclusive, read=layout.read, misfits=incomparable)
         return RecordFilter(since.field, keep, layout, "the cursor", incomparable, BELOW_CURSOR, reports)
     except ValueError as error:
@@ -135,6 +148,7 @@ def _build_range_filter(
     layout = choose_layout(field, ordering.get_domain(bounds[0]), sample, layouts)
     keep = ordering.build_range_filter(*(covers or bounds), read=layout.read, misfits=incomparable)
     whole = ordering.parse_bounds(*(covers or bounds)) == ordering.parse_bounds(*bounds)
+
     if covers is None and request.ranges:
         inner = keep
         gaps = [ordering.build_range_filter(*gap, read=layout.read) for gap in request.ranges]

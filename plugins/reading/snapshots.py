@@ -75,7 +75,11 @@ def assign_snapshot(
 def explain_other_snapshot(earlier: ShardPlan, now: ShardPlan) -> str:
     """Return the warning for rows that an earlier plan of the run has copied; "" if they fit those of this plan."""
     old, new = (msgspec.convert(shard.snapshot, ShardSnapshot | None) for shard in (earlier, now))
-    if old is None or new is None or (old.id and old.id == new.id) or (old.version and old.version == new.version):
+    if old is None or new is None:
+        return ""
+    is_same_snapshot = bool(old.id) and old.id == new.id
+    is_source_unchanged = bool(old.version) and old.version == new.version
+    if is_same_snapshot or is_source_unchanged:
         return ""
     return f"{_MIXED_INSTANTS}: {INTERRUPTED}"
 
@@ -103,7 +107,8 @@ async def read_shard(
 ) -> AsyncGenerator[Batch, None]:
     """Yield the batches of a shard. `read` reads it from a snapshot, or without one, and may raise SnapshotLost."""
     snapshot = msgspec.convert(context.shard.snapshot, ShardSnapshot | None)
-    if not (reason := snapshot.missing if snapshot else ""):
+    reason = snapshot.missing if snapshot else ""
+    if not reason:
         try:
             async with contextlib.aclosing(read(context, snapshot)) as batches:
                 async for batch in batches:
@@ -123,12 +128,14 @@ async def read_shard(
         _report_loss(plugin, context.shard, reason)
         return math.inf
 
+    # Without the snapshot, the present rows are read. That is harmless for as long as the data version stays.
     due = await check_version()
     async with contextlib.aclosing(read(context, None)) as batches:
         async for batch in batches:
-            due = await check_version() if time.monotonic() >= due else due
+            if time.monotonic() >= due:
+                due = await check_version()
             yield batch
-    if due < math.inf:
+    if due < math.inf:  # no loss was reported so far, but the source may have changed since the last check
         await check_version()
 
 
