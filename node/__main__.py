@@ -40,12 +40,17 @@ def main(argv: Sequence[str] | None = None) -> None:
     if problem := find_unsupported("run a node"):
         print(problem, file=sys.stderr)
         sys.exit(2)
+
+    # Every user of the host can read a command line. So the process starts again, with its tokens in the environment.
     tokens = {JOIN_VARIABLE: flags.join, UPSTREAM_VARIABLE: flags.settings.get("upstream.token")}
-    if argv is None and (given := {name: token for name, token in tokens.items() if token is not None}):
+    given = {name: token for name, token in tokens.items() if token is not None}
+    if given and argv is None:
         os.environ.update(given)
         replace_process(strip_join_token(sys.orig_argv), os.environ)
-    if flags.init or flags.check or flags.verify or flags.new_key:
+
+    if flags.init or flags.check or flags.verify or flags.new_key:  # these flags start no node
         sys.exit(run_setup(flags, os.environ))
+
     try:
         config = load_config(flags.config, os.environ, flags.settings)
     except ConfigError as error:
@@ -120,6 +125,7 @@ async def _serve_until_stopped(
         handle_signal(number, stop.set)
     await _start_node(app)
     schedule_garbage_sweeps(asyncio.get_running_loop().call_later, MAX_NODE_SWEEP_BLOCKS)
+
     while True:
         freeze_loaded_objects()
         announcing = asyncio.create_task(_announce_when_ready(app, announce_ready))
@@ -128,6 +134,7 @@ async def _serve_until_stopped(
         announce_ready()
         if stop.is_set() or app.stop_conditions.failure:
             return await _stop_node(app)
+
         announce_ready = announce_start(config.http.bind.port)
         await app.stop()
         app = NodeApp(config, join=token, own_address=own_address, online_since=app.online_since)

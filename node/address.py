@@ -23,19 +23,21 @@ class BadAddress(ValueError):
 
 def split_address(address: str) -> tuple[str, int]:
     """Split `host:port` or `[v6]:port` into host and port (0 to 65535). Raises BadAddress."""
-    host, colon, port = address.rpartition(":")
+    host, _, port = address.rpartition(":")
     bracketed = host.startswith("[") and host.endswith("]")
     if bracketed:
         host = host[1:-1]
-    valid = colon and host and port.isascii() and port.isdigit() and int(port) <= 65535 and (":" in host) == bracketed
-    if (
-        not valid
-        or len(address.encode("utf-8", "replace")) > MAX_LENGTH
-        or not host.isprintable()
-        or set(host) & set(" /;@")
-    ):
+
+    is_valid_host = bool(host) and host.isprintable() and set(host).isdisjoint(" /;@")
+    has_right_brackets = (":" in host) == bracketed  # only IPv6 has them, and always
+    is_too_long = len(address.encode("utf-8", "replace")) > MAX_LENGTH
+    if is_too_long or not (is_valid_host and has_right_brackets and _is_valid_port(port)):
         raise BadAddress(f"{address[:MAX_LENGTH]!r} is not an address: expected host:port or [IPv6]:port")
     return host, int(port)
+
+
+def _is_valid_port(text: str) -> bool:
+    return text.isascii() and text.isdigit() and int(text) <= 65535
 
 
 def get_host(address: str) -> str:
@@ -111,9 +113,8 @@ def _find_interface_address(family: socket.AddressFamily) -> str:
 def list_local_addresses(*families: socket.AddressFamily) -> list[str]:
     """Return the addresses of all interfaces that are up. Link-local IPv6 addresses end in `%interface`."""
     up = {name for name, state in psutil.net_if_stats().items() if state.isup}
-    return [
-        address.address
-        for name, addresses in psutil.net_if_addrs().items()
-        for address in addresses
-        if name in up and address.family in families
-    ]
+    addresses: list[str] = []
+    for name, entries in psutil.net_if_addrs().items():
+        if name in up:
+            addresses += [entry.address for entry in entries if entry.family in families]
+    return addresses

@@ -106,15 +106,19 @@ class NodeApp(LocalNode):
         enter = partial(enroll_with_token, self._data.path, config.node.name)
         start = await self._found_or_join_mesh(self._join, enter)
         await self._refuse_clone(start)
+
         self._registry = Registry.from_entry_points()
         self._roots = build_roots(config)
         self._rules = NetworkRules(**msgspec.structs.asdict(config.network))
         self._open_storage(start)
+
+        # The ports are bound first, because the other nodes are told their addresses.
         self._own_host = self._choose_own_host() if self._follows_network else None
         web = await bind_http(config.http, self._own_host)
         stack.push_async_callback(web.server.stop)
         self.url = web.url
         self._open_sockets(stack)
+
         runner = await self._start_runner(stack)
         self._plane.start(self.driver.handle_message)
         await self._join_mesh(stack, start)
@@ -126,13 +130,13 @@ class NodeApp(LocalNode):
     # ---- parts
 
     async def _refuse_clone(self, start: StartDecision) -> None:
-        """Check once in a process that has a network."""
+        """Raise if this data directory is a copy of a running node's. A process checks until it has had a network."""
         roster = Roster.load(self._data.path / ROSTER_FILE)
         if self.online_since is None and not self._is_lone_site(roster):
             await refuse_clone(self._data.path, roster, start.cluster, follows_network=self._follows_network)
 
     def _is_lone_site(self, roster: Roster) -> bool:
-        """The clones of a site of one node are left to its main mesh."""
+        """Check whether this node is a site without other members. Its clones are left to its main mesh."""
         return is_site(self.config) and len(roster.list_entries()) <= 1
 
     def _create_clone_guard(self) -> CloneGuard | None:
@@ -177,6 +181,7 @@ class NodeApp(LocalNode):
         self._clone_guard = self._create_clone_guard()
         self.stop_conditions = StopConditions(self.core, self._data.path, self._clone_guard)
         self._ring = KeyRing(start.cluster, self._data.path)
+
         self.membership = Membership(
             self._context,
             NodeIdentity(
@@ -194,6 +199,7 @@ class NodeApp(LocalNode):
         )
         stack.push_async_callback(self.membership.stop)
         await self.membership.start()
+
         self.driver.update_members(self.membership.get_members())
         self.seeds = SeedDiscovery(self.config.mesh.seeds, rng=random.Random())
         self._create_network_checks(start)
@@ -207,6 +213,7 @@ class NodeApp(LocalNode):
         stack.callback(tokens.link_token(web.server.address[1], self.api_token.path))
         await self._serve_api(host, web)
         stack.push_async_callback(web.server.stop)  # stopped first: requests in progress need the other parts
+
         if web.certificate:
             background.spawn_task(web.certificate.reload_forever())
         background.spawn_task(self.api_token.reload_forever())
@@ -230,15 +237,15 @@ class NodeApp(LocalNode):
 
     async def _serve_api(self, host: ServiceHost, web: BoundApi) -> None:
         make_services(self._services, host)
+        routes = [route for service in host.services for route in service.list_routes()]
+        guards = [guard for service in host.services for guard in service.guards]
+        response_hooks = [hook for service in host.services for hook in service.response_hooks]
         app = create_app(
-            [route for service in host.services for route in service.list_routes()],
+            routes,
             node_id=self.me,
             version=self.version,
-            guards=[
-                self.api_token.authorize_request,
-                *(guard for service in host.services for guard in service.guards),
-            ],
-            response_hooks=[hook for service in host.services for hook in service.response_hooks],
+            guards=[self.api_token.authorize_request, *guards],
+            response_hooks=response_hooks,
             measure_staleness=self.health.measure_staleness,
         )
         await web.server.serve(app)
@@ -271,6 +278,7 @@ class NodeApp(LocalNode):
         )
         background.spawn_task(self.seeds.run(self.membership.propose_addresses))
         background.spawn_task(former.run(self.membership.propose_untrusted_addresses))
+
         mdns = None
         if self.config.mesh.mdns:
             me = MdnsAdvert(start.cluster.mesh_id, self.config.node.region, self.membership.join_address)
@@ -312,11 +320,13 @@ class NodeApp(LocalNode):
         self.driver.update_members(self.membership.get_members())
         change = {"node": member.id, "name": member.meta.name, "state": str(member.state), "before": str(before or "")}
         self.events.publish("member", change)
+
         entry = self.roster.get_entry(member.id)
         if member.state is MemberState.LEFT and entry is not None and entry.revoked:
             self.core.leases.forget_nodes(frozenset([member.id]))
         if member.id != self.me:
             log.info("member", node=member.meta.name, id=member.id, state=str(member.state))
+
         if member.state in (MemberState.DEAD, MemberState.LEFT) and member.id != self.me:
             self._plane.disconnect(member.id)
         elif before is None or before in (MemberState.DEAD, MemberState.LEFT):
@@ -333,6 +343,7 @@ class NodeApp(LocalNode):
                 return
             if self.stop_conditions.should_stop(joining=not self.health.synced):
                 return
+
             self.isolation.update_warning(
                 read_boottime(),
                 others=len(self.core.ownership.get_live_nodes() - {self.me}),
@@ -340,6 +351,7 @@ class NodeApp(LocalNode):
                 admitted_by=membership.admitted_by,
                 refusing=membership.refusing_members,
             )
+
             meta = self.health.run_checks(membership.last_heard_at)
             if membership.record_heartbeat() or meta != gossiped:
                 gossiped = meta

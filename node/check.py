@@ -6,6 +6,7 @@ the node may be running.
 
 import contextlib
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from node.api.auth import read_token
@@ -22,14 +23,16 @@ from node.sites.uplink import startup
 def find_startup_problems(config: Config, join: str | None) -> list[str]:
     """Return a message for each problem, with its remedy. `join`: the token given with `--join`."""
     http = config.http
-    checks: list[Callable[[], object]] = [
-        lambda: require_usable_directory(config.node.data_dir),
-        lambda: http.token_file and read_token(http.token_file),
-        lambda: http.tls_cert and http.tls_key and load_tls(http.tls_cert, http.tls_key),
-        lambda: _require_one_mesh(join, config.mesh.key_file),
-        lambda: _require_encryption_keys(config),
-        lambda: config.upstream.token and startup.read_token(config.upstream.token),
-    ]
+    checks: list[Callable[[], object]] = [partial(require_usable_directory, config.node.data_dir)]
+    if http.token_file:
+        checks.append(partial(read_token, http.token_file))
+    if http.tls_cert and http.tls_key:
+        checks.append(partial(load_tls, http.tls_cert, http.tls_key))
+    checks.append(partial(_require_one_mesh, join, config.mesh.key_file))
+    checks.append(partial(_require_encryption_keys, config))
+    if config.upstream.token:
+        checks.append(partial(startup.read_token, config.upstream.token))
+
     problems = []
     for check in checks:
         try:

@@ -18,5 +18,5 @@ def list_extensions() -> dict[str, str]:
 
 @functools.cache
 def load_extension(name: str) -> Any:
-    """Raises KeyError if no feature has registered the name."""
+    """Import and return the part with this name. Raises KeyError if no feature has registered it."""
     return pkgutil.resolve_name(list_extensions()[name])

@@ -60,11 +60,13 @@ class DataDirectory:
             raise _build_data_dir_error(path, "it is not a folder") from None
         except OSError as error:
             raise _build_data_dir_error(path, str(error.strerror)) from None
+
         try:
             lock_file(self._fd, waits=False)
         except OSError:
             os.close(self._fd)
             raise CannotStart(f"{path} is in use by another collect-node; give this one its own --data-dir") from None
+
         try:
             self.format = require_directory_format(path)
         except CannotStart:

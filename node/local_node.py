@@ -99,7 +99,10 @@ class LocalNode(abc.ABC):
     # ---- parts
 
     async def _found_or_join_mesh(self, join: str | None = None, enter: TokenJoiner | None = None) -> StartDecision:
-        """`join`: a token. `enter` redeems it, if it is a one-time token."""
+        """Decide which mesh this node belongs to. Raises CannotStart.
+
+        `join`: a token. `enter` redeems it, if it is a one-time token.
+        """
         mesh = self.config.mesh
         given = JoinOptions(join=join, key_file=mesh.key_file, seeds=mesh.seeds, mdns=mesh.mdns)
         start = await decide_startup(self._data.path, given, enter=enter)
@@ -120,6 +123,7 @@ class LocalNode(abc.ABC):
         self._shared_records = {
             kind: _load_shared_records(kind, folder) for service in self._services for kind in service.shared_records
         }
+
         self._secrets, self._storage = _open_data_directory(config, salvage=self._salvage)
         self.core = _build_core(config, self.me, self._boot, self._registry, self._storage, founded=start.founded)
         self.core.scheduler.mesh_id = start.cluster.mesh_id
@@ -130,6 +134,7 @@ class LocalNode(abc.ABC):
         self.driver = CoreDriver(
             self.core, self._storage, compaction, send=self._send_to_peer, on_notice=self._on_notice
         )
+
         self.driver.load_state(folder)
         self._data.record_version(self.version, upgraded=False)
         increment_boot(folder, self._boot - 1)  # only now: a start that is refused for a damaged log changes nothing
@@ -151,6 +156,7 @@ class LocalNode(abc.ABC):
             ask=self.driver.rpc.call_local,
             worker_registry=self.worker_registry,
         )
+
         await runner.start()
         stack.push_async_callback(runner.close)
         self.driver.start(runner)
@@ -246,27 +252,35 @@ def _load_shared_records(kind: type[C], folder: Path) -> C:
 
 
 def _build_core(config: Config, me: NodeId, boot: Boot, registry: Registry, storage: Storage, *, founded: bool) -> Core:
-    local = config.gossip.profile == "local"
+    is_local = config.gossip.profile == "local"
+    ownership = OwnershipConfig.local() if is_local else OwnershipConfig()
+    core_config = CoreConfig(
+        region=config.node.region,
+        replicas=config.state.replicas,
+        concurrency=config.resources.concurrency,
+        far_interval=1.0 if is_local else FAR_INTERVAL,
+        ownership=msgspec.structs.replace(ownership, region_takeover=config.state.region_takeover),
+        leases=LeaseConfig.local() if is_local else LeaseConfig(),
+    )
+
+    def is_sharded(name: str) -> bool:
+        source = registry.find_source(name)
+        return source is None or source.sharded
+
+    def find_source(name: str) -> type[Source]:
+        """Return the class of a source. One that this node lacks has the defaults of the base class."""
+        return registry.find_source(name) or Source
+
     return Core(
         me,
         boot,
-        CoreConfig(
-            region=config.node.region,
-            replicas=config.state.replicas,
-            concurrency=config.resources.concurrency,
-            far_interval=1.0 if local else FAR_INTERVAL,
-            ownership=msgspec.structs.replace(
-                OwnershipConfig.local() if local else OwnershipConfig(),
-                region_takeover=config.state.region_takeover,
-            ),
-            leases=LeaseConfig.local() if local else LeaseConfig(),
-        ),
+        core_config,
         rng=random.Random(),
         client_id=lambda: chance.randbits(52),
-        sharded=lambda name: (source := registry.find_source(name)) is None or source.sharded,
-        resumes=lambda name: (source := registry.find_source(name)) is not None and source.resumes_last_run,
-        captures_changes=lambda name: (source := registry.find_source(name)) is not None and source.captures_changes,
-        reads_offsets=lambda name: issubclass(registry.find_source(name) or Source, ReadsOffsets),
+        sharded=is_sharded,
+        resumes=lambda name: find_source(name).resumes_last_run,
+        captures_changes=lambda name: find_source(name).captures_changes,
+        reads_offsets=lambda name: issubclass(find_source(name), ReadsOffsets),
         writes_log=lambda tables: any(sink and sink.is_log for sink in map(registry.find_sink_traits, tables)),
         inspect_plugin=lambda role, table: inspect_plugin(registry, role, table),
         load_archived=storage.batches.take_intact_facts,

@@ -69,8 +69,15 @@ class HandleTargetSlots(Call[list[TargetSlot]], name="target-slots"):
     job: Job
 
 
+def _has_other_database(before: Task, after: Task) -> bool:
+    """Check whether an edit may have pointed the source of a task at another database."""
+    return any(before.spec["source"].get(key) != after.spec["source"].get(key) for key in _DATABASE_KEYS)
+
+
 @dataclass(eq=False, repr=False)
 class SourceReleases:
+    """Releases and measures the source of a task, through a node that can connect to it."""
+
     host: ServiceHost
 
     async def settle_source(self, action: str, before: Task, after: Task) -> list[str]:
@@ -78,52 +85,65 @@ class SourceReleases:
         table = before.spec["source"]
         slot = (before.changes and before.changes.slot) or ""
         created_ms = round(dt.datetime.fromisoformat(before.created_at).timestamp() * 1000)
-        if "targets" in before.spec and not is_companion_name(before.name):
+        if is_companion_name(before.name):  # it only compares
+            return []
+        if "targets" in before.spec:
             return await self._settle_targets(action, before, after, created_ms)
-        if (
-            (action not in ("cancel", "delete") and not slot)
-            or is_companion_name(before.name)
-            or "sites" in before.spec
-        ):
+        if "sites" in before.spec:  # its source is read at the sites
+            return []
+
+        # A task that ends is released even if no checkpoint has named its slot.
+        ends_task = action in ("cancel", "delete")
+        if not (ends_task or slot):
             return []
         owner = format_owner(before.id, created_ms, before.spec["sink"])
-        if not (statements := self.host.registry.format_release(table, owner, slot)):
+        statements = self.host.registry.format_release(table, owner, slot)
+        if not statements:  # the source keeps nothing on its server
             return []
+
         risk = "keeps the log of the source, which can fill its disk"
         if action == "pause":
             return [f"the replication slot {slot} {risk}; resume the task soon, or cancel it to drop the slot"]
-        if action == "replace" and any(table.get(key) != after.spec["source"].get(key) for key in _DATABASE_KEYS):
+        if action == "replace" and _has_other_database(before, after):
             remedy = f"unless the task still follows the same database, run `{statements}` in the earlier one"
             return [f"the source has changed, but the replication slot {slot} {risk}; {remedy}"]
-        if action not in ("cancel", "delete"):
+        if not ends_task:
             return []
+
         if error := await self._request_release(before, owner, slot):
             return [f"the replication slot was not dropped ({error}). It {risk}; to drop it, run `{statements}` there"]
         dropped = f"the replication slot {slot} was dropped; to run the task again, use `collect run --full-refresh`"
         return [dropped] if slot and action == "cancel" else []
 
     async def _settle_targets(self, action: str, before: Task, after: Task, created_ms: int) -> list[str]:
+        """Do what `settle_source` does for a task with `[targets]`, which has a replication slot for each of them."""
         table = before.spec["source"]
-        if table.get("temporary_slot") or not (before.run and self.host.registry.format_release(table)):
+        if table.get("temporary_slot") or not before.run:  # no slot outlives its connection, or none was created yet
             return []
+        if not self.host.registry.format_release(table):  # the source keeps nothing on its server
+            return []
+
         risk = "the replication slots of the targets keep the logs of their sources, which can fill their disks"
         remedy = "drop the inactive slots in pg_replication_slots whose names begin with collect_"
         if action == "pause":
             return [f"{risk}; resume the task soon, or cancel it to drop the slots"]
-        if action == "replace" and any(table.get(key) != after.spec["source"].get(key) for key in _DATABASE_KEYS):
+        if action == "replace" and _has_other_database(before, after):
             return [f"the source has changed, but {risk}; in databases that the task no longer follows, {remedy}"]
         if action not in ("cancel", "delete"):
             return []
+
         spec = msgspec.convert(before.spec, TaskSpec)
         try:
             slots = await self.handle_target_slots(before.id, spec, TargetSlotsJob(created_ms, drops=True))
         except (NoAnswer, Refused) as error:
             return [f"{risk}, and were not dropped ({error}); {remedy}"]
-        dropped = "to run the task again without its replication slots, use `collect run --full-refresh`"
-        return [slot.problem for slot in slots if slot.problem] + [dropped] * (action == "cancel")
+        warnings = [slot.problem for slot in slots if slot.problem]
+        if action == "cancel":
+            warnings.append("to run the task again without its replication slots, use `collect run --full-refresh`")
+        return warnings
 
     async def handle_target_slots(self, task: str, spec: TaskSpec, call: TargetSlotsJob) -> list[TargetSlot]:
-        """The node must also reach the sink, which has the list. Raises NoAnswer and Refused."""
+        """Run the job on a node that also reaches the sink, which has the list. Raises NoAnswer and Refused."""
         key = JobKey(task, uuid.uuid4().hex, "target-slots")
         job = call.to_job(Job(key=key, tenant=spec.tenant, spec=msgspec.json.encode(spec), token=NO_TOKEN))
         return await self.host.rpc.call_node(self._find_node(spec), HandleTargetSlots(job), timeout=RELEASE_TIMEOUT + 2)

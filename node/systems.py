@@ -69,16 +69,19 @@ class SystemCatalog:
                 self._by_plugin.setdefault(plugin, system)
 
     def _check_system(self, name: str, system: System) -> None:
+        """Raise _InvalidSystem if the system is incomplete, or conflicts with one that was added before."""
         if name in self.by_name:
             raise _InvalidSystem(f"the name is taken by {self.by_name[name].title}")
         if not (system.title and system.ports and system.default_plugin):
             raise _InvalidSystem("it needs a title, a scheme in ports, and a source or a sink")
+
         for scheme, port in system.ports.items():
             if not _SCHEME.fullmatch(scheme) or not 0 <= port < 1 << 16:
                 raise _InvalidSystem(f'ports has {scheme!r}: {port}, but must be like {{"acme": 4711}}, in lower case')
             if scheme in FILE_SCHEMES or scheme in self.by_scheme:
                 owner = self.by_scheme[scheme].title if scheme in self.by_scheme else "the file plugins"
                 raise _InvalidSystem(f"the scheme {scheme}:// is taken by {owner}")
+
         for role, plugin in _list_plugins(system):
             if plugin not in self._plugin_packages[role]:
                 raise _InvalidSystem(f"its {role} {plugin!r} has no entry point in the group collect_node.{role}s")

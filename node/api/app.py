@@ -120,6 +120,7 @@ def create_app(
     duplicates = [endpoint for endpoint, count in Counter((r.method, r.path) for r in ordered).items() if count > 1]
     if duplicates:
         raise ValueError(f"two operations share {' '.join(duplicates[0])}")
+
     limits = ConnectionLimits()
     common_headers = {
         "Server": "collect-node",  # aiohttp's default reveals its version

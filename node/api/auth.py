@@ -41,16 +41,16 @@ log = logging.getLogger(__name__)
 
 
 class TokenFileError(CannotStart):
-    """An error in the file with the API token.
-
-    `http.token_file` cannot be used. The message says why and what to do.
-    """
+    """`http.token_file` cannot be used. The message says why and what to do."""
 
 
 class ApiToken:
-    """The token that clients send. `given`: `http.token_file`; without it the token is made from `key()` and written
-    to the data directory. `bearers`: the clients with other tokens. Raises TokenFileError if the given file holds no
-    token.
+    """The API token, which has all rights. Raises TokenFileError if the given file holds no token.
+
+    Args:
+        given: `http.token_file`. Without it, the token is derived from `key()` and written to the data directory.
+        bearers: The clients with access tokens.
+
     """
 
     def __init__(
@@ -89,6 +89,7 @@ class ApiToken:
         if hmac.compare_digest(header, f"Bearer {self._value}".encode()):  # a shortcut: the owner may do everything
             request[CALLER] = OWNER
             return
+
         route = get_route(request)
         try:
             request[CALLER] = self._identify_caller(request)

@@ -128,7 +128,10 @@ def list_error_statuses(route: Route) -> set[int]:
     """List the statuses of all refusals that the operation may answer."""
     if route.open and not route.problems:
         return set()
-    return {*route.problems, *COMMON_PROBLEMS, 403, *(BODY_PROBLEMS if route.method in METHODS_WITH_BODY else ())}
+    statuses = {*route.problems, *COMMON_PROBLEMS, 403}
+    if route.method in METHODS_WITH_BODY:
+        statuses.update(BODY_PROBLEMS)
+    return statuses
 
 
 def _describe_response_content(route: Route, shape: Any, schema_by_type: dict[str, Any]) -> dict[str, Any]:

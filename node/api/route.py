@@ -100,10 +100,11 @@ class Route:
         if request.query and self.strict:
             check_parameters(request, *(param.name for param in self.parameters if param.where == "query"))
         arguments = self.signature.read_arguments(request)
-        if self.parsed_body is not None:
+        if self.parsed_body is not None:  # it is checked even if the method takes none, and must then be empty
             body, _ = await read_typed_body(request, self.parsed_body)
             if self.signature.body is not None:
                 arguments["body"] = body
+
         result = await self.handler(**arguments)
         if isinstance(result, web.StreamResponse):
             return result
@@ -146,16 +147,22 @@ def _build_route(method: str, path: str, function: Endpoint, options: RouteOptio
     if parsed_body is None and method in METHODS_WITH_BODY and options.get("body") is None:
         parsed_body = Nothing
     body = options.get("body", parsed_body)
+
+    problems = list(options.get("problems", ()))
+    if parsed_body:
+        problems.append(422)
+    if options.get("destroys"):
+        problems.append(UNCONFIRMED)
+
+    # The options override what is derived from the function.
     fields: dict[str, Any] = {
         "name": function.__name__,
         "body": body,
         "body_required": not _has_only_defaults(body),
         "answers": {options.get("status", 200): _derive_answer_type(function)},
         **options,
-        "problems": (*options.get("problems", ()), *([422] if parsed_body else [])),
+        "problems": tuple(problems),
     }
-    if options.get("destroys"):
-        fields["problems"] += (UNCONFIRMED,)
     return Route(
         method=method,
         path=path,

@@ -84,7 +84,7 @@ AUTHORIZATION = web.RequestKey("authorization", str)
 
 
 def get_cookie_name(request: web.Request) -> str:
-    """Return a name specific to this node, because a browser sends the cookies of all nodes on a host to other."""
+    """Return a name specific to this node, because a browser sends the cookies of all nodes on a host to each."""
     return f"collect-{request.app[CONTEXT].node_id}"
 
 

@@ -84,6 +84,7 @@ class RequestSignature:
         self.nested: list[RequestSignature] = []
         self._readers: list[_Reader] = []
         self._computed: dict[str, Callable[[web.Request], Any]] = {}
+
         for name, argument in inspect.signature(function).parameters.items():
             shape, marker = _split_annotation(argument.annotation)
             if name == "body":
@@ -94,18 +95,8 @@ class RequestSignature:
             elif shape in _INJECTED:
                 self._computed[name] = _INJECTED[shape]
             elif name != "self":
-                has_default = argument.default is not argument.empty
-                wire_name = marker.name or name
-                param = dataclasses.replace(
-                    marker,
-                    about=descriptions.get(name, marker.about),
-                    name=wire_name,
-                    where="path" if wire_name in path_variables else marker.where,
-                    shape=marker.shape or shape,
-                    required=marker.required or not has_default,
-                )
-                parse = _build_parser(param, shape)
-                self._readers.append(_Reader(name, _SOURCES[param.where], param, parse, has_default))
+                param = dataclasses.replace(marker, about=descriptions.get(name, marker.about))
+                self._readers.append(_build_reader(argument, shape, param, path_variables))
 
     def list_params(self) -> Iterator[Param]:
         """List the parameters, including those that the functions in `From` read."""
@@ -129,6 +120,20 @@ class RequestSignature:
     def call_function(self, request: web.Request) -> Any:
         """Call the function with its arguments from this request."""
         return self.function(**self.read_arguments(request))
+
+
+def _build_reader(argument: inspect.Parameter, shape: Any, marker: Param, path_variables: Collection[str]) -> _Reader:
+    """Build the reader of a parameter. What its `marker` leaves open follows from the argument and its type."""
+    has_default = argument.default is not argument.empty
+    wire_name = marker.name or argument.name
+    param = dataclasses.replace(
+        marker,
+        name=wire_name,
+        where="path" if wire_name in path_variables else marker.where,
+        shape=marker.shape or shape,
+        required=marker.required or not has_default,
+    )
+    return _Reader(argument.name, _SOURCES[param.where], param, _build_parser(param, shape), has_default)
 
 
 def _split_docstring(docstring: str) -> tuple[str, str, dict[str, str]]:

@@ -5,6 +5,7 @@ The docstring of a section appears in the example file, and the first sentence o
 """
 
 import os
+import re
 import socket
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -569,32 +570,56 @@ def _find_setting_conflicts(values: Mapping[str, Any], entries: Mapping[str, Raw
     durability = effective["state.durability"]
     if replicas < durability:
         yield "state.replicas", f"must be at least state.durability, which is {durability}"
-    pairs = (("tls_cert", "tls_key"), ("tls_key", "tls_cert"))
-    for first, other in ((f"{table}.{a}", f"{table}.{b}") for table in ("http", "sites") for a, b in pairs):
-        if values.get(first) and not _is_key_set(entries, other):
-            yield first, f"needs {other} as well"
+    yield from _find_missing_companions(values, entries)
+    yield from _find_address_conflicts(values, entries, http=effective["http.bind"], mesh=effective["mesh.bind"])
+    yield from _find_incomplete_sections(values, entries)
+    yield from find_credential_conflicts(values, entries)
+
+
+def _find_missing_companions(values: Mapping[str, Any], entries: Mapping[str, RawSetting]) -> Iterator[tuple[str, str]]:
+    """Yield the keys that are set without another key that they need."""
+    for section in ("http", "sites"):
+        cert, key = f"{section}.tls_cert", f"{section}.tls_key"
+        for first, other in ((cert, key), (key, cert)):
+            if values.get(first) and not _is_key_set(entries, other):
+                yield first, f"needs {other} as well"
+
     if values.get("encryption.state") and not _is_key_set(entries, "encryption.key"):
         yield "encryption.state", "needs encryption.key as well"
-    if values.get("backup.url") and not ("backup.recipients" in entries and entries["backup.recipients"].raw):
+    has_recipients = "backup.recipients" in entries and entries["backup.recipients"].raw
+    if values.get("backup.url") and not has_recipients:
         yield "backup.url", "needs backup.recipients as well; `collect backup key` makes one"
-    bind = effective["http.bind"]
-    mesh = effective["mesh.bind"]
-    if not (is_loopback(bind.host) or _is_key_set(entries, "http.tls_cert") or values.get("http.insecure")):
+
+
+def _find_address_conflicts(
+    values: Mapping[str, Any], entries: Mapping[str, RawSetting], *, http: Address, mesh: Address
+) -> Iterator[tuple[str, str]]:
+    """Yield an error if the API would be open without encryption, or would use a port of the mesh."""
+    if not (is_loopback(http.host) or _is_key_set(entries, "http.tls_cert") or values.get("http.insecure")):
         remedy = "set http.tls_cert and http.tls_key, or http.insecure = true if something else encrypts"
         yield "http.bind", f"is not a loopback address: {remedy}"
-    if mesh.port and 0 <= bind.port - mesh.port < v.MESH_PORTS and _is_same_host(bind, mesh):
+
+    is_mesh_port = mesh.port != 0 and mesh.port <= http.port < mesh.port + v.MESH_PORTS  # port 0 picks free ones
+    if is_mesh_port and _is_same_host(http, mesh):
         ports = f"mesh.bind uses ports {mesh.port} to {mesh.port + v.MESH_PORTS - 1}"
-        if "http.bind" in values or "mesh.bind" not in values:
-            yield "http.bind", f"is in the way: {ports}; choose a port outside this range"
+        if "mesh.bind" in values and "http.bind" not in values:  # name the key that the user has set
+            yield "mesh.bind", f"overlaps with http.bind {http}: {ports}; choose other ports"
         else:
-            yield "mesh.bind", f"overlaps with http.bind {bind}: {ports}; choose other ports"
+            yield "http.bind", f"is in the way: {ports}; choose a port outside this range"
+
+
+def _find_incomplete_sections(
+    values: Mapping[str, Any], entries: Mapping[str, RawSetting]
+) -> Iterator[tuple[str, str]]:
+    """Yield the keys of a root without its `path`, and of a store without its `url`."""
     for key in values:
-        if key.endswith(".shared") and (path := key.removesuffix("shared") + "path") not in entries:
+        path = key.removesuffix("shared") + "path"
+        if key.endswith(".shared") and path not in entries:
             yield key, f"needs {path} as well"
     for key in values:
-        if key.startswith("stores.") and (url := key.rpartition(".")[0] + ".url") not in entries:
+        url = key.rpartition(".")[0] + ".url"
+        if key.startswith("stores.") and url not in entries:
             yield key, f"needs {url} as well"
-    yield from find_credential_conflicts(values, entries)
 
 
 def _is_same_host(first: Address, second: Address) -> bool:
@@ -616,18 +641,22 @@ def _build_config(source: Path | None, values: Mapping[str, Any], cwd: Path) -> 
         "resources.workers": os.cpu_count() or 1,
         "resources.worker_memory": psutil.virtual_memory().total // 2,
     }
-    values = {**values, **{key: values.get(key) or default for key, default in host_defaults.items()}}
+    values = {**values, **{key: values.get(key) or default for key, default in host_defaults.items()}}  # also for 0
+
     tables: dict[str, dict[str, Any]] = {name: {} for name in PLAIN_SECTIONS}
     for key, value in values.items():
         section, _, name = key.rpartition(".")
         tables.setdefault(section, {})[name] = value
+
     sections: dict[str, Any] = {"roots": {}, "stores": {}, "credentials": {}}
     for section, table in tables.items():
         group, _, name = section.partition(".")
-        if name:
+        if name:  # such as [roots.NAME]
             sections[group][name] = SECTIONS[section if section in SECTIONS else f"{group}.*"](**table)
         else:
             sections[group] = SECTIONS[section](**table)
+
+    # The current folder is the default root, unless tasks could read the keys of a user there.
     if "default" not in sections["roots"] and cwd != Path("/") and not is_home_folder(cwd):
         sections["roots"]["default"] = RootConfig(path=cwd)
     sections["roots"] = dict(sorted(sections["roots"].items()))
@@ -640,5 +669,5 @@ def is_home_folder(folder: Path) -> bool:
 
 
 def _get_host_name() -> str:
-    name = "".join(c if c.isascii() and (c.isalnum() or c in "._-") else "-" for c in socket.gethostname())
+    name = re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname())
     return name[:63] or "node"

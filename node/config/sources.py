@@ -102,13 +102,19 @@ def _to_wildcard_key(key: str) -> str:
 
 
 def _explain_unknown_key(key: str, known: Sequence[str]) -> str:
+    """Return the message for a key that is not `known`, with the form or the nearest key that may be meant."""
     parts = key.split(".")
-    if parts[0] == "roots" and len(parts) == 3 and not ROOT_NAME.fullmatch(parts[1]):
+
+    # The keys of roots and credentials have the form SECTION.NAME.KEY.
+    lacks_part = len(parts) == 2
+    has_invalid_name = len(parts) == 3 and not ROOT_NAME.fullmatch(parts[1])
+    if parts[0] == "roots" and has_invalid_name:
         return "is not a root name: use 1 to 32 lower-case letters, digits, _ or -"
-    if parts[0] == "roots" and len(parts) == 2:
+    if parts[0] == "roots" and lacks_part:
         return "is unknown; a root has a name and a path: roots.NAME.path"
-    if parts[0] == "credentials" and (len(parts) == 2 or (len(parts) == 3 and not ROOT_NAME.fullmatch(parts[1]))):
+    if parts[0] == "credentials" and (lacks_part or has_invalid_name):
         return "is unknown; write credentials.NAME.KEY, with a NAME of 1 to 32 lower-case letters, digits, _ or -"
+
     sections = sorted({name.split(".")[0] for name in known})
     if key in sections:
         return f"is a section, not a value; its keys are {key}.NAME"
@@ -116,6 +122,7 @@ def _explain_unknown_key(key: str, known: Sequence[str]) -> str:
         names = [name for name in known if name.startswith(parts[0] + ".")]
         near = difflib.get_close_matches(_to_wildcard_key(key), names, n=1, cutoff=0.0)[0]
         return f"is unknown; the nearest key is {near}"
+
     near_keys = difflib.get_close_matches(key, known, n=1, cutoff=0.5)
     hint = f"the nearest key is {near_keys[0]}" if near_keys else f"sections: {', '.join(sections)}"
     return f"is unknown; {hint}"
@@ -124,8 +131,10 @@ def _explain_unknown_key(key: str, known: Sequence[str]) -> str:
 def _read_config_file(
     path: Path | None, errors: list[ConfigItem], sections: Container[str]
 ) -> list[tuple[str, RawSetting]]:
+    """Return the settings of the file by their dotted keys. If it cannot be read, add that to `errors` instead."""
     if path is None:
         return []
+
     try:
         with path.open("rb") as file:
             data = file.read(MAX_FILE_BYTES + 1)
@@ -145,6 +154,7 @@ def _read_config_file(
         message = f"is not valid TOML: {error}"
     except (ValueError, RecursionError) as error:
         message = f"is not valid TOML: a number is too long, or brackets are nested too deeply ({error})"
+
     line = re.search(r"\(at line (\d+), column \d+\)", message)
     errors.append(ConfigItem(where=f"{path}:{line[1]}" if line else str(path), key="", message=message))
     return []
@@ -189,8 +199,10 @@ def _locate_key(path: Path, key: str, lines: Mapping[str, int]) -> str:
 
 
 def _read_environ(environ: Mapping[str, str], cwd: Path) -> list[tuple[str, RawSetting]]:
-    return [
-        (name.removeprefix(PREFIX).lower().replace("__", "."), RawSetting(text, f"environment {name}", cwd))
-        for name, text in sorted(environ.items())
-        if name.startswith(PREFIX) and "__" in name and not name.startswith(SECRET_PREFIX)
-    ]
+    """Return the settings of the variables COLLECT_<SECTION>__<KEY>, by their dotted keys."""
+    settings = []
+    for name, text in sorted(environ.items()):
+        if name.startswith(PREFIX) and "__" in name and not name.startswith(SECRET_PREFIX):
+            key = name.removeprefix(PREFIX).lower().replace("__", ".")
+            settings.append((key, RawSetting(text, f"environment {name}", cwd)))
+    return settings

@@ -20,8 +20,8 @@ from plugins.transforms.function_code import REFERENCE, REFERENCE_FORMS
 
 MESH_PORT = 8701
 MESH_PORTS = 3
-SITES_PORT = 8743
 """A node uses this many ports, starting with the port in `mesh.bind`."""
+SITES_PORT = 8743
 
 MIN_WORKER_MEMORY = 256 << 20
 """Bytes. With less, a worker could not run a small task."""
@@ -115,10 +115,13 @@ def parse_seeds(raw: Any, base: Path) -> tuple[str, ...]:
 def _parse_seed(value: str) -> str:
     if re.fullmatch(r"_[A-Za-z0-9-]+(\.[A-Za-z0-9_-]+){2,}\.?", value) and _is_valid_host(value):
         return value
+
     match = re.fullmatch(r"(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9._-]+)(?::([1-9][0-9]{0,4}))?", value)
-    if match is None or value.startswith("_") or int(match[2] or 0) > 65535 or not _is_valid_host(match[1]):
-        raise ValueError(f'a list of "host" or "host:port", not {quote_value(value)}')
-    return value if match[2] else f"{value}:{MESH_PORT}"
+    if match and not value.startswith("_"):  # otherwise it is a malformed service name
+        host, port = match.groups()
+        if _is_valid_host(host) and int(port or 0) <= 65535:
+            return value if port else f"{value}:{MESH_PORT}"
+    raise ValueError(f'a list of "host" or "host:port", not {quote_value(value)}')
 
 
 def make_text_parser(pattern: str, allowed: str) -> Parser:
@@ -175,7 +178,8 @@ def _parse_amount(raw: Any, parse: Callable[[Any], float], *kinds: type) -> floa
 
 def parse_memory(raw: Any, _base: Path) -> float:
     """Parse a size into bytes. 0 stands for a default that depends on the host."""
-    if (value := _parse_amount(raw, parse_size, int)) and value < MIN_WORKER_MEMORY:
+    value = _parse_amount(raw, parse_size, int)
+    if value != 0 and value < MIN_WORKER_MEMORY:
         raise ValueError(f'0, or a size of at least {MIN_WORKER_MEMORY >> 20} MiB, such as "2GiB"')
     return value
 
@@ -236,12 +240,13 @@ def parse_networks(raw: Any, base: Path) -> tuple[str, ...]:
 
 def parse_labels(raw: Any, base: Path) -> dict[str, str]:
     pairs = dict(part.partition("=")[::2] for part in parse_texts(raw, base)) if isinstance(raw, str) else raw
-    word = re.compile(r"[A-Za-z0-9._/-]{1,63}")
-    if not isinstance(pairs, dict) or not all(
-        isinstance(value, str) and word.fullmatch(key) and word.fullmatch(value) for key, value in pairs.items()
-    ):
+    if not isinstance(pairs, dict) or not all(_is_label(key) and _is_label(value) for key, value in pairs.items()):
         raise ValueError("a table of short texts, letters, digits and . _ / - only")
     return dict(pairs)
+
+
+def _is_label(word: Any) -> bool:
+    return isinstance(word, str) and re.fullmatch(r"[A-Za-z0-9._/-]{1,63}", word) is not None
 
 
 def parse_programs(raw: Any, base: Path) -> dict[str, tuple[str, ...]]:
@@ -280,7 +285,9 @@ def parse_package_patterns(raw: Any, base: Path) -> tuple[str, ...]:
 
 
 def _is_valid_command(words: Any) -> bool:
-    return isinstance(words, list) and bool(words) and all(isinstance(w, str) and "\0" not in w for w in words)
+    if not isinstance(words, list) or not words:
+        return False
+    return all(isinstance(word, str) and "\0" not in word for word in words)
 
 
 def parse_path(raw: Any, base: Path) -> Path | None:
@@ -337,7 +344,7 @@ def parse_key_source(raw: Any, base: Path) -> str:
 
 
 def parse_folder_or_bucket(raw: Any, base: Path) -> str:
-    """Accept a missing folder too: an unavailable network share must not keep a node from starting."""
+    """Parse the place of a backup. A folder may be missing: an unavailable share must not keep a node from starting."""
     if not isinstance(raw, str) or ("://" in raw and not re.fullmatch(r"s3://[\w.-]+(/\S*)?", raw)):
         raise ValueError('a folder, or a bucket such as "s3://backups/collect"')
     return raw if "://" in raw else str(parse_path(raw, base) or "")
