@@ -530,7 +530,7 @@ class AsyncClient(Connection):
 
         """
         body = {"quick": quick, "repair": repair, "streams": _list_strings(streams), "rate": rate, "site": site}
-        if target:  # version 3.0.0 refuses the key
+        if target:
             body["target"] = target
         return await self._change(
             "POST", DiffResult, "tasks", ref, "diff", tenant=tenant, json=body, query={"yes": yes}
