@@ -127,16 +127,18 @@ def split_by_table(arguments: CopyArguments) -> dict[str, CopyArguments]:
     for pattern in arguments.tables:
         if not any(matches_name(pattern, name) for name in folders):
             raise UsageError(f"--table {pattern}: {arguments.source} has no such table; it has {', '.join(folders)}")
-    names = [name for name in folders if any(matches_name(pattern, name) for pattern in arguments.tables or ["*"])]
+    patterns = arguments.tables or ("*",)
+    names = [name for name in folders if any(matches_name(pattern, name) for pattern in patterns)]
+
     if len(names) > 1:
         sink = _build_endpoint("sink", resolve_address("sink", arguments.sink), arguments.sink_format)
         if sink["plugin"] == CALLER:
             raise explain_folder(arguments.source)
         _name_destination(sink, STREAM_PLACEHOLDER, arguments, address=arguments.sink)  # refuses a sink for one table
-    is_table = len(names) == 1 and arguments.sink_format in addresses.LAKE_FORMATS and not arguments.sink.endswith("/")
-    is_lake = (
-        arguments.sink_format in addresses.LAKE_FORMATS and STREAM_PLACEHOLDER not in arguments.sink and not is_table
-    )
+
+    has_lake_format = arguments.sink_format in addresses.LAKE_FORMATS
+    names_one_table = len(names) == 1 and not arguments.sink.endswith("/")
+    is_lake = has_lake_format and STREAM_PLACEHOLDER not in arguments.sink and not names_one_table
     return {
         name: dataclasses.replace(
             arguments,
@@ -180,10 +182,12 @@ def resolve_address(role: str, address: str) -> ConnectionSpec:
     name, _, path = address.partition(":")
     try:
         is_name = re.fullmatch(NAME_PATTERN, name) and not (addresses.get_scheme(address) or has_drive(address))
-        if not is_name or (connection := find_connection(name, asks_mesh=not os.path.lexists(address))) is None:
+        connection = find_connection(name, asks_mesh=not os.path.lexists(address)) if is_name else None
+        if connection is None:
             if is_name and role == "source" and not path and not os.path.lexists(address):
                 raise UsageError(f"{name} is neither a file nor a connection; `collect connections list` names these")
             return complete_connection(ConnectionSpec(url=address))
+
         url = connection.spec.url
         if path and not url.startswith(BASE_SCHEMES):
             raise UsageError(f"the connection {name} takes no path; choose a table with --table or --sink-table")
@@ -199,6 +203,7 @@ def build_task(
     if is_local_folder(connections["source"].url) and arguments.source_format not in addresses.LAKE_FORMATS:
         raise explain_folder(arguments.source)
     arguments = _take_url_tables(arguments, connections)
+
     source_format = arguments.source_format or detect_member_format(connections["source"].url)
     source = _build_endpoint("source", connections["source"], source_format)
     sink = _build_endpoint("sink", connections["sink"], arguments.sink_format)
@@ -210,56 +215,85 @@ def build_task(
         for role, table, address in (("source", source, arguments.source), ("sink", sink, arguments.sink))
         if (connection := _name_connection(role, table, address, connections[role]))
     ]
+
+    sink_url = connections["sink"].url
     reads_offsets = issubclass(registry.find_source(source["plugin"]) or Source, ReadsOffsets)
     if reads_offsets:
-        _choose_offset_mode(task, arguments, address=connections["sink"].url)
+        _choose_offset_mode(task, arguments, address=sink_url)
     elif arguments.follow or arguments.keep_slot:
-        _check_follow(task, arguments, address=connections["sink"].url)
-    if (
-        source["plugin"] == CALLER
-        and find_table_option(sink["plugin"])
-        and not (arguments.sink_table or arguments.tables)
-    ):
-        raise UsageError('the data has no name; name its table, as with sink_table="orders"')
-    table = _select_tables(task, arguments, stem)
-    if (
-        arguments.tables
-        and get_traits(sink).has_dialect
-        and (arguments.query or not find_table_option(source["plugin"]))
-    ):
-        arguments = dataclasses.replace(arguments, sink_table=arguments.sink_table or table)  # it may name a schema
-    if arguments.follow and table == STREAM_PLACEHOLDER and connections["sink"].url == addresses.STANDARD_STREAM:
-        task["combine_streams"] = True
-    elif not _names_own_destinations(task, arguments):
-        _name_destination(sink, table, arguments, address=connections["sink"].url)
-    if source.get("schema") == ALL_SCHEMAS and has_schemas(sink) and not arguments.sink_table:
-        sink.setdefault("schema", ALL_SCHEMAS)
+        _check_follow(task, arguments, address=sink_url)
+
+    table, arguments = _route_tables(task, arguments, stem, address=sink_url)
     _set_write_mode(sink, arguments)
     _set_cursor(task, arguments.incremental)
     if arguments.follow and not reads_offsets:
         _follow_source(task, keep_slot=arguments.keep_slot)
+
+    # `--set` overrides what is set above, and may replace the whole source or sink.
     for setting in arguments.settings:
         apply_setting(task, setting)
     if reads_offsets and task["source"] is source and task["sink"] is sink:
         choose_event_source(task, registry, has_events=has_events, follows=arguments.follow)
     _add_expressions(task, arguments)
-    if get_traits(sink).has_hashes and not sink.keys() & {"hash", "list", "stream"}:
-        label = arguments.sink_table or table
-        sink |= (
-            {"hash": ":".join([label, *(f"{{{key}}}" for key in sink["key"])])} if "key" in sink else {"list": label}
-        )
-    is_one_api_shard = get_traits(source).is_api and "range" not in task  # a limit would slow its requests
-    if sink["plugin"] == CALLER and not is_one_api_shard and isinstance(limits := task.setdefault("limits", {}), dict):
-        limits |= {"shards": 1, "concurrency": 1}  # keeps the order of the rows
-    if (plugin := registry.find_source(str(source["plugin"]))) and plugin.modes == {"incremental"}:
+    _choose_hash_or_list(sink, arguments.sink_table or table)
+    _keep_row_order(task, source, sink)
+    plugin = registry.find_source(str(source["plugin"]))
+    if plugin and plugin.modes == {"incremental"}:
         task.setdefault("mode", "incremental")
     _refuse_partial_replacement(task, arguments)
     _make_name_unique(task, name, arguments, registry)
+
     draft = DraftTask(table=task, connections=connections, named=named, served=add_functions(task, arguments.functions))
     draft.has_default_name = not any(setting.startswith("name=") for setting in arguments.settings)
     apply_limit(task, arguments.limit)
     _extract_all_secrets(draft, registry)
     return draft
+
+
+def _route_tables(task: Table, arguments: CopyArguments, stem: str, *, address: str) -> tuple[str, CopyArguments]:
+    """Tell the source which tables to read, and the sink at `address` where they go. Raises UsageError.
+
+    Returns the result of `_select_tables`, and the arguments with any `sink_table` that `--table` implies.
+    """
+    source, sink = task["source"], task["sink"]
+    has_name = arguments.sink_table or arguments.tables
+    if source["plugin"] == CALLER and find_table_option(sink["plugin"]) and not has_name:
+        raise UsageError('the data has no name; name its table, as with sink_table="orders"')
+    table = _select_tables(task, arguments, stem)
+
+    # With a query or a source without tables, `--table` names the destination.
+    names_destination = arguments.tables and (arguments.query or not find_table_option(source["plugin"]))
+    if names_destination and get_traits(sink).has_dialect:
+        arguments = dataclasses.replace(arguments, sink_table=arguments.sink_table or table)  # it may name a schema
+
+    if arguments.follow and table == STREAM_PLACEHOLDER and address == addresses.STANDARD_STREAM:
+        task["combine_streams"] = True
+    elif not _names_own_destinations(task, arguments):
+        _name_destination(sink, table, arguments, address=address)
+
+    if source.get("schema") == ALL_SCHEMAS and has_schemas(sink) and not arguments.sink_table:
+        sink.setdefault("schema", ALL_SCHEMAS)
+    return table, arguments
+
+
+def _choose_hash_or_list(sink: Table, label: str) -> None:
+    """Let a sink such as Redis store a hash for each key, or a list if there is no key, unless the user has chosen."""
+    if not get_traits(sink).has_hashes or sink.keys() & {"hash", "list", "stream"}:
+        return
+    if "key" in sink:
+        sink["hash"] = ":".join([label, *(f"{{{key}}}" for key in sink["key"])])
+    else:
+        sink["list"] = label
+
+
+def _keep_row_order(task: Table, source: Table, sink: Table) -> None:
+    """Read with a single shard if the rows go to the calling Python program, so that it gets them in order."""
+    is_one_api_shard = get_traits(source).is_api and "range" not in task  # a limit would slow its requests
+    if sink["plugin"] != CALLER or is_one_api_shard:
+        return
+    limits = task.setdefault("limits", {})
+    if isinstance(limits, dict):
+        limits |= {"shards": 1, "concurrency": 1}
 
 
 def _extract_all_secrets(draft: DraftTask, registry: Registry) -> None:
@@ -276,6 +310,7 @@ def _add_targets(task: Table, address: str) -> list[Connection]:
         return []
     if address == addresses.STANDARD_STREAM or Path(address).is_fifo():
         raise UsageError("--targets: a pipe cannot be read again; write the list into a file")
+
     listing = CopyArguments(source=address, sink="")
     spec = resolve_address("--targets", listing.source)
     try:
@@ -333,9 +368,11 @@ def _make_name_unique(task: Table, name: str, arguments: CopyArguments, registry
         selection = [arguments.schema, arguments.sink_table and arguments.tables, arguments.query, arguments.where]
     if not is_shared or task["name"] != name or "targets" in task:
         return
+
     source = task["source"]
     place = re.sub(r"(?<=://)[^/]*@|\?.*", "", str(source.get("url") or source.get("path") or source.get("function")))
-    place = place if "://" in place else os.path.abspath(place)  # noqa: PTH100 -- links keep their names
+    if "://" not in place:
+        place = os.path.abspath(place)  # noqa: PTH100 -- links keep their names
     task["name"] = f"{name[:54].rstrip('-')}-{hash_value([place, *selection])[:8]}"
 
 
@@ -411,10 +448,12 @@ def _follow_source(task: Table, *, keep_slot: bool) -> None:
     """Turn a copy of tables into a mirror or a history of them."""
     source = task["source"]
     if get_traits(source).has_dialect:
-        source |= {"schema": schema} if (schema := source.get("schema") or find_default_schema(source)) else {}
+        if schema := source.get("schema") or find_default_schema(source):
+            source["schema"] = schema
         source.pop("exclude", None)
         if tables := [name for name, rule in task.pop("streams", {}).items() if not rule["skip"]]:
             source["tables"] = tables
+
     source |= {"plugin": addresses.choose_change_source(source), "idle_timeout": "never"}
     if get_traits(source).has_slot:
         source["temporary_slot"] = not keep_slot
@@ -422,12 +461,15 @@ def _follow_source(task: Table, *, keep_slot: bool) -> None:
 
 
 def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> Table:
+    """Return the options of the source or sink at an address. `role`: "source" or "sink". Raises UsageError."""
     if parse_caller_address(connection.url):
         return {"plugin": CALLER}
-    if role == "source" and not file_format and MARK not in connection.url and is_function_address(connection.url):
-        return {"plugin": "python", "function": connection.url}
-    if role == "source" and _is_listed_url(connection.url) and not file_format:
-        return {"plugin": "http", "url": connection.url}
+    if role == "source" and not file_format:
+        if MARK not in connection.url and is_function_address(connection.url):
+            return {"plugin": "python", "function": connection.url}
+        if _is_listed_url(connection.url):
+            return {"plugin": "http", "url": connection.url}
+
     build = addresses.build_source if role == "source" else addresses.build_sink
     engine = "" if file_format else detect_database_format(connection.url)
     try:
@@ -436,19 +478,28 @@ def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> 
         shown = re.sub(r"(?<=://).*@|\?.*", "", connection.url)
         raise UsageError(f"{role} {shown}: {error}") from None
     if file_format and not get_traits(table).is_file and file_format not in _OTHER_FORMATS:
-        raise UsageError(
-            f"{'--source-format' if role == 'source' else '--format'} applies to files, not to this {role}"
-        )
-    table |= copy.deepcopy(connection.options) | ({"password": connection.password} if connection.password else {})
+        flag = "--source-format" if role == "source" else "--format"
+        raise UsageError(f"{flag} applies to files, not to this {role}")
+
+    table |= copy.deepcopy(connection.options)
+    if connection.password:
+        table["password"] = connection.password
+    _move_query_credentials(table)
+    return table
+
+
+def _move_query_credentials(table: Table) -> None:
+    """Move the credentials in the query of an HTTP address to the option `params`, where they can become secrets."""
     option = "url" if "url" in table else "path"
     traits = get_traits(table)
-    if (traits.is_api or traits.is_file) and str(table.get(option)).startswith(("http://", "https://")):
-        url = urlsplit(table[option])
-        pairs = parse_qsl(url.query, keep_blank_values=True)
-        if hidden := {name: value for name, value in pairs if is_credential(name, in_request=True)}:
-            table[option] = url._replace(query=urlencode([pair for pair in pairs if pair[0] not in hidden])).geturl()
-            table["params"] = table.get("params", {}) | hidden
-    return table
+    if not ((traits.is_api or traits.is_file) and str(table.get(option)).startswith(("http://", "https://"))):
+        return
+
+    url = urlsplit(table[option])
+    pairs = parse_qsl(url.query, keep_blank_values=True)
+    if hidden := {name: value for name, value in pairs if is_credential(name, in_request=True)}:
+        table[option] = url._replace(query=urlencode([pair for pair in pairs if pair[0] not in hidden])).geturl()
+        table["params"] = table.get("params", {}) | hidden
 
 
 def _is_listed_url(address: str) -> bool:
@@ -459,10 +510,8 @@ def _is_listed_url(address: str) -> bool:
 def _name_connection(role: str, table: Table, address: str, spec: ConnectionSpec) -> Connection | None:
     """Let the table use a connection if its address names one. TLS files and a tunnel need one too."""
     name, _, path = address.partition(":")
-    is_named = not addresses.get_scheme(address) and addresses.get_scheme(spec.url) not in (
-        "",
-        *addresses.DATABASE_FILES,
-    )
+    local_schemes = ("", *addresses.DATABASE_FILES)
+    is_named = not addresses.get_scheme(address) and addresses.get_scheme(spec.url) not in local_schemes
     if not (is_named or spec.tls or spec.ssh):
         return None
     if MARK in spec.url and not is_named:
@@ -470,6 +519,7 @@ def _name_connection(role: str, table: Table, address: str, spec: ConnectionSpec
             "source: TLS files belong to one server; add a connection for each target, and name them in a task file, "
             'as connection = "shop-{target.id}"'
         )
+
     base = spec.url.removesuffix(path.removeprefix("/")) if is_named else spec.url
     connection = check_local_connection(name if is_named else role, replace(spec, url=base))
     for option in (*spec.options, "password"):
@@ -490,12 +540,15 @@ def _name_source(address: str) -> str:
     if MARK in address:  # the last part that all targets have in common
         parts = re.sub(r"^.*://[^/]*|\?.*", "", address).split("/")
         return _name_source(next((part for part in reversed(parts) if part.strip(".") and MARK not in part), "data"))
+
+    # A folder that a copy has written is read through its manifests, and is named after the folder.
     table = address.removesuffix(f"*/{MANIFEST_FILE}")
     if table != address and is_table_of_targets(Path(os.path.expanduser(table))):  # noqa: PTH111 -- never raises
         address = table + MANIFEST_FILE
     if address.endswith(f"/{MANIFEST_FILE}") and not is_pattern(address):
         folder = Path(os.path.abspath(address)).parent  # noqa: PTH100 -- links keep their names
         return decode_folder_name(folder.name) or "data"
+
     if addresses.find_system(address):
         url = urlsplit(address)
         address = unquote(url.path).strip("/") if url.path.strip("/0123456789") else url.scheme
@@ -509,34 +562,66 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
     """Tell the source what to read. Returns the name of its only table, or `{stream}` for several."""
     source = task["source"]
     tables = arguments.tables
-    option = find_table_option(source["plugin"])
     if get_traits(source).has_foreign_driver and arguments.query:
         raise UsageError("--query does not work through SQLAlchemy; create a view, and name it with --table")
     if not get_traits(source).is_sql and (arguments.query or arguments.schema):
         raise UsageError(f"{'--query' if arguments.query else '--schema'} needs an SQL database as the source")
-    if get_traits(source).has_sheets and (tables or not _takes_one_table(task["sink"], arguments)):
-        option = "sheet"
-    elif get_traits(source).has_sheets:
-        source["sheet"] = ""
-    elif get_traits(source).is_lake and STREAM_PLACEHOLDER in source["path"]:
-        option = "stream"
+
+    option = _choose_table_option(task, arguments)
     if not option or arguments.query:
-        if len(tables) > 1 or any(map(is_stream_pattern, tables)):
-            raise UsageError("this source has a single table, so --table can only give it one name, without wildcards")
-        source |= {"query": arguments.query} if arguments.query else {}
-        return (*tables, "query" if arguments.query else stem)[0]
-    schema, tables = _choose_schema(source, arguments) if option == "table" else (arguments.schema, tables)
-    source |= {"schema": schema} if schema else {}
+        return _name_only_table(source, arguments, stem)
+
+    schema = arguments.schema
+    if option == "table":
+        schema, tables = _choose_schema(source, arguments)
+    if schema:
+        source["schema"] = schema
     if len(tables) == 1 and not (is_stream_pattern(tables[0]) or _needs_table_rules(task["sink"], arguments)):
         source[option] = tables[0]
         return tables[0]
+
     if get_traits(source).has_dialect:
-        if not (schema := schema or find_default_schema(source)):
-            raise UsageError("the source names no database; add it to the URL, as in mysql://user@host/shop")
-        source |= {"schema": schema} | ({} if schema == ALL_SCHEMAS else {"exclude": [f"{INTERNAL_PREFIX}*"]})
+        _select_schema(source, schema)
     if tables:
         task["streams"] = {"*": {"skip": True}} | {name: {"skip": False} for name in tables}
     return STREAM_PLACEHOLDER
+
+
+def _choose_table_option(task: Table, arguments: CopyArguments) -> str:
+    """Return the option that selects a table of the source, or "" if it is read as a single table.
+
+    A workbook that goes into a single table without `--table` is set to read its only sheet with cells.
+    """
+    source = task["source"]
+    if get_traits(source).has_sheets:
+        if arguments.tables or not _takes_one_table(task["sink"], arguments):
+            return "sheet"
+        source["sheet"] = ""
+    elif get_traits(source).is_lake and STREAM_PLACEHOLDER in source["path"]:
+        return "stream"
+    return find_table_option(source["plugin"])
+
+
+def _name_only_table(source: Table, arguments: CopyArguments, stem: str) -> str:
+    """Apply `--query`, and return the name of its result or of the source's only table. Raises UsageError."""
+    tables = arguments.tables
+    if len(tables) > 1 or any(map(is_stream_pattern, tables)):
+        raise UsageError("this source has a single table, so --table can only give it one name, without wildcards")
+    if arguments.query:
+        source["query"] = arguments.query
+    if tables:
+        return tables[0]
+    return "query" if arguments.query else stem
+
+
+def _select_schema(source: Table, schema: str) -> None:
+    """Let an SQL source read a whole schema, or its default one, except our internal tables. Raises UsageError."""
+    schema = schema or find_default_schema(source)
+    if not schema:
+        raise UsageError("the source names no database; add it to the URL, as in mysql://user@host/shop")
+    source["schema"] = schema
+    if schema != ALL_SCHEMAS:
+        source["exclude"] = [f"{INTERNAL_PREFIX}*"]
 
 
 def _needs_table_rules(sink: Table, arguments: CopyArguments) -> bool:
@@ -552,6 +637,7 @@ def _choose_schema(source: Table, arguments: CopyArguments) -> tuple[str, tuple[
     tables = arguments.tables
     if arguments.schema not in ("", ALL_SCHEMAS) or MARK in "".join(tables):
         return arguments.schema, tables
+
     schemas = {name.partition(".")[0] if "." in name else "" for name in tables}
     if has_schemas(source):
         default = find_default_schema(source)
@@ -562,6 +648,8 @@ def _choose_schema(source: Table, arguments: CopyArguments) -> tuple[str, tuple[
         return "", tables
     elif len(schemas) > 1:
         raise UsageError(f"--table names the schemas {', '.join(sorted(schemas))}; copy one schema at a time")
+
+    # All tables are in one schema, which goes into the option.
     return schemas.pop(), tuple(name.split(".", 1)[-1] for name in tables)
 
 
@@ -596,24 +684,40 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
     name = arguments.sink_table or table
     if MARK in name:
         raise UsageError("all targets go into one table; give it a fixed name with --sink-table")
+
     is_several = table == STREAM_PLACEHOLDER
     is_single = address == addresses.STANDARD_STREAM or bool(addresses.split_suffix(address)[0])
     is_lake = get_traits(sink).is_lake and bool(is_several or arguments.sink_table or address[-1] == "/")
-    if is_several and (STREAM_PLACEHOLDER not in name or (get_traits(sink).is_file and is_single)):
-        place = f"--sink-table {name}" if arguments.sink_table else "the sink"
-        remedy = "or put {stream} into the name" if arguments.sink_table else "or copy into a folder, such as lake/"
-        if STREAM_PLACEHOLDER not in address:
-            raise UsageError(f"{place} can hold only one table; choose one with --table, {remedy}")
+    is_file = get_traits(sink).is_file
+    holds_one_table = STREAM_PLACEHOLDER not in name or (is_file and is_single)
+    if is_several and holds_one_table and STREAM_PLACEHOLDER not in address:
+        raise _explain_single_destination(arguments.sink_table)
+
     if option := find_table_option(sink["plugin"]):
-        schema, dot, rest = arguments.sink_table.partition(".")
-        takes_schema = option == "table" and ("url" in sink or has_schemas(sink))
-        sink |= {"schema": schema, option: rest} if dot and takes_schema else {option: name}
-    elif is_lake or (get_traits(sink).is_file and not is_single):
+        _name_sink_table(sink, option, name, arguments)
+    elif is_lake or (is_file and not is_single):
         if STREAM_PLACEHOLDER not in address:
             folder = name if STREAM_PLACEHOLDER in name else name_stream_folder(sink, name)
             sink["path"] = f"{sink['path'].rstrip('/')}/{folder}"
     elif arguments.sink_table and not get_traits(sink).has_hashes:
         raise UsageError("--sink-table needs a database or a folder as the sink")
+
+
+def _explain_single_destination(sink_table: str) -> UsageError:
+    """Return the error for several tables that would go into one destination."""
+    place = f"--sink-table {sink_table}" if sink_table else "the sink"
+    remedy = "or put {stream} into the name" if sink_table else "or copy into a folder, such as lake/"
+    return UsageError(f"{place} can hold only one table; choose one with --table, {remedy}")
+
+
+def _name_sink_table(sink: Table, option: str, name: str, arguments: CopyArguments) -> None:
+    """Set the option that names the sink's table. `--sink-table SCHEMA.TABLE` also sets its schema, if it has one."""
+    schema, dot, rest = arguments.sink_table.partition(".")
+    takes_schema = option == "table" and ("url" in sink or has_schemas(sink))
+    if dot and takes_schema:
+        sink |= {"schema": schema, option: rest}
+    else:
+        sink[option] = name
 
 
 def apply_setting(task: Table, setting: str) -> None:
@@ -622,22 +726,30 @@ def apply_setting(task: Table, setting: str) -> None:
     *parents, last = (quoted or plain for quoted, plain in _KEY_PART.findall(key))
     if not (equals and last):
         raise UsageError(f"--set {key}: write KEY=VALUE, such as --set 'source.delimiter=;'")
+
     for part in parents:
         if not isinstance(task := task.setdefault(part, {}), dict):
             raise UsageError(f"--set {key}: {part} is not a table")
+
+    # A password such as 1234 must not become a number.
     is_text = is_credential(last) and not text.startswith(("{", '"')) and text not in ("true", "false")
     task[last] = text if is_text else parse_value(text)
 
 
 def extract_secrets(draft: DraftTask, role: str, table: object, registry: Registry, *, prefix: str) -> None:
     """Replace each credential of a source or sink by the name of a secret, if the plugin takes a secret there."""
-    if not isinstance(table, dict) or not (plugin := registry.find_plugin(role, str(table.get("plugin")))):
+    if not isinstance(table, dict):
         return
+    if not (plugin := registry.find_plugin(role, str(table.get("plugin")))):
+        return
+
     for parent, key in list(_find_texts(table)):
         if rate_credential(key, in_request=True) >= Certainty.POSSIBLE:
             stem = re.sub(r"[^A-Z0-9]+", "_", f"{prefix}_{role}_{key}".upper())[:60]
             names = [stem, *(f"{stem}_{number + 2}" for number in range(len(draft.secrets)))]
             name = next(name for name in names if name not in draft.secrets)
+
+            # Try the secret in its place, and put the value back if the plugin takes none there.
             value = parent[key]
             parent[key] = {"secret": name}
             if name in list_secrets(plugin.Options, table):

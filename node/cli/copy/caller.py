@@ -154,7 +154,7 @@ class SendingCopier(_CallerCopier):
     async def _prepare_run(self) -> None:
         if len(self._streams) > 1:
             names = ", ".join(stream.name for stream in self._streams[:MAX_NAMED_TABLES])
-            more = ", ..." * (len(self._streams) > MAX_NAMED_TABLES)
+            more = ", ..." if len(self._streams) > MAX_NAMED_TABLES else ""
             raise UsageError(
                 f"source: it has {len(self._streams)} tables ({names}{more}), but an Arrow stream holds only one; "
                 f"call read() for each, as with table={self._streams[0].name!r}"
@@ -183,21 +183,26 @@ class SendingCopier(_CallerCopier):
         return source.declares_fields and is_single and is_declarative
 
     async def _send_parts(self) -> None:
+        """Wait until the columns are certain, then send them and each part that the sink has put into the outbox."""
         has_one_schema = self._has_one_schema()
         while True:
             outbox = read_outbox(self._job.scratch)
-            if self._has_succeeded or (has_one_schema and outbox.parts and not outbox.may_change):
+            has_final_columns = has_one_schema and outbox.parts and not outbox.may_change
+            if self._has_succeeded or has_final_columns:
                 break
             await asyncio.sleep(POLL_INTERVAL)
+
         if self._is_running:
             (self._job.scratch / SENDING).touch()
         try:
             await self._send_part(None, outbox.columns)
             sent = 0
-            while sent < (parts := read_outbox(self._job.scratch).parts) or not self._has_succeeded:
-                if sent < parts:
+            while True:
+                if sent < read_outbox(self._job.scratch).parts:
                     await self._send_part(self._job.scratch / str(sent), outbox.columns)
                     sent += 1
+                elif self._has_succeeded:
+                    break
                 else:
                     await asyncio.sleep(POLL_INTERVAL)
             await self._channel.send_frame(FrameKind.END)

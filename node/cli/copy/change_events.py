@@ -21,18 +21,27 @@ def _find_event_source(source: dict[str, Any]) -> str:
 
 
 def choose_event_source(task: dict[str, Any], registry: Registry, *, has_events: bool, follows: bool) -> None:
-    """Let the task mirror change events if it `has_events`, or else look for them. Options of one source select it."""
+    """Let the task mirror change events if it `has_events`, or else look for them.
+
+    An option that only one of the two sources has selects that source.
+    """
     source = task["source"]
-    if not (name := _find_event_source(source)) or CHANGE_EVENTS_OPTION in source:
+    name = _find_event_source(source)
+    if not name or CHANGE_EVENTS_OPTION in source:
         return
+
     given = source.keys() - {"plugin", "connection", "connection_url"}
-    own, plain = (set(registry.get_source(plugin).Options.__struct_fields__) for plugin in (name, source["plugin"]))
+    mirror_options = set(registry.get_source(name).Options.__struct_fields__)
+    plain_options = set(registry.get_source(source["plugin"]).Options.__struct_fields__)
     traits = registry.find_sink_traits(task["sink"])
-    if source["plugin"] == name or has_events or given & (own - plain):
+    is_mirror = source["plugin"] == name or has_events or given & (mirror_options - plain_options)
+    can_sink_mirror = traits is not None and traits.mirrors_changes
+
+    if is_mirror:
         source["plugin"] = name
         source.setdefault("idle_timeout", "never" if follows else AT_THE_END)
         task["mode"] = "incremental"
         if follows:  # the mirror itself keeps running
             task.pop("schedule", None)
-    elif given <= own and task.get("mode") == "incremental" and traits is not None and traits.mirrors_changes:
+    elif given <= mirror_options and task.get("mode") == "incremental" and can_sink_mirror:
         source[CHANGE_EVENTS_OPTION] = True

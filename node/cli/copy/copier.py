@@ -125,6 +125,21 @@ def _can_continue(reader: TaskReader) -> bool:
     return _have_steps_failed(reader) or bool(run and run.error and is_temporary)
 
 
+def _find_error_code(task: Task, reader: TaskReader, errors: Sequence[ErrorEntry]) -> str:
+    """Return the code of the error with which the task's run has ended, or "" if it has none."""
+    if _have_steps_failed(reader):
+        return STEP_FAILED
+    has_failed = task.run is None or task.run.error or task.state not in ("succeeded", "partial")
+    if not has_failed:
+        return ""
+    return next((error.code for error in errors if error.code), "failed")
+
+
+def _may_have_cursors(sink: InspectedSink) -> bool:
+    """Check whether other jobs have written to this destination, or its last writer adds to the rows there."""
+    return bool(sink.content.history.others or (sink.identity and sink.identity.keeps_rows))
+
+
 def _has_other_settings(effective: EffectiveSpec, given: TaskSpec) -> bool:
     """Compare the settings that may differ between two calls with the same state."""
     stored = effective.spec
@@ -140,7 +155,7 @@ class _Overtaken(Exception):
 
 
 class Copier:
-    """`result` is complete when `copy` returns, and has what was done so far if it raises."""
+    """Runs one job to its end. `result` is complete when `copy` returns, and has what was done so far if it raises."""
 
     def __init__(self, job: CopyJob, registry: Registry, options: CopyOptions, result: CopyResult) -> None:
         self._job = job
@@ -149,6 +164,7 @@ class Copier:
         self.result = result
         self.dead_letters: list[DeadLetterItem] = []
         self._node = PrivateNode(configure_node(job), registry, job.task, job.origin)
+
         self._is_incremental = job.task.spec.mode == "incremental"
         source = registry.get_source(job.task.spec.source["plugin"])
         self._follows = source.captures_changes
@@ -159,7 +175,11 @@ class Copier:
             plugin.describe_names(bound).hides
             for plugin, bound in (bind_transform(registry, table) for table in list_all_transforms(job.task.spec))
         )
-        """Such a copy keeps its state, so that the next call knows which tables and columns are new."""
+        """Whether a transform masks or drops a column.
+
+        Such a copy keeps its state, so that the next call knows which tables and columns are new.
+        """
+
         self._streams: list[InspectedStream] = []
         self._new_folders: dict[Path, Path] = {}
         """Output folders that did not exist before this call -> their nearest parent that did."""
@@ -168,6 +188,7 @@ class Copier:
         self._confirmed: set[Decision] = set()
         self._has_written_rows = False
         """The work folder of a single file has rows of earlier runs."""
+
         self._keeps_state = True
         self._is_abandoned = False
         self._has_begun = False
@@ -175,15 +196,19 @@ class Copier:
         self._run = ""
         self._overlaps = 0
         self._earlier_letters: list[DeadLetterItem] = []
-        """Those of a state that this call has discarded."""
+        """The dead letters of a state folder that this call has discarded."""
         self._reload_warning = ""
         self._shown_warnings: dict[str, list[str] | None] = {}
 
     async def copy(self) -> None:
-        """Raises CopyFailed, Refused, CannotStart and OSError. If it is cancelled, the next call continues."""
+        """Run the copy, and clean up after it. If it is cancelled, the next call continues.
+
+        Raises CopyFailed, Refused, CannotStart and OSError.
+        """
         await self._node.start()
         self._keeps_state = self._node.find_task() is not None
         earlier = [work.parent for work, _ in self._job.list_single_files() if work.parent.exists()]
+
         try:
             while True:
                 with contextlib.suppress(_Overtaken):
@@ -197,50 +222,81 @@ class Copier:
                 remove_state(self._job, kept=() if self._has_begun else earlier)  # the next call must refuse too
             if not self._keeps_state or self._is_abandoned:
                 self._remove_unpublished_files()
+
         self._job.call_mark.unlink(missing_ok=True)
 
     async def _copy_streams(self) -> None:
+        """Inspect both ends, start or continue a run, wait for its end, and add it to the result."""
         call = InspectJob(estimate=self._options.shows_progress, compare=True, mirrored_rows=self._list_mirrored_rows())
         await self._inspect_streams(call)
-        if not self._streams:
+        if not self._streams:  # the streams are the sheets of files that have not arrived yet
             return
+        await self._review_destinations()
+
+        await self._prepare_run()
+        if self._has_cursors_in_sink and not self._options.full_refresh:
+            recount_rejected_rows(self._job, self._streams, self._node.open_task())
+            self._node.keep_bookmarks(self._streams)
+
+        self._has_begun = True
+        self._job.call_mark.touch()
+        self._mark_name()
+        had_state = self._keeps_state
+        self._keeps_state = True  # if this call is interrupted, the next one continues
+        self._node.start_scheduling()
+        task, code = await self._wait_for_run()
+        await self._yield_to_other_call(task)
+        if self.result.resumed:
+            task, code = await self._follow_up_resumed_run(task, code)
+
+        self._keeps_state = self._job.adds_records or code.startswith((*TEMPORARY_CODES, STEP_FAILED))
+        self._is_abandoned = bool(code) and not self._keeps_state
+        next_call_needs_state = self._compares_runs or self._hides_fields
+        if next_call_needs_state and (had_state or not code):
+            self._keeps_state = True
+        if not code:
+            self._run = ""  # it has left nothing to clean up
+
+        self._finish_run(task, code)
+        await self._note_differences(task)
+
+    async def _review_destinations(self) -> None:
+        """Refuse, warn of and remember what the inspection has found in the destinations."""
         self._refuse_own_tables()
         self.result.warnings += [sink.content.warning for sink in self._list_sinks() if sink.content.warning]
         self._note_new_paths()
         if self._job.spool and any(self._job.spool.glob("*.jsonl")):
             self.result.warnings.append(UNPRINTED_WARNING)
+
         self._has_written_rows = any(sink.content.has_records for sink in self._list_sinks())
         self._shown_warnings = self._list_shown_warnings()
         if await self._node.add_checkpoint_key() and self._keeps_hidden_checkpoints():
             self.result.warnings.append(PLAIN_CHECKPOINTS_WARNING)
+
         for sink in self._list_sinks():
             sink.has_cursor = self._is_own(sink)
-        await self._prepare_run()
-        if self._has_cursors_in_sink and not self._options.full_refresh:
-            recount_rejected_rows(self._job, self._streams, self._node.open_task())
-            self._node.keep_bookmarks(self._streams)
-        self._has_begun = True
-        self._job.call_mark.touch()
-        self._mark_name()
-        had_state = self._keeps_state
-        self._keeps_state = True
-        self._node.start_scheduling()
-        task, code = await self._wait_for_run()
-        await self._yield_to_other_call(task)
-        is_snapshot = self._job.task.spec.source.get("snapshot") == "require"
-        if self.result.resumed and (code == "source-changed" or (self._is_incremental and not code)):
+
+    async def _follow_up_resumed_run(self, task: Task, code: str) -> tuple[Task, str]:
+        """Run again if the run that an earlier call began has not copied the source as it is now, or warn of that.
+
+        Returns the task and the error code after the last run, as `_wait_for_run` does.
+        """
+        may_have_new_rows = self._is_incremental and not code
+        if code == "source-changed" or may_have_new_rows:
             if not code:
                 self._finish_run(task, code)
-            await (self._start_run() if self._job.adds_records else self._start_over())
-            task, code = await self._wait_for_run()
-        elif self.result.resumed and not (is_snapshot or files.to_local_path(self._job.task.spec.source.get("path"))):
+            if self._job.adds_records:
+                await self._start_run()
+            else:
+                await self._start_over()
+            return await self._wait_for_run()
+
+        # A change of local files would have been noticed by `_prepare_run`.
+        source = self._job.task.spec.source
+        is_snapshot = source.get("snapshot") == "require"
+        if not (is_snapshot or files.to_local_path(source.get("path"))):
             self.result.warnings.append(RESUMED_WARNING)
-        self._keeps_state = self._job.adds_records or code.startswith((*TEMPORARY_CODES, STEP_FAILED))
-        self._is_abandoned = bool(code) and not self._keeps_state
-        self._keeps_state |= (self._compares_runs or self._hides_fields) and (had_state or not code)
-        self._run = self._run if code else ""
-        self._finish_run(task, code)
-        await self._note_differences(task)
+        return task, code
 
     # ---- before the run
 
@@ -257,9 +313,9 @@ class Copier:
     async def _inspect_streams(self, call: InspectJob) -> None:
         """Inspect the streams together with their bookmarks, and let the runs leave new ones."""
         job = self._job
-        keeps = not (job.spool or job.is_embedded)
+        keeps_bookmarks = not (job.spool or job.is_embedded)
         call = msgspec.structs.replace(
-            call, bookmarks=keeps, request=self._node.request, is_named=job.is_named, is_piped=job.is_piped
+            call, bookmarks=keeps_bookmarks, request=self._node.request, is_named=job.is_named, is_piped=job.is_piped
         )
         self._streams = await self._inspect_task(call)
         if self._needs_own_name():
@@ -286,22 +342,28 @@ class Copier:
         return upserts and not (job.is_named or self._is_incremental or self._options.full_refresh)
 
     async def _inspect_task(self, call: InspectJob) -> list[InspectedStream]:
+        """Inspect the source and the destinations in a worker, and return the streams. Raises CopyFailed."""
         reader = self._node.find_task()
         continues = not self._job.task.spec.source.get("temporary_slot")  # after a signal, only the sink has a position
         has_begun = reader is not None and (continues or find_change_position(reader.live_task) is not None)
         states = collect_stream_states(reader.facts) if reader else {}
         replaced = [name for name, state in states.items() if replaces_copy(state.plan)]
         call = msgspec.structs.replace(call, has_begun=has_begun, replaced=replaced)
+
         for attempt in range(1, INSPECT_ATTEMPTS + 1):
             report = await self._node.inspect_task(call)
             if report.state == "done":
                 break
-            if attempt == INSPECT_ATTEMPTS or not (report.retryable and report.code.startswith(("http-", "busy"))):
+            is_server_busy = report.retryable and report.code.startswith(("http-", "busy"))
+            if attempt == INSPECT_ATTEMPTS or not is_server_busy:
                 raise CopyFailed(report.error, report.code, fault=report.fault)
             await asyncio.sleep(min(report.after or attempt / 2, 60))
+
         inspection = InspectJob.read_result(report)
         self.result.warnings += inspection.warnings
-        if not (streams := inspection.streams) and (self._options.full_refresh or not inspection.awaits_files):
+        streams = inspection.streams
+        may_be_empty = inspection.awaits_files and not self._options.full_refresh
+        if not streams and not may_be_empty:
             raise CopyFailed("source: no table matches; check --table", "source-missing")
         return streams
 
@@ -324,14 +386,17 @@ class Copier:
             task = describe_with_streams(reader)
             ended = ("succeeded", "partial", "missing") if task.state in TERMINAL else ()
             return {row.name: row.warnings for row in task.streams if row.state in ended}
+
+        # Without a state folder, only the sinks can tell that an earlier call has copied a stream.
         request = self._node.request
         identities = [sink.identity for sink in self._list_sinks() if sink.identity]
         has_added = any(identity.run if self._is_incremental else identity.keeps_rows for identity in identities)
+        if self._job.adds_records and not has_added:
+            return {}
         return {
             stream.name: None
             for stream in self._streams
-            if (has_added or not self._job.adds_records)
-            and all(sink.identity and sink.identity.request == request for sink in stream.sinks)
+            if all(sink.identity and sink.identity.request == request for sink in stream.sinks)
         }
 
     def _refuse_own_tables(self) -> None:
@@ -351,32 +416,41 @@ class Copier:
         version = files.describe_source_files(job.task.spec.source.get("path"))
         version_file = job.folder / "node/source"
         is_changed = job.is_piped or not version_file.exists() or version_file.read_text() != version
+
         if self._options.reload and (appending := self._find_appending_sink()):
             raise UsageError(
                 f"--reload: {describe_sink(appending.table)} has no key, so its rows would be doubled; "
                 "use --full-refresh, which replaces all rows"
             )
         self._refuse_taken_copy()
+
         if reader is None:
             self._refuse_unknown_columns()
             self._warn_of_outdated_cursor()
         elif job.is_piped or _has_other_settings(reader.effective, job.task.spec):  # piped input has a new path
             await self._replace_settings()
             reader = self._node.open_task()
+
         written = [sink for sink in self._list_sinks() if sink.content.has_records or sink.content.history.run]
         is_edited = not job.adds_records and any(
             sink.content.is_foreign and sink.content.has_records for sink in written
         )
         is_requested = self._options.full_refresh or self._options.reload
         has_bookmarks = self._has_cursors_in_sink and not self._options.full_refresh
+        must_start_over = is_requested or is_edited
+
         if has_bookmarks and not self._compare_cursors():
             await self._restore_cursors()
-        elif reader is None or is_requested or is_edited or not (has_bookmarks or all(map(self._is_own, written))):
+        elif reader is None or must_start_over or not (has_bookmarks or self._owns_all(written)):
             await self._start_over()
         elif self._options.accept_new and collect_bound_names(reader.live_task).held_back:
-            await (self._start_run() if job.adds_records else self._start_over())
+            if job.adds_records:
+                await self._start_run()
+            else:
+                await self._start_over()
         else:
             await self._continue_copy(reader, is_changed=is_changed)
+
         replace_file(version_file, version.encode())
 
     @property
@@ -384,16 +458,24 @@ class Copier:
         return self._is_incremental and self._streams[0].draft is not None
 
     def _refuse_taken_copy(self) -> None:
-        """A task that continues the bookmarks of a command leaves them in the sink, with its own identity."""
+        """Raise CopyFailed if a task of a mesh has taken over a destination of this command.
+
+        A task that continues the bookmarks of a command leaves them in the sink, with its own identity.
+        """
+        if self._options.full_refresh:
+            return
+
         name = self._job.task.name
-        for sink in () if self._options.full_refresh else self._list_sinks():
+        for sink in self._list_sinks():
             identity = sink.identity
             if identity is None or identity.is_command or not sink.content.has_records:
                 continue
+
             is_current = identity.row_filter is not None  # version 3.0.0 does not tell tasks from commands
             may_join = self._has_cursors_in_sink and sink.content.is_foreign  # a folder shows its owner's identity
             has_own_cursor = self._is_incremental and identity.run and is_current and not may_join
-            if (sink.content.history.bookmarks and (is_current or not self._is_own(sink))) or has_own_cursor:
+            continues_bookmarks = sink.content.history.bookmarks and (is_current or not self._is_own(sink))
+            if continues_bookmarks or has_own_cursor:
                 raise CopyFailed(
                     f"the task {name} has taken over {describe_sink(sink.table)}; `collect run {name}` runs it. To use "
                     "this command again, delete that task, and add --full-refresh, which loads all rows again",
@@ -406,36 +488,46 @@ class Copier:
         folder = reader and FolderState(reader)
         agrees = not self._options.reload
         for stream in self._streams:
-            agrees &= bool(folder and folder.complete_stream(stream))
+            if not (folder and folder.complete_stream(stream)):
+                agrees = False
+
             sink = stream.sinks[0]
             sink.has_cursor = stream.saved is not None
             if (saved := stream.saved) is None:
                 continue
+
             self._shown_warnings.setdefault(stream.name, None if saved.run else [])
-            agrees &= not (is_copy_gone(self._job, stream) or (saved.run and saved.generation < sink.generation))
+            is_superseded = saved.run and saved.generation < sink.generation
+            if is_copy_gone(self._job, stream) or is_superseded:
+                agrees = False
             if saved.places and stream.draft and set(saved.places).isdisjoint(stream.draft.places):
                 self.result.warnings.append(CLONE_WARNING)
         return agrees
 
     async def _restore_cursors(self) -> None:
         """Start a run from the bookmarks, in a new state folder. Each stream stays in its own generation."""
-        obstacle = ""
         gone = [stream for stream in self._streams if is_copy_gone(self._job, stream)]
         self._warn_of_lost_rows([stream for stream in gone if stream.saved and stream.saved.cursor is not None])
+
+        obstacle = ""
         for stream in self._streams:
             sink = stream.sinks[0]
             stream.saved = saved = choose_start(self._job, stream, reloads=self._options.reload)
             sink.has_cursor = not saved.is_lost
-            self.result.overlaps |= sink.upserts and saved.cursor is not None and bool(self._job.task.spec.incremental)
+            if sink.upserts and saved.cursor is not None and self._job.task.spec.incremental:
+                self.result.overlaps = True
             is_pending = sink.content.history.run and sink.content.history.generation < sink.generation
             if is_pending and saved.is_lost and sink.keeps_rows:
                 obstacle = "an earlier copy has begun to replace them, and has not finished"
+
         await self._confirm_start(replaces=False, obstacle=obstacle)
-        if any(
+        has_emptied_foreign_sink = any(
             sink.content.is_foreign and sink.content.history.run and not sink.content.has_records
             for sink in self._list_sinks()
-        ):
+        )
+        if has_emptied_foreign_sink:
             await self._inspect_task(InspectJob(take_over=True, keeps_rows=True))
+
         await self._discard_state()
         summary = summarize_streams(self._streams)
         await self._submit_task(
@@ -470,56 +562,79 @@ class Copier:
         Otherwise each of them would keep superseding the other. A full upsert takes another name instead, unless it
         needs the keys that the sink has recorded for `on_delete`.
         """
-        faults = [task.last_fault, *(error.fault for error in self._node.open_task().list_errors())]
-        codes = {fault.code for fault in faults if fault and task.run and task.run.error}
+        codes = self._collect_fault_codes(task)
         self._overlaps += 1
+
         can_repeat = self._is_replayable and not self._job.is_piped and self._overlaps == 1
         deletes = any(map(deletes_rows, self._job.task.spec.sink))
-        if codes & {*OVERLAP_CODES, "sink-foreign"} and self._may_share_name and can_repeat and not deletes:
+        has_met_other_writer = bool(codes & {*OVERLAP_CODES, "sink-foreign"})
+        if has_met_other_writer and self._may_share_name and can_repeat and not deletes:
             await self._take_own_name()
             self.result.resumed = False
             raise _Overtaken
-        if not (codes & set(OVERLAP_CODES) and self._has_cursors_in_sink) or self._overlaps == OVERLAP_ATTEMPTS:
+
+        is_overtaken = codes & set(OVERLAP_CODES) and self._has_cursors_in_sink
+        if not is_overtaken or self._overlaps == OVERLAP_ATTEMPTS:
             return
+
         failed = {"", *(stream.name for stream in task.streams if stream.error)}
+        has_other_call_published = CURSOR_MOVED in codes
+        if not has_other_call_published and not self.result.resumed:
+            await self._wait_for_other_call(failed)
+
+        if any(stream.name not in failed for stream in task.streams):
+            self._finish_run(task, "")
+        self.result.resumed = False
+        raise _Overtaken
+
+    def _collect_fault_codes(self, task: Task) -> set[str]:
+        """Return the codes of the task's faults if its run has failed, and otherwise none."""
+        faults = [task.last_fault, *(error.fault for error in self._node.open_task().list_errors())]
+        if not (task.run and task.run.error):
+            return set()
+        return {fault.code for fault in faults if fault}
+
+    async def _wait_for_other_call(self, names: set[str]) -> None:
+        """Wait until a later run has published one of these streams. Raises CopyFailed after OVERLAP_SECONDS."""
         deadline = time.monotonic() + OVERLAP_SECONDS
-        while CURSOR_MOVED not in codes and not self.result.resumed:
+        while True:
             streams = await self._inspect_task(InspectJob())
-            if any(stream.sinks[0].content.history.run > self._run for stream in streams if stream.name in failed):
-                break
+            if any(stream.sinks[0].content.history.run > self._run for stream in streams if stream.name in names):
+                return
             if time.monotonic() > deadline:
                 raise CopyFailed(
                     "a later call of this copy has taken its place, and is still running", "already-running"
                 )
             await asyncio.sleep(1)
-        if any(stream.name not in failed for stream in task.streams):
-            self._finish_run(task, "")
-        self.result.resumed = False
-        raise _Overtaken
 
     async def _continue_copy(self, reader: TaskReader, *, is_changed: bool) -> None:
         """Go on from the state of the last call, whose task still owns the destinations."""
         job = self._job
         task = reader.describe_task()
         await self._confirm_writes(replaces=False)
+
+        has_ended = task.state in TERMINAL
+        # The last call was interrupted after its run had been published.
         is_unreported = task.state in ("succeeded", "partial") and job.call_mark.exists()
         would_double = is_unreported and self._find_appending_sink() and not (self._is_incremental or is_changed)
-        if would_double or (task.state not in TERMINAL and self._is_incremental and not job.is_piped):
+        has_open_incremental_run = not has_ended and self._is_incremental and not job.is_piped
+
+        if would_double or has_open_incremental_run:
             self.result.resumed = True
-        elif job.adds_records and (is_changed or (task.state in TERMINAL and not self._retries_steps())):
+        elif job.adds_records and (is_changed or (has_ended and not self._retries_steps())):
             writes_log = self._is_incremental and any(sink.is_log for sink in self._list_sinks())
             continues_run = self._reads_offsets or (writes_log and len(self._streams) == 1)
             self.result.resumed = continues_run and task.state == "failed"  # the node continues that run
             await self._start_run(refreshed=self._find_lost_streams(describe_with_streams(reader)))
-        elif self._compares_runs and task.state in TERMINAL and not _can_continue(reader):
+        elif self._compares_runs and has_ended and not _can_continue(reader):
             await self._start_run()
-        elif is_changed or (task.state in TERMINAL and not self._retries_run(reader)):
-            if task.state not in TERMINAL and not job.is_piped:
+        elif is_changed or (has_ended and not self._retries_run(reader)):
+            if not has_ended and not job.is_piped:
                 self.result.warnings.append("the source has changed since the interruption, so the copy started over")
             await self._start_over()
-        else:
+        else:  # the last run was interrupted, or has failed in a way that a retry repairs
             self.result.resumed = True
-            if task.run and task.state in TERMINAL:
+            if task.run and has_ended:
                 await self._node.write_commands([RetryRun(self._name_run("retry"), task.run.id)])
 
     async def _replace_settings(self) -> None:
@@ -555,15 +670,24 @@ class Copier:
         reader = self._node.find_task()
         return bool(reader and sink.identity and sink.identity.created_ms == reader.group.created_ms)
 
+    def _owns_all(self, sinks: Sequence[InspectedSink]) -> bool:
+        return all(map(self._is_own, sinks))
+
     def _refuse_unknown_columns(self) -> None:
-        """A copy that hides fields needs its state, a bookmark or the columns of its sink to tell what is new."""
+        """Raise UsageError if a copy that hides fields cannot tell which columns and tables are new.
+
+        For that it needs its state, a bookmark or the columns of its sink.
+        """
         steps = (bind_transform(self._registry, table) for table in list_all_transforms(self._job.task.spec))
         evolves = any(plugin.describe_names(bound).accepts_new_fields for plugin, bound in steps)
         if not self._hides_fields or evolves or self._options.accept_new:
             return
-        for sink in (sink for stream in self._streams if not (stream.saved or stream.columns) for sink in stream.sinks):
+
+        unknown = [stream for stream in self._streams if not (stream.saved or stream.columns)]
+        for sink in (sink for stream in unknown for sink in stream.sinks):
             identity = sink.identity
-            if sink.content.has_records and identity and identity.transforms and identity.request == self._node.request:
+            was_transformed_copy = identity and identity.transforms and identity.request == self._node.request
+            if sink.content.has_records and was_transformed_copy:
                 raise UsageError(
                     f"{describe_sink(sink.table)} was copied with other options, or the state of that copy is lost. "
                     "So new columns and tables cannot be held back, although the copy hides fields; check that all "
@@ -571,10 +695,15 @@ class Copier:
                 )
 
     def _warn_of_outdated_cursor(self) -> None:
-        """A sink that stores no identity cannot refuse to get the rows again that an older version has sent."""
+        """Warn if rows may be sent twice, because the cursors of an older version cannot be continued.
+
+        A sink that stores no identity cannot refuse to get those rows again.
+        """
         sinks = [self._registry.get_sink(sink["plugin"]) for sink in self._job.task.spec.sink]
         can_refuse = self._job.spool is None and all(issubclass(sink, Verifiable) for sink in sinks)
-        if self._is_incremental and not can_refuse and (state := find_outdated_state(self._job)):
+        if can_refuse or not self._is_incremental:
+            return
+        if state := find_outdated_state(self._job):
             self.result.warnings.append(
                 f"this copy began at the first row, because the cursors that version {state.version} has left in "
                 f"{self._job.folder.parent} cannot be continued; if that version ran this copy too, remove the rows "
@@ -585,13 +714,13 @@ class Copier:
         """Find the streams whose destination was deleted or emptied, although their cursor has moved."""
         if not self._is_incremental or self._job.spool or self._job.task.spec.expect.consumed:
             return []
+
         known = {stream.name for stream in task.streams if stream.cursor is not None}
-        known |= {""} if self._node.open_task().compute_coverage().cursor is not None else set()
-        lost = [
-            stream
-            for stream in self._streams
-            if stream.name in known and not any(sink.content.has_records for sink in stream.sinks)
-        ]
+        if self._node.open_task().compute_coverage().cursor is not None:
+            known.add("")  # the only stream of a task has no name
+
+        emptied = [stream for stream in self._streams if not any(sink.content.has_records for sink in stream.sinks)]
+        lost = [stream for stream in emptied if stream.name in known]
         self._warn_of_lost_rows(lost)
         return [stream.name for stream in lost]
 
@@ -602,11 +731,12 @@ class Copier:
 
     async def _start_run(self, refreshed: list[str] | None = None) -> None:
         """Start a run that adds to the result. `refreshed`: the streams that start over."""
-        if refreshed == [""]:
+        if refreshed == [""]:  # the only stream of the task
             await self._start_over()
         else:
             upserts = any(sink.upserts for sink in self._list_sinks())
-            self.result.overlaps |= upserts and self._job.task.spec.incremental is not None
+            if upserts and self._job.task.spec.incremental is not None:
+                self.result.overlaps = True
             run = StartRun(self._name_run("run"), streams=tuple(refreshed or ()))
             await self._node.write_commands([*self._abandon_open_run(), self._accept_new_names(run)])
 
@@ -617,17 +747,21 @@ class Copier:
         generations = {sink.generation for sink in self._list_sinks()}
         for sink in self._list_sinks():
             sink.has_cursor = False
+
         obstacle = self._explain_generation_conflict()
         replaces = self._should_replace(has_conflict=bool(obstacle))
         await self._confirm_start(replaces=replaces, obstacle=obstacle)
+
         if (reader := node.find_task()) is None:
             await self._submit_task()
-            if not any(
+            has_earlier_writes = any(
                 sink.identity or sink.content.is_foreign or sink.content.history.run for sink in self._list_sinks()
-            ):
+            )
+            if not has_earlier_writes:  # the first run, which the submit has asked for, can write there
                 if self._may_remember_first_run() or self._may_share_name:  # no two calls may share a run's id
                     await node.write_commands([*self._abandon_open_run(), StartRun(self._name_run("run"))])
                 return
+
         current = reader.effective.generation if reader else 0
         generation = max(current, *generations) + replaces
         spec = ReplaceSpec(job.task.data, generation=generation - current)
@@ -647,8 +781,10 @@ class Copier:
         job = self._job
         if self._options.full_refresh or not job.adds_records:
             return True
+
         if self._follows:  # a new position in the log needs a new generation
             return not job.states_mode or any(sink.identity for sink in self._list_sinks())
+
         is_lossless = all(is_expendable(job, sink) for sink in self._list_sinks())
         return is_lossless and (has_conflict or self._is_incremental) and not self._options.reload
 
@@ -670,17 +806,17 @@ class Copier:
         """Check whether the next run of the saved task would be of a newer generation than the sinks have."""
         if (reader := self._node.find_task()) is None:
             return False
+
         current = reader.effective.generation
         step = int(current < generation)  # each stream starts over when the task catches up
         states = collect_stream_states(reader.facts)
         filled = [
             stream.name
             for stream in self._streams
-            if stream.name and any(sink.keeps_rows and sink.content.has_records for sink in stream.sinks)
+            if any(sink.keeps_rows and sink.content.has_records for sink in stream.sinks)
         ]
-        return current > generation or any(
-            states[name].plan.generation + step > generation for name in filled if name in states
-        )
+        plans = [states[name].plan for name in filled if name and name in states]
+        return current > generation or any(plan.generation + step > generation for plan in plans)
 
     def _may_remember_first_run(self) -> bool:
         """Check for a table sink that cannot tell its history.
@@ -700,6 +836,7 @@ class Copier:
             job=self._job, registry=self._registry, replaces=replaces, options=self._options, obstacle=obstacle
         )
         decisions = destinations.decide_writes(streams)
+
         if questions := decisions - {Decision.GO_ON, Decision.RELOAD, *self._confirmed}:
             if self._options.confirm:
                 counted = await self._inspect_task(InspectJob(count=True))
@@ -707,25 +844,26 @@ class Copier:
             self._confirmed |= questions
             if Decision.ASK_DUPLICATES in questions and not self._job.skips_existing_rows:
                 self.result.warnings.append(DUPLICATES_WARNING)
-        replaced = [
-            sink for sink in self._list_sinks() if replaces or (sink.is_always_replaced and not sink.has_cursor)
-        ]
+
+        replaced = self._list_sinks()
+        if not replaces:
+            replaced = [sink for sink in replaced if sink.is_always_replaced and not sink.has_cursor]
         await self._protect_cursors(replaced)
         if not only and any(sink.content.is_foreign for sink in replaced):
             await self._inspect_task(InspectJob(take_over=True, keeps_rows=not replaces))
         return decisions
 
     async def _protect_cursors(self, replaced: Sequence[InspectedSink]) -> None:
-        """Refuse empty files now. The run would do so too, but only after it has voided the cursors in these sinks."""
+        """Refuse empty source files before they replace destinations that may hold cursors.
+
+        The run would refuse them too, but only after it has voided those cursors.
+        """
         spec = self._job.task.spec
         if not get_traits(spec.source).is_file or spec.targets:
             return
-        shared = [
-            sink
-            for sink in replaced
-            if sink.can_replace and sink.content.has_records
-            if sink.content.history.others or (sink.identity and sink.identity.keeps_rows)
-        ]
+
+        filled = [sink for sink in replaced if sink.can_replace and sink.content.has_records]
+        shared = [sink for sink in filled if _may_have_cursors(sink)]
         if names := [stream.name for stream in self._streams if any(sink in shared for sink in stream.sinks)]:
             await self._inspect_task(InspectJob(needs_rows=names))
 
@@ -751,25 +889,31 @@ class Copier:
                 reader = self._node.open_task()
                 task = describe_with_streams(reader)
                 errors = [error for error in reader.list_errors() if error.step in ("shard", "plan", "publish", "run")]
-                self._run = (reader.live_run.origin or reader.live_run.name) if reader.live_run else self._run
-                retried = reader.live_run.find_retried_shard() if reader.live_run else None
+                if run := reader.live_run:
+                    self._run = run.origin or run.name
+                retried = run.find_retried_shard() if run else None
                 fatal = None if task.state in TERMINAL else self._find_fatal_error(task, errors)
+
                 bars.update(task, retried.error if retried and retried.retry_ms and not fatal else "")
                 if self._options.on_progress:
                     self._options.on_progress(bars.describe_totals(task))
-                if task.state in TERMINAL and _have_steps_failed(reader):
-                    return task, STEP_FAILED
+
                 if task.state in TERMINAL:
-                    has_failed = task.run is None or task.run.error or task.state not in ("succeeded", "partial")
-                    return task, next((error.code for error in errors if error.code), "failed") if has_failed else ""
+                    return task, _find_error_code(task, reader, errors)
                 if fatal:
-                    self._keeps_state = self._job.adds_records or (self.result.resumed and fatal.reason != "disk-full")
-                    self._keeps_state |= fatal.reason == READ_ONLY and (self._compares_runs or self._hides_fields)
-                    if fatal.reason == "disk-full" and self._is_replayable:
-                        await self._node.write_commands(self._abandon_open_run())
-                        self._is_abandoned = True
+                    await self._give_up_run(fatal)
                     raise fatal
                 await self._wait_for_progress(task)
+
+    async def _give_up_run(self, fatal: CopyFailed) -> None:
+        """Decide what stays of a run that a fatal error has stopped: its state, and the rows that it has staged."""
+        self._keeps_state = self._job.adds_records or (self.result.resumed and fatal.reason != "disk-full")
+        if fatal.reason == READ_ONLY and (self._compares_runs or self._hides_fields):
+            self._keeps_state = True
+
+        if fatal.reason == "disk-full" and self._is_replayable:  # removing its rows frees the disk
+            await self._node.write_commands(self._abandon_open_run())
+            self._is_abandoned = True
 
     async def _wait_for_progress(self, task: Task) -> None:  # noqa: ARG002 -- for subclasses
         await wait_for_event(self._node.changed, POLL_INTERVAL)
@@ -780,10 +924,12 @@ class Copier:
         return False
 
     def _find_fatal_error(self, task: Task, errors: list[ErrorEntry]) -> CopyFailed | None:
+        """Return an error that ends the command at once, although the node would retry or wait."""
         if problem := self._node.health.explain_disk_problem():
             return CopyFailed(f"the state cannot be saved: {problem}; free some space", "disk-full")
         if task.state == "paused" or task.reason_code == "no-node":
             return CopyFailed(task.reason or "the copy cannot run", "worker-died")
+
         if self._is_following:
             errors = [error for error in errors if not is_outage(error.code)]
         has_begun = task.run is not None and task.run.records.read > 0
@@ -793,6 +939,7 @@ class Copier:
         fatal: tuple[str, ...] = FATAL_CODES if has_begun or is_inspected else (*FATAL_CODES, "unreachable")
         if not (task.run and task.run.records.written):  # later it is a failover, not the address of a replica
             fatal = (*fatal, READ_ONLY)
+
         failures = (CopyFailed(error.reason, error.code, fault=error.fault) for error in errors if error.code in fatal)
         return next(failures, None)
 
@@ -813,24 +960,43 @@ class Copier:
         letters = self._save_dead_letters()
         reported = task.run.warnings if task.run else ()  # they may begin with their target
         self.result.warnings += [text for text in self._node.alerts if not any(own.endswith(text) for own in reported)]
-        if code == STEP_FAILED:
-            raise CopyFailed(f"{task.last_error}; the same command runs the steps again", code)
-        if code and not any(stream.state in ("succeeded", "partial") for stream in task.streams if stream.name):
-            if not (task.run and task.run.records.written):
-                untrue = (self._reload_warning, DUPLICATES_WARNING)
-                self.result.warnings[:] = [text for text in self.result.warnings if text not in untrue]
-            reason = next((stream.error for stream in task.streams if stream.error), None) or task.reason
-            raise CopyFailed(reason or f"the copy was {task.state}", code, fault=task.last_fault)
+        if code:
+            self._raise_unless_partial(task, code)
+
         self._deliver_files(is_empty=self._check_empty_file(task))
         with contextlib.suppress(OSError):  # it only serves a hint
             job.name_mark.write_text(job.folder.name)
-        self._has_written_rows |= bool(task.run and task.run.records.written)
+        if task.run and task.run.records.written:
+            self._has_written_rows = True
+
+        self._drop_shown_warnings(task)
+        add_run(self.result, task, self._streams, letters, is_printed=job.spool is not None)
+        self._warn_of_earlier_rejections(task, letters)
+
+    def _raise_unless_partial(self, task: Task, code: str) -> None:
+        """Raise CopyFailed for a run with an error, unless the error has left some of its streams copied."""
+        if code == STEP_FAILED:
+            raise CopyFailed(f"{task.last_error}; the same command runs the steps again", code)
+        if any(stream.state in ("succeeded", "partial") for stream in task.streams if stream.name):
+            return
+
+        if not (task.run and task.run.records.written):
+            untrue = (self._reload_warning, DUPLICATES_WARNING)  # they say that rows were written
+            self.result.warnings[:] = [text for text in self.result.warnings if text not in untrue]
+        reason = next((stream.error for stream in task.streams if stream.error), None) or task.reason
+        raise CopyFailed(reason or f"the copy was {task.state}", code, fault=task.last_fault)
+
+    def _drop_shown_warnings(self, task: Task) -> None:
+        """Remove from each stream the warnings that an earlier call has shown; see `_list_shown_warnings`."""
         for row in task.streams:
             shown = self._shown_warnings.get(row.name, [])
-            row.warnings = [
-                text for text in row.warnings if text == REPEATED_ROWS or (shown is not None and text not in shown)
-            ]
-        add_run(self.result, task, self._streams, letters, is_printed=job.spool is not None)
+            if shown is None:  # unknown, so all count as shown
+                row.warnings = [text for text in row.warnings if text == REPEATED_ROWS]
+            else:
+                row.warnings = [text for text in row.warnings if text == REPEATED_ROWS or text not in shown]
+
+    def _warn_of_earlier_rejections(self, task: Task, letters: Sequence[DeadLetterItem]) -> None:
+        job = self._job
         rejected_now = task.run.records.dead if task.run else 0
         if self._has_cursors_in_sink:
             file = str(job.letters_file) if len(letters) > rejected_now else ""
@@ -845,16 +1011,15 @@ class Copier:
         spec = self._job.task.spec
         if self._job.is_embedded or not issubclass(self._registry.get_source(spec.source["plugin"]), ReadsDefinitions):
             return
+
         failed = {stream.name for stream in task.streams if stream.error}
-        copied = {
-            stream.name: [str(sink.table.get("table") or "") for sink in stream.sinks]
-            for stream in self._streams
-            if stream.name not in failed
-        }
+        succeeded = [stream for stream in self._streams if stream.name not in failed]
+        copied = {stream.name: [str(sink.table.get("table") or "") for sink in stream.sinks] for stream in succeeded}
         report = await self._node.inspect_task(OmissionsJob(copied, self._options.bare_patterns))
         if report.state != "done":
             self.result.warnings.append(f"the views, indexes and types that the copy lacks are unknown: {report.error}")
             return
+
         differences = OmissionsJob.read_result(report)
         is_export = "" in copied and not any(find_table_option(sink["plugin"]) for sink in spec.sink)
         is_export |= all(sink.is_log for sink in self._list_sinks())
@@ -862,6 +1027,7 @@ class Copier:
         self.result.unlisted = {} if is_export else differences.unlisted
         self.result.stale_tables = differences.stale_tables
         self.result.replaced_types = differences.replaced_types
+
         follows_log = self._registry.get_source(spec.source["plugin"]).captures_changes
         remedies = suggest_remedies(self._job, self.result, differences.other_tables, follows_log=follows_log)
         self.result.notes += select_new_notes(
@@ -884,6 +1050,7 @@ class Copier:
         targets = [target for _, target in self._job.list_single_files()]
         if not targets or task.run is None or task.run.records.written or self._has_written_rows:
             return False
+
         counts = JobCounts(dead=task.run.records.dead, skipped=task.run.records.skipped)
         reason = explain_empty_result(self._job.task.spec, self._registry, counts)
         if reason and any(map(files.has_rows, targets)):
@@ -892,6 +1059,7 @@ class Copier:
         return True
 
     def _deliver_files(self, *, is_empty: bool = False) -> None:
+        """Print the spool, and move each single file to its target. Raises CopyFailed and BrokenPipeError."""
         place = "standard output"
         try:
             if (spool := self._job.spool) is not None:
@@ -908,6 +1076,7 @@ class Copier:
             raise CopyFailed(f"sink: {place} cannot be written: {error.strerror}", code) from None
 
     def _note_new_paths(self) -> None:
+        """Remember the databases and folders that do not exist yet, so that a failed run can remove them."""
         for sink in self._list_sinks():
             if path := files.to_local_path(sink.table.get("path")):
                 is_database = get_traits(sink.table).has_dialect
@@ -922,6 +1091,7 @@ class Copier:
         tables = {str(sink.table["table"]) for sink in self._list_sinks() if get_traits(sink.table).is_sql}
         for path in self._new_databases:
             files.remove_unused_database(path, tables)
+
         if tables:
             node = PrivateNode(configure_node(self._job), self._registry, self._job.task, self._job.origin)
             with contextlib.suppress(OSError, Refused, CannotStart):
@@ -933,12 +1103,14 @@ class Copier:
 
     def _remove_unpublished_files(self) -> None:
         """Remove what a failed run has left in local folders. That also frees a disk that the run has filled."""
-        for sink in self._list_sinks() if self._run else ():
-            if files.to_local_path(sink.table.get("path")) and self._registry.locate_output(sink.table):
-                plugin = self._registry.get_file_sink(str(sink.table["plugin"]))
-                with contextlib.suppress(OSError, CollectError):
-                    plugin.discard_run(
-                        FolderRoots({files.HOST_ROOT: FILE_SYSTEM_ROOT}), str(sink.table["path"]), self._run
-                    )
+        if self._run:
+            for sink in self._list_sinks():
+                self._discard_run_files(sink)
         for folder, parent in self._new_folders.items():
             files.remove_empty_folders(folder, parent)
+
+    def _discard_run_files(self, sink: InspectedSink) -> None:
+        if files.to_local_path(sink.table.get("path")) and self._registry.locate_output(sink.table):
+            plugin = self._registry.get_file_sink(str(sink.table["plugin"]))
+            with contextlib.suppress(OSError, CollectError):
+                plugin.discard_run(FolderRoots({files.HOST_ROOT: FILE_SYSTEM_ROOT}), str(sink.table["path"]), self._run)

@@ -42,6 +42,7 @@ class FolderState:
             notes = merge.merge_source_state(reader.facts, generation, reader.desired.cursor_revision)
             cursor = find_cursor(reader.live_task, generation)
             return replace(saved, run=run, generation=generation, cursor=cursor, notes=notes)
+
         if (state := self._states.get(name)) is None:
             return saved
         saved = replace(saved, cursor=state.cursor, notes=state.source_state, settings=state.plan)
@@ -52,7 +53,9 @@ class FolderState:
         sink = stream.sinks[0]
         local = self.recall_stream(stream.name)
         is_own = sink.identity is not None and sink.identity.created_ms == self._reader.group.created_ms
-        if (stored := stream.saved) and not (is_own and stored.generation < local.generation):
+
+        stored = stream.saved
+        if stored and not (is_own and stored.generation < local.generation):  # unless the folder has started over since
             if stored.run == local.run:
                 stream.saved = replace(local, places=stored.places)
             if sink.identity and sink.identity.row_filter is None and sink.content.history.run > stored.run:
@@ -61,6 +64,7 @@ class FolderState:
                 stream.saved = replace(local, run=stored.run) if is_current else stored.drop_cursor()
                 return False
             return stored.run in (local.run, *self._open_runs)
+
         if sink.identity is None:
             stream.saved = None if sink.content.has_records else local
             return not (local.run or sink.content.has_records)
@@ -72,7 +76,8 @@ class FolderState:
     def _open_runs(self) -> list[str]:
         """The ids under which the sink may have published an interrupted run."""
         facts = {name: merge.pick_run_fact(run.facts) for name, run in self._reader.facts.runs.items()}
-        return [fact.origin or name for name, fact in facts.items() if fact and fact.state not in TERMINAL]
+        picked = [(name, fact) for name, fact in facts.items() if fact]
+        return [fact.origin or name for name, fact in picked if fact.state not in TERMINAL]
 
 
 def _adopt_older_cursor(stream: InspectedStream, local: SavedState) -> SavedState | None:
@@ -96,12 +101,14 @@ def choose_start(job: CopyJob, stream: InspectedStream, *, reloads: bool) -> Sav
     history = sink.content.history
     saved = stream.saved or SavedState(is_lost=True)
     fresh = SavedState(names=saved.names, generation=sink.generation)
+
     if sink.mode == "replace" and (saved.is_lost or saved.generation != sink.generation):
         return replace(fresh, generation=sink.generation + sink.content.has_records, is_lost=True)
     if is_copy_gone(job, stream) or (saved.is_lost and sink.can_replace and is_expendable(job, sink)):
         return replace(fresh, generation=max(sink.generation, history.generation + bool(history.run)))
     if saved.generation < sink.generation and (saved.run or saved.is_lost):
         return replace(fresh, is_lost=True)
+
     return replace(saved.drop_cursor() if reloads else saved, generation=max(saved.generation, sink.generation))
 
 
@@ -115,8 +122,7 @@ def list_accepted_names(streams: Sequence[InspectedStream], *, accepts_all: bool
             saved = saved.add(BoundNames(columns={stream.name or ONLY_STREAM: stream.columns}))
         if stream.name:
             table: Fields = {stream.name: []}
-            saved = saved.add(
-                BoundNames(table) if is_first_run or stream.sinks[0].identity else BoundNames(held_back=table)
-            )
+            is_accepted = is_first_run or stream.sinks[0].identity
+            saved = saved.add(BoundNames(table) if is_accepted else BoundNames(held_back=table))
         names = names.add(saved)
     return names

@@ -54,21 +54,26 @@ def _classify_content(job: CopyJob, sink: InspectedSink) -> Content:
         return _classify_file(job, target)
     if not sink.content.has_records or (job.spool and sink.table.get("path")):
         return Content.NOTHING
+
     identity = sink.identity
     origins = {hash_request(PRIVATE_MESH_ID, origin): origin for origin in (job.origin, job.other_origin)}
     is_only_taken_over = sink.content.history.run == "0"  # the run that was to replace the rows has failed
     if identity is None or identity.request not in origins or is_only_taken_over:
         return Content.NOTHING if sink.is_log else Content.FOREIGN
-    is_sample = origins[identity.request].endswith(SAMPLE_SUFFIX)
     if sink.is_log:
         return Content.HISTORY
-    cases = {
-        Content.COMPLETE_COPY: job.task.spec.limit and not is_sample,
-        Content.OTHER_FILTER: sink.has_other_filter and not is_sample,
-        Content.HISTORY: identity.keeps_rows,
-        Content.EDITED: sink.is_edited or sink.content.is_foreign,
-    }
-    return next((content for content, applies in cases.items() if applies), Content.OWN_COPY)
+
+    # An earlier call has copied the same source there.
+    is_sample = origins[identity.request].endswith(SAMPLE_SUFFIX)
+    if job.task.spec.limit and not is_sample:
+        return Content.COMPLETE_COPY
+    if sink.has_other_filter and not is_sample:
+        return Content.OTHER_FILTER
+    if identity.keeps_rows:
+        return Content.HISTORY
+    if sink.is_edited or sink.content.is_foreign:
+        return Content.EDITED
+    return Content.OWN_COPY
 
 
 def _find_unbuilt_file(job: CopyJob, sink: InspectedSink) -> Path | None:
@@ -77,10 +82,11 @@ def _find_unbuilt_file(job: CopyJob, sink: InspectedSink) -> Path | None:
     target = files.find_target(sink.table.get("path"))
     if not (work and target and files.has_rows(target)):
         return None
-    is_delivered = files.is_built_from(target, work) or not files.is_foreign_file(
-        target, job.qualify_origin(job.origin)
-    )
-    return None if is_delivered and sink.content.has_records and sink.identity and sink.identity.keeps_rows else target
+
+    origin = job.qualify_origin(job.origin)
+    is_delivered = files.is_built_from(target, work) or not files.is_foreign_file(target, origin)
+    has_earlier_parts = sink.content.has_records and sink.identity and sink.identity.keeps_rows
+    return None if is_delivered and has_earlier_parts else target
 
 
 def _classify_file(job: CopyJob, target: Path) -> Content:
@@ -114,16 +120,16 @@ class Destinations:
         job = self.job
         if not job.states_mode or job.is_named or self.options.reload or self.options.full_refresh:
             return False
-        return any(
-            sink.upserts
-            and write.content.is_of_other_job
-            and (write.deletes or sink.identity.row_filter or not sink.identity.keeps_rows)
-            for sink, write in self._list_writes([stream for stream in streams if stream.saved is None])
-            if sink.identity
-        )
+
+        for sink, write in self._list_writes([stream for stream in streams if stream.saved is None]):
+            if sink.identity and sink.upserts and write.content.is_of_other_job:
+                other_job_deletes = sink.identity.row_filter or not sink.identity.keeps_rows
+                if write.deletes or other_job_deletes:
+                    return True
+        return False
 
     def decide_writes(self, streams: Sequence[InspectedStream]) -> set[Decision]:
-        """Raises UsageError if a destination is refused."""
+        """Return the answers of `decide_write` for all destinations. Raises UsageError if one is refused."""
         decisions = set()
         for sink, write in self._list_writes(streams):
             tenants = {task.tenant for task in self._list_writing_tasks(sink)}
@@ -149,6 +155,7 @@ class Destinations:
                     name = describe_sink(sink.table)
                     remedy = self._offer_remedy(stream.name, sink, write)
                     questions.setdefault((effect, remedy), {})[name] = counts.get(name) or 0
+
         return [
             Loss(
                 effect=f"the copy would {effect}",
@@ -167,19 +174,24 @@ class Destinations:
         ]
 
     def _describe_write(self, sink: InspectedSink, stated_mode: str) -> PlannedWrite:
+        """Return what `decide_write` needs to know about one destination."""
         continues = sink.has_cursor and not (self.replaces or _find_unbuilt_file(self.job, sink))
         content = self._judge_content(sink, continues=continues)
+
         is_incremental = self.job.task.spec.mode == "incremental"
         drops_rows = is_incremental and not (keeps_rows(sink.table) or all(step.keeps_rows for step in self._steps))
         deletes = drops_rows or deletes_rows(sink.table)
         if content is Content.EDITED:  # the sink `sql` knows the keys that it has written
             deletes = sink.is_edited and not (sink.keeps_rows or get_traits(sink.table).has_dialect)
+
+        refreshes = self.replaces and sink.can_replace and sink.mode != "replace"
+        lacks_cursor = is_incremental and not (continues or self.options.reload or self.options.full_refresh)
         return PlannedWrite(
             mode=sink.mode,
             is_stated=sink.mode == stated_mode,
             content=content,
-            refreshes=self.replaces and sink.can_replace and sink.mode != "replace",
-            lacks_cursor=is_incremental and not (continues or self.options.reload or self.options.full_refresh),
+            refreshes=refreshes,
+            lacks_cursor=lacks_cursor,
             deletes=sink.upserts and sink.identity is not None and deletes,
             is_blocked=not continues and bool(self._explain_obstacle(sink, content)),
         )
@@ -196,33 +208,34 @@ class Destinations:
         return Content.HISTORY if self.options.reload and content is Content.OTHER_FILTER else content
 
     def _list_writing_tasks(self, sink: InspectedSink) -> list[TaskIdentity]:
+        """List the tasks of a mesh that have written to this destination. Commands are left out."""
         if self.job.is_embedded or not sink.can_replace:
             return []
-        writers = [sink.identity, *map(decode_identity, sink.content.history.others.values())]
-        return [writer for writer in writers if writer and writer.tenant and not writer.is_command]
+        writers = filter(None, [sink.identity, *map(decode_identity, sink.content.history.others.values())])
+        return [writer for writer in writers if writer.tenant and not writer.is_command]
 
     def _explain_obstacle(self, sink: InspectedSink, content: Content) -> str:
+        """Say why the copy cannot add to the rows of this destination; "" if it can."""
         if not self.options.full_refresh and any(task.is_exclusive for task in self._list_writing_tasks(sink)):
             return "they belong to a task that replaces or mirrors them; choose another table"
         if sink.mode == "replace" or not sink.can_replace:
             return ""
         if _find_unbuilt_file(self.job, sink):
             return "a single file grows only if each copy into it appends; copy into a folder"
+
         is_reload = sink.upserts and self.job.task.spec.mode == "incremental" and not self.options.reload
-        if (
-            is_reload
-            and sink.has_other_transforms
-            and content is not Content.FOREIGN
-            and any(step.hides for step in self._steps)
-        ):
+        had_other_transforms = sink.has_other_transforms and content is not Content.FOREIGN
+        if is_reload and had_other_transforms and any(step.hides for step in self._steps):
             return "they were copied with other transforms, and may show the fields that this copy hides"
         return self.obstacle
 
     def _offer_remedy(self, stream: str, sink: InspectedSink, write: PlannedWrite) -> str | None:
+        """Return the alternative that is shown with the question about this destination, if there is one."""
         if self._follows and sink.is_log and not get_traits(sink.table).is_file:
             return "to continue the earlier copy, repeat its options; to run beside it, add --set name=NAME"
         if self._follows:
             return "the history in this folder is kept" if get_traits(sink.table).is_file else None
+
         modes = {
             "replace": sink.can_replace and self.job.task.spec.mode == "full",
             "append": sink.can_replace and not files.find_target(sink.table.get("path")),
@@ -236,6 +249,7 @@ class Destinations:
             Decision.ASK_DUPLICATES: "--full-refresh replaces them instead" if sink.can_replace else None,
             Decision.ASK_DELETES: "to keep them, add --set sink.on_delete=keep, or another name with --set name=NAME",
         }
+
         if write.mode == "replace" and self.job.adds_records and stream:
             option = suggest_stream_option(stream, "mode", "replace")
             return f"it lacks the key or the cursor column; to say what you mean, {option} (or {choices})"

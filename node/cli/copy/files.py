@@ -186,6 +186,7 @@ def move_work_file(work: Path, target: Path, origin: str, row_filter: str, *, is
             sync_file(file.fileno())
         work.unlink()
         work = work.with_name("compressed")
+
     with contextlib.suppress(FileNotFoundError):
         shutil.copymode(target, work)
     versions = [hash_value([origin, _read_version(path)]) for path in (target, work)]  # a crash may leave either
@@ -195,6 +196,7 @@ def move_work_file(work: Path, target: Path, origin: str, row_filter: str, *, is
     replace_file(
         work.with_name(_DELIVERED), " ".join(hash_value(_read_version(path)) for path in (target, work)).encode()
     )
+
     replace_path(work, target)
     sync_folder(target.parent)
 
@@ -204,6 +206,7 @@ def detect_member_format(address: str) -> str:
     suffix, compression = addresses.split_suffix(address)
     if suffix in addresses.SUFFIXES or compression not in addresses.ARCHIVE_SUFFIXES or addresses.get_scheme(address):
         return ""
+
     path = Path(next(iter(sorted(glob.glob(address, recursive=True))), address))  # noqa: PTH207 -- may be absolute
     try:
         file = StoredFile(name=str(path), label="", size=path.stat().st_size, open=lambda: path.open("rb"))
@@ -212,10 +215,9 @@ def detect_member_format(address: str) -> str:
         raise UsageError(
             f"source {address}: the archive cannot be read ({getattr(error, 'strerror', '') or error})"
         ) from None
-    formats = {addresses.SUFFIXES.get(addresses.split_suffix(member.name)[0], "") for member in members} - {
-        "",
-        *addresses.DATABASE_FILES,
-    }
+
+    formats = {addresses.SUFFIXES.get(addresses.split_suffix(member.name)[0], "") for member in members}
+    formats -= {"", *addresses.DATABASE_FILES}
     if len(formats) > 1:
         raise UsageError(
             f"source {address}: it has files in {', '.join(sorted(formats))}; choose one with --source-format"
@@ -231,6 +233,7 @@ def spool_input(address: str, file: Path) -> str:
         start = pipe.read(4096)
         spool.write(start)
         shutil.copyfileobj(pipe, spool, 1 << 20)
+
     text = start.removeprefix(b"\xef\xbb\xbf").lstrip()
     if known := next((name for magic, name in _MAGIC_BYTES.items() if text.startswith(magic)), ""):
         return known

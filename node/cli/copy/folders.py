@@ -29,8 +29,11 @@ def locate_manifest(address: str, file_format: str) -> tuple[str, str]:
     manifest = f"{address.rstrip('/')}/{MANIFEST_FILE}"
     if addresses.get_scheme(address) in STORE_OPTIONS and address.endswith("/") and file_format in PART_FORMATS:
         return manifest, file_format
-    if not (is_local_folder(address) and (pattern := _find_manifests(_to_path(address)))):
+
+    pattern = _find_manifests(_to_path(address)) if is_local_folder(address) else ""
+    if not pattern:
         return address, file_format
+
     actual = next(filter(None, map(_detect_part_format, _to_path(address).glob(pattern))), "")
     if actual and file_format not in ("", actual):
         raise UsageError(f"source: {address} has files of the format {actual}; leave out --source-format")
@@ -38,14 +41,14 @@ def locate_manifest(address: str, file_format: str) -> tuple[str, str]:
 
 
 def _find_manifests(folder: Path) -> str:
-    """Return their pattern within the folder of one table; "" for any other folder."""
+    """Return the pattern of the manifests within the folder of one table; "" for any other folder."""
     if (folder / MANIFEST_FILE).is_file():
         return MANIFEST_FILE
     return f"*/{MANIFEST_FILE}" if is_table_of_targets(folder) else ""
 
 
 def _detect_part_format(manifest: Path) -> str:
-    """Return "" if it lists no file, or is damaged. The source then reports that."""
+    """Return the format of a manifest's files. It is "" if it lists none or is damaged, which the source reports."""
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
         for part in json.loads(manifest.read_bytes())["parts"]:
             if name := part.get("file"):
@@ -55,9 +58,12 @@ def _detect_part_format(manifest: Path) -> str:
 
 def list_table_folders(address: str) -> dict[str, tuple[str, str]]:
     """Map the name of each table in a local folder to its address, and its lake format. That is "" for plain files."""
+    if not is_local_folder(address):
+        return {}
+
     tables = {}
     with contextlib.suppress(OSError):
-        for folder in sorted(_to_path(address).iterdir()) if is_local_folder(address) else ():
+        for folder in sorted(_to_path(address).iterdir()):
             lake_format = detect_lake_format(str(folder))
             if not folder.name.startswith(".") and (lake_format or _find_manifests(folder)):
                 tables[decode_folder_name(folder.name)] = f"{address.rstrip('/')}/{folder.name}", lake_format

@@ -122,34 +122,49 @@ class FollowDisplay(StatusDisplay):
     def update(self, task: Task, retried: str) -> None:
         self._deliver_files()
         written = task.run.records.written if task.run else 0
+        wait = task.run and task.run.sink_wait
+
         for text in self._node.alerts[self._alerts :]:
             self.print_problem(f"warning: {text}")
         self.print_retry(retried)
-        if (wait := task.run and task.run.sink_wait) and not self._has_explained_wait:
+        if wait and not self._has_explained_wait:
             self._has_explained_wait = True
             self.print_event(f"note: {wait}")
         self._alerts = len(self._node.alerts)
+
         if (position := find_change_position(self._node.open_task().live_task)) is not None:
             self._warn_about_slot(position)
-            if position.at >= self._started:
+            if position.at >= self._started:  # an older position is from an earlier call
                 self.position = position
                 self._report_loads(written)
+
         if self.loaded is None:
             self.print_status(f"Loading: {format_count(written, 'row')}")
         else:
-            age = time.time() - self.position.at
-            lag = self.position.lag + (age if age > STALE_SECONDS or retried else 0)
-            if wait and task.changes:
-                lag = max(lag, task.changes.lag_s or 0)
-            counts = {"loading": len(self._loading), "stopped": len(self._stopped)}
-            notes = "".join(f", {count} {word}" for word, count in counts.items() if count)
-            notes += ", waiting for rewrite_gb_per_day" if wait else ""
-            if task.run and task.run.sink_bytes_per_day:
-                notes += f", {format_size(task.run.sink_bytes_per_day)} written in 24 h"
-            self.print_status(f"Following: {written - self.loaded:,} changes, lag {lag:.1f} s{notes}")
+            lag = self._describe_lag(task, is_retrying=bool(retried), is_waiting=bool(wait))
+            self.print_status(f"Following: {written - self.loaded:,} changes, {lag}")
+
+    def _describe_lag(self, task: Task, *, is_retrying: bool, is_waiting: bool) -> str:
+        """Return the end of the status line: the lag, the tables that are behind, and what the sink writes."""
+        age = time.time() - self.position.at
+        lag = self.position.lag
+        if age > STALE_SECONDS or is_retrying:
+            lag += age
+        if is_waiting and task.changes:
+            lag = max(lag, task.changes.lag_s or 0)
+
+        counts = {"loading": len(self._loading), "stopped": len(self._stopped)}
+        notes = "".join(f", {count} {word}" for word, count in counts.items() if count)
+        if is_waiting:
+            notes += ", waiting for rewrite_gb_per_day"
+        if task.run and task.run.sink_bytes_per_day:
+            notes += f", {format_size(task.run.sink_bytes_per_day)} written in 24 h"
+        return f"lag {lag:.1f} s{notes}"
 
     def _warn_about_slot(self, position: ChangePosition) -> None:
-        if self._format_drop and not self.slot_warning and (slot := position.origin.get("slot")):
+        if self._format_drop is None or self.slot_warning:
+            return
+        if slot := position.origin.get("slot"):
             self.slot_warning = (
                 "the replication slot stays, and the server keeps its log until the next call, which can fill its "
                 f"disk. When you no longer need the copy, run this in the source: {self._format_drop(slot)};"
@@ -157,17 +172,21 @@ class FollowDisplay(StatusDisplay):
             self.print_problem(f"warning: {self.slot_warning}")
 
     def _report_loads(self, written: int) -> None:
+        """Print which tables have stopped, have begun to load or have been loaded since the last update."""
         tables = self.position.tables
         loading = {name for name, state in tables.items() if state.load and not state.code}
         stopped = {name for name, state in tables.items() if state.shown_status == "stopped"}
         for name in sorted(stopped - self._stopped):
             self.print_problem(f"Stopped {name}. The other tables continue.")
+
+        # During the first load, the tables are not reported one by one.
         if self.loaded is not None or self._continues:
             for name in sorted(loading - self._loading):
                 self.print_event(f"Loading {name}, because {tables[name].reason or 'it is new'}")
             for name in sorted((self._loading | self._stopped) - loading):
                 if name in tables and tables[name].live:
                     self.print_event(f"Loaded {name}")
+
         if self.loaded is None and not loading:
             self.loaded = written
             done = f"The first load is done: {format_count(written, 'row')}"
@@ -175,6 +194,7 @@ class FollowDisplay(StatusDisplay):
                 done = "Continuing where the last call ended"
             if not self._ends_at_once:
                 self.print_event(f"{done}. Following changes; press Ctrl-C to stop.")
+
         self._loading = loading
         self._stopped = stopped
 
@@ -244,21 +264,25 @@ class Follower(Copier):
         if not is_single and locate_endpoint(spec.source) == locate_endpoint(spec.sink[0]):
             remedy = "another database"
             if "table" in spec.sink[0]:
-                option = "--schema public " * reads_all_schemas(spec.source)
+                option = "--schema public " if reads_all_schemas(spec.source) else ""
                 remedy = f"a schema, as in {option}--sink-table copy.{STREAM_PLACEHOLDER}"
             raise UsageError(f"sink: the copies would be followed too; choose {remedy}")
         if self._options.reload:
             raise UsageError("--reload does not apply to a source of changes; --full-refresh loads its tables again")
         if self._has_temporary_slot and self._options.streams:
             raise UsageError("without --keep-slot, each call loads all tables again; leave out --stream")
+
         if self._has_temporary_slot:
             self._refuse_taken_copy()  # only a refresh that the user has asked for lifts this
             self._refuse_shared_tables("without --keep-slot, each call starts over")
             self._options = dataclasses.replace(self._options, full_refresh=True)
+
         is_restored = await self._restore_state()
         await super()._prepare_run()
-        self.result.resumed &= not is_restored
+        if is_restored:
+            self.result.resumed = False
         self._continues = self._loaded_mark.exists()
+
         if not self._job.is_embedded:
             for warning in self.result.warnings:
                 print_event(f"warning: {format_message(warning)}")
@@ -288,25 +312,33 @@ class Follower(Copier):
 
     async def _restore_state(self) -> bool:
         """Replace a state folder that disagrees with the sink. Returns whether the sink's position is continued."""
-        if (saved := self._saved_log) is None or self._has_temporary_slot:
+        saved = self._saved_log
+        if saved is None or self._has_temporary_slot:
             return False
-        if not (is_current := self._is_state_current(saved)):
+
+        is_current = self._is_state_current(saved)
+        if not is_current:
             if self._is_prefix_unknown:
                 return False
             await self._discard_state()
         self._node.saved_log = saved
         if is_current or not (saved.position and saved.can_continue and self._has_copies(saved.position)):
             return False
+
+        # Become the task that the sink names. Resume its run, or start the next one if that run was published.
         self._refuse_unknown_columns()
         identity = saved.identity
         await self._node.submit_task()
         commands: list[Command] = [ReplaceSpec(self._job.task.data, generation=identity.generation)]
-        if (run := self._name_run("run") if identity.run == saved.published else identity.run) != FIRST_RUN:
+        run = self._name_run("run") if identity.run == saved.published else identity.run
+        if run != FIRST_RUN:
             commands += [AbandonRun(FIRST_RUN), StartRun(run, refreshes=identity.generation or None)]
         await self._node.write_commands(commands, summarize_log(saved))
+
         for sink in self._list_sinks():
             sink.has_cursor = True
-        if not any(table.load and not table.reason for table in saved.position.tables.values()):
+        is_in_first_load = any(table.load and not table.reason for table in saved.position.tables.values())
+        if not is_in_first_load:
             self._loaded_mark.touch()
         return True
 
@@ -317,19 +349,22 @@ class Follower(Copier):
             return False
         if reader.effective.generation != saved.identity.generation:
             return reader.effective.generation > saved.identity.generation
+
         facts = {name: merge.pick_run_fact(run.facts) for name, run in reader.facts.runs.items()}
         runs = [(fact and fact.origin) or name for name, fact in sorted(facts.items())]
         return saved.identity.run in (runs[-1:] if saved.can_continue else runs)
 
     def _has_copies(self, position: ChangePosition) -> bool:
-        """False if the position is that of other tables, or if their mirror was dropped or emptied."""
+        """Check that the position is that of these tables, and that their mirror was not dropped or emptied."""
         spec = self._job.task.spec
         names = {stream.name for stream in self._streams}
         tables = [table for name, table in position.tables.items() if names & {"", name}]
         if spec.expect.consumed or self._job.skips_existing_rows:
             return bool(tables)
+
         is_empty = all(sink.upserts and not sink.content.has_records for sink in self._list_sinks())
-        return bool(tables) and not (is_empty and any(table.live and table.records for table in tables))
+        has_lost_rows = is_empty and any(table.live and table.records for table in tables)
+        return bool(tables) and not has_lost_rows
 
     def _refuse_unknown_columns(self) -> None:
         if not (self._saved_log and self._saved_log.names):
@@ -350,8 +385,9 @@ class Follower(Copier):
     async def _refresh_tables(self, names: list[str]) -> None:
         """Load some tables again, and continue the others."""
         written = [sink for sink in self._list_sinks() if sink.content.has_records or sink.content.history.run]
-        if self._node.find_task() is None or not all(map(self._is_own, written)):
+        if self._node.find_task() is None or not self._owns_all(written):
             raise UsageError("there is no earlier call of this command to continue; leave out --stream")
+
         tables = {stream.name for stream in self._streams}
         if publishes_changes(self._job.task.spec, self._registry):  # its topics are inspected as one destination
             position = find_change_position(self._node.open_task().live_task)
@@ -361,7 +397,9 @@ class Follower(Copier):
         for name in names:
             if name not in tables:
                 near = find_nearest_name(name, tables)
-                raise UsageError(f"--stream: the copy has no table {name!r}" + f"; did you mean {near}?" * bool(near))
+                hint = f"; did you mean {near}?" if near else ""
+                raise UsageError(f"--stream: the copy has no table {name!r}{hint}")
+
         await self._confirm_writes(replaces=True, only=names)
         await self._start_run(refreshed=names)
 
@@ -376,12 +414,16 @@ class Follower(Copier):
         await super()._wait_for_progress(task)
 
     def _create_display(self) -> FollowDisplay:
+        if self._display is not None:
+            return self._display
+
         source = self._job.task.spec.source
         format_drop = functools.partial(self._registry.format_release, source, "")
-        self._display = self._display or FollowDisplay(
+        is_terminal = self._options.shows_progress and not (self._job.spool and sys.stdout.isatty())
+        self._display = FollowDisplay(
             self._node,
             self._deliver_files if self._job.spool else lambda: None,
-            is_terminal=self._options.shows_progress and not (self._job.spool and sys.stdout.isatty()),
+            is_terminal=is_terminal,
             format_drop=format_drop if self._keeps_slot else None,
             continues=self._continues,
             ends_at_once=source.get("idle_timeout") == AT_THE_END,
@@ -396,10 +438,14 @@ class Follower(Copier):
         rows = self.result.rows
         if self._display.loaded is not None:
             self._loaded_mark.touch()
+
+        # If only some tables have stopped, the others count as copied.
         position = find_change_position(self._node.open_task().live_task) or self._display.position
         statuses = {state.status for state in position.tables.values()}
         is_partial = code == TableError.code and statuses == {"", "stopped"}
         super()._finish_run(task, "" if is_partial else code)
+
+        # List the tables as the position in the log has them.
         sink = self._job.task.spec.sink[0]
         self.result.tables[known:] = [
             CopiedTable(

@@ -30,7 +30,9 @@ def add_functions(task: Table, values: Sequence[str]) -> dict[str, str]:
             folders[reference] = str(Path(value).parent)
         elif not REFERENCE.fullmatch(reference):
             raise UsageError(f"--transform {value}: write the function as {REFERENCE_FORMS}")
-        if not isinstance(transforms := task.setdefault("transform", []), list):
+
+        transforms = task.setdefault("transform", [])
+        if not isinstance(transforms, list):
             raise UsageError(f"--set transform: expected a list; {JSON_REMEDY}")
         transforms.append({"plugin": "python", "function": reference})
     return folders
@@ -41,7 +43,8 @@ def allow_functions(config: ExecConfig, task: Table, served: dict[str, str]) -> 
     functions = config.functions | served
     sources = [("source", _get_source(task)), ("targets", get_list_source(task))]
     for role, table in [*sources, *(("transform", step) for step in _iter_transforms(task))]:
-        if (reference := get_function_name(table)) and REFERENCE.fullmatch(reference):
+        reference = get_function_name(table)
+        if reference and REFERENCE.fullmatch(reference):
             try:
                 find_digest(reference, functions.setdefault(reference, str(Path.cwd())))
             except InvalidFunction as error:
@@ -69,7 +72,8 @@ def is_function_address(address: str) -> bool:
 
 
 def _get_source(task: Table) -> Table:
-    return source if isinstance(source := task.get("source"), dict) else {}
+    source = task.get("source")
+    return source if isinstance(source, dict) else {}
 
 
 def _iter_transforms(task: Table) -> Iterator[Table]:

@@ -66,12 +66,14 @@ SMALL_FILE_BYTES = 1 << 20
 
 @dataclass(frozen=True, kw_only=True)
 class CopyOptions:
-    """`confirm` asks about losses, and raises CopyFailed unless the user agrees. None: the user has agreed already.
+    """The options of one call that do not define the copy.
 
-    Its second argument says that only a write mode is missing.
-    `streams`: the only tables of a change stream to which `full_refresh` applies.
-    `bare_patterns`: the patterns of `--table`, if the user has named no schema.
-    `on_progress` gets the numbers of finished tables and of rows as a text, several times a second.
+    Attributes:
+        confirm: Asks about losses, and raises CopyFailed unless the user agrees. Its second argument says that only a
+            write mode is missing. None: the user has agreed already.
+        streams: The only tables of a change stream to which `full_refresh` applies.
+        bare_patterns: The patterns of `--table`, if the user has named no schema.
+        on_progress: Gets the numbers of finished tables and of rows as a text, several times a second.
     """
 
     confirm: Callable[[Sequence[Loss], bool], None] | None
@@ -87,12 +89,19 @@ class CopyOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class CopyJob:
-    """`folder`: its state. `origin`: a digest of what it reads. `spool`: the folder for its standard output, if any.
+    """A checked task, with all that a private node needs to run it.
 
-    `scratch` is removed when the command ends, and `letters_file` is not. `is_piped`: the input can be read only once.
-    `channel`: see `CopyArguments`.
-    `is_embedded`: it is a step of another command, which reports the result. `states_mode`: the user has given a sink
-    a mode or a key. The checked task omits a mode that is its default. `is_named`: the user has chosen its name.
+    Attributes:
+        folder: The state folder.
+        origin: A digest of what the job reads.
+        spool: The folder for its standard output, if any.
+        is_piped: The input can be read only once.
+        scratch: A folder that is removed when the command ends.
+        letters_file: The file for dead letters, which outlasts the command.
+        channel: See `CopyArguments`.
+        is_embedded: The job is a step of another command, which reports the result.
+        states_mode: The user has given a sink a mode or a key. The checked task omits a mode that is its default.
+        is_named: The user has chosen the name of the task.
     """
 
     task: CheckedSpec
@@ -172,56 +181,90 @@ def prepare_jobs(
     table = {key: copy.deepcopy(value) for key, value in draft.table.items() if key not in MESH_KEYS}
     table = {"name": "copy"} | table
     _export_secrets(draft)
+
     source = table.get("source")
     sinks = list_sinks(table)
-    listing = get_list_source(table)
     if "targets" in table and isinstance(source, dict):
-        if piped or channel:
-            raise UsageError("--targets needs a source that each target can read, with {target.FIELD} in its address")
-        export_logins(source)
-        for sink in sinks:
-            require_shared_sink(sink)
-    for section in (source, listing, *sinks):
-        if isinstance(section, dict) and isinstance(section.get("path"), str) and not _is_below_connection(section):
-            is_moved = (
-                section is not source and section is not listing and "steps" not in table
-            )  # a step needs the file in its place
-            section["path"] = _resolve_path(section, config, is_moved=is_moved, has_roots=bool(draft.file))
-    for sink in sinks:
-        files.check_names(sink.get("path"))
+        _prepare_targets(source, sinks, is_streamed=bool(piped or channel))
+    _resolve_paths(table, config, has_roots=bool(draft.file))
+
+    # The state is named before the paths of this call, such as that of piped input, go into the task.
     lasting = files.locate_state_folder() / "copies" / _hash_task(table, config, registry)
     printed = [sink for sink in sinks if sink.get("path") == addresses.STANDARD_STREAM]
     continues = _continues_output(table, registry)
     is_delivered = any(sink.get("plugin") == CALLER for sink in sinks) or (printed and not continues)
     folder = scratch / lasting.name if is_delivered else lasting  # what was delivered cannot be continued
+
     if piped and isinstance(source, dict):
         source["path"] = files.to_node_path(piped)
     for sink in printed:
         _redirect_output(table, sink, folder / "output", continues=continues)
-    for section in (source, *sinks):
-        if isinstance(section, dict) and section.get("plugin") == CALLER:
-            section["folder"] = str(scratch)
+    _connect_caller((source, *sinks), scratch)
+
+    spool = folder / "output" if printed else None
     states_mode = any(sink.keys() & {"mode", "key"} for sink in sinks)
+    is_named = "name" in draft.table and not draft.has_default_name
     jobs = [
         CopyJob(
             task=task,
             config=config,
             folder=_name_folder(folder, table, task),
-            origin=_hash_origin(task, config, piped=bool(piped)) + SAMPLE_SUFFIX * (task.spec.limit is not None),
-            spool=folder / "output" if printed else None,
+            origin=_name_origin(task, config, piped=bool(piped)),
+            spool=spool,
             is_piped=bool(piped) or task.spec.source["plugin"] == CALLER,
             scratch=scratch,
             letters_file=_name_folder(lasting, table, task) / "dead-letters.jsonl",
             channel=channel,
             states_mode=states_mode,
-            is_named="name" in draft.table and not draft.has_default_name,
+            is_named=is_named,
         )
         for task in _check_task(table, draft, config, registry)
     ]
+
     for job in jobs:
         _check_own_output(job)
         check_sample(job.task.spec, registry)
     return jobs
+
+
+def _prepare_targets(source: Table, sinks: Sequence[Table], *, is_streamed: bool) -> None:
+    """Export the passwords for the hosts of a list. Raises UsageError for a source or sink that targets cannot use.
+
+    `is_streamed`: the rows pass through a pipe or the socket of a Python program.
+    """
+    if is_streamed:
+        raise UsageError("--targets needs a source that each target can read, with {target.FIELD} in its address")
+    export_logins(source)
+    for sink in sinks:
+        require_shared_sink(sink)
+
+
+def _resolve_paths(table: Table, config: Config, *, has_roots: bool) -> None:
+    """Rewrite the paths of the source, the list of targets and the sinks for the private node. Raises UsageError."""
+    source = table.get("source")
+    listing = get_list_source(table)
+    sinks = list_sinks(table)
+    for section in (source, listing, *sinks):
+        if isinstance(section, dict) and isinstance(section.get("path"), str) and not _is_below_connection(section):
+            is_sink = section is not source and section is not listing
+            is_moved = is_sink and "steps" not in table  # a step needs the file in its place
+            section["path"] = _resolve_path(section, config, is_moved=is_moved, has_roots=has_roots)
+
+    for sink in sinks:
+        files.check_names(sink.get("path"))
+
+
+def _connect_caller(sections: Sequence[object], scratch: Path) -> None:
+    """Give a source or sink that is the calling Python program the folder through which its rows pass."""
+    for section in sections:
+        if isinstance(section, dict) and section.get("plugin") == CALLER:
+            section["folder"] = str(scratch)
+
+
+def _name_origin(task: CheckedSpec, config: Config, *, piped: bool) -> str:
+    """Return `CopyJob.origin`, which tells a sample from the whole copy."""
+    origin = _hash_origin(task, config, piped=piped)
+    return origin if task.spec.limit is None else origin + SAMPLE_SUFFIX
 
 
 def _hash_task(table: Table, config: Config, registry: Registry) -> str:
@@ -233,7 +276,9 @@ def _hash_task(table: Table, config: Config, registry: Registry) -> str:
         load["sinks"] = {name: _reduce_plugin_tables(sink, "sink", registry) for name, sink in sinks.items()}
     endpoints = (table.get("source"), *list_sinks(table))
     load["accounts"] = [_describe_account(endpoint) for endpoint in endpoints if isinstance(endpoint, dict)]
-    if isinstance(expect := load.get("expect"), dict) and "dismiss" in expect:  # a dismissed warning keeps the state
+
+    expect = load.get("expect")
+    if isinstance(expect, dict) and "dismiss" in expect:  # a dismissed warning keeps the state
         load["expect"] = {key: value for key, value in expect.items() if key != "dismiss"}
         if not load["expect"]:
             del load["expect"]
@@ -268,7 +313,10 @@ def _name_folder(folder: Path, table: Table, task: CheckedSpec) -> Path:
 
 
 def _check_own_output(job: CopyJob) -> None:
-    """The check of the task sees only where a single file is built, not where it goes."""
+    """Raise UsageError if the source would read a single file that the job writes.
+
+    The check of the task sees only where that file is built, not where it goes.
+    """
     source = fold_name(to_slashes(str(files.to_local_path(job.task.spec.source.get("path")))))
     for _, target in job.list_single_files():
         written = fold_name(target.as_posix())
@@ -281,27 +329,30 @@ def _build_config(draft: DraftTask) -> Config:
     config = load_node_config(None) if draft.file else load_config(None, {}, {}, cwd=FOLDER_WITHOUT_FILES)
     config = replace(config, exec=allow_step_programs(config.exec, draft.table))
     config = replace(config, exec=allow_functions(config.exec, draft.table, draft.served))
-    get = os.environ.get
-    network = NetworkConfig(
-        allow=("0.0.0.0/0", "::/0"),
-        proxy=config.network.proxy or get("https_proxy") or get("HTTPS_PROXY") or "",
-        no_proxy=(
-            *config.network.no_proxy,
-            "localhost",
-            "127.0.0.1",
-            *_split_domains(get("no_proxy") or get("NO_PROXY")),
-        ),
-        ca_file=config.network.ca_file,
-        max_download=1 << 60,
-    )
-    network = confine_network(network, draft.table, config.network.deny)
+    network = confine_network(_build_open_network(config.network), draft.table, config.network.deny)
+
     roots = {name: RootConfig(path=root.path) for name, root in config.roots.items() if draft.file}
     roots = {"default": RootConfig(path=Path.cwd())} | roots | {files.HOST_ROOT: RootConfig(path=FILE_SYSTEM_ROOT)}
+
     plain = load_config(None, {}, {"mesh.mdns": "false"}, cwd=FOLDER_WITHOUT_FILES)
     node = replace(plain.node, data_dir=config.node.data_dir)
     needs_credentials = any(connection.spec.credentials for connection in draft.named)
     credentials = load_node_config(None).credentials if needs_credentials else config.credentials
     return replace(plain, roots=roots, network=network, exec=config.exec, node=node, credentials=credentials)
+
+
+def _build_open_network(configured: NetworkConfig) -> NetworkConfig:
+    """Allow all addresses, and use the proxy of the configuration or else that of the environment."""
+    get = os.environ.get
+    proxy = configured.proxy or get("https_proxy") or get("HTTPS_PROXY") or ""
+    exempt = _split_domains(get("no_proxy") or get("NO_PROXY"))
+    return NetworkConfig(
+        allow=("0.0.0.0/0", "::/0"),
+        proxy=proxy,
+        no_proxy=(*configured.no_proxy, "localhost", "127.0.0.1", *exempt),
+        ca_file=configured.ca_file,
+        max_download=1 << 60,
+    )
 
 
 def _split_domains(text: str | None) -> list[str]:
@@ -314,6 +365,7 @@ def _export_secrets(draft: DraftTask) -> None:
         os.environ.update(export_connections(draft.table, "default"))
     for connection in draft.named:
         os.environ.update(build_connection_variable(connection))
+
     for name in find_secret_names([draft.table]):
         if MARK in name:  # a list can choose only among the variables with the prefix of secrets
             continue
@@ -339,14 +391,18 @@ def _resolve_path(section: Table, config: Config, *, is_moved: bool, has_roots: 
     path = addresses.normalize_address(section["path"])
     if path == addresses.STANDARD_STREAM:
         return path
+
     suffix, compression = addresses.split_suffix(path)
     is_single = is_moved and get_traits(section).is_file and suffix in addresses.SUFFIXES
-    if "://" in path or STREAM_PLACEHOLDER in path.rpartition("/")[2] * is_single:
-        if is_single and compression:
-            raise UsageError(f"sink {path}: only a single local file can be compressed; remove {compression}")
-        if "://" in path:
-            return path
+    is_remote = "://" in path
+    is_file_per_stream = is_single and STREAM_PLACEHOLDER in path.rpartition("/")[2]
+    if is_single and compression and (is_remote or is_file_per_stream):
+        raise UsageError(f"sink {path}: only a single local file can be compressed; remove {compression}")
+    if is_remote:
+        return path
+    if is_file_per_stream:
         is_single = False
+
     root, relative = split_path(path)
     if has_roots and root in config.roots:
         path = str(config.roots[root].path / relative)
@@ -380,8 +436,12 @@ def _redirect_output(table: Table, sink: Table, spool: Path, *, continues: bool)
 
 
 def _check_task(table: Table, draft: DraftTask, config: Config, registry: Registry) -> list[CheckedSpec]:
-    if isinstance(limits := table.setdefault("limits", {}), dict) and (shards := _choose_shards(table)):
+    """Give the task its default number of shards, and check it as a node would. Raises UsageError."""
+    limits = table.setdefault("limits", {})
+    shards = _choose_shards(table) if isinstance(limits, dict) else None
+    if shards:
         limits.setdefault("shards", shards)
+
     context = SpecContext(
         roots=dict.fromkeys(config.roots, False),
         as_caller=True,
@@ -392,6 +452,7 @@ def _check_task(table: Table, draft: DraftTask, config: Config, registry: Regist
         bindings=list(Secrets(None).list_host_bindings().items()) if "targets" in table else (),
         programs=list_programs(config).list_offers(),
     )
+
     try:
         return check_local_configs(SpecChecker(registry, context).check_file(table), list_programs(config))
     except InvalidSpec as error:
@@ -424,11 +485,15 @@ def _hash_origin(task: CheckedSpec, config: Config, *, piped: bool) -> str:
     names = [sink.get(find_table_option(sink["plugin"]) or "table") or str(sink.get("path")) for sink in task.spec.sink]
     keeps_names = all(_keeps_name(table, str(name), sink) for name, sink in zip(names, task.spec.sink, strict=True))
     is_renamed = (is_lake or table_option) and not keeps_names
+
     selection = [source.get(option) for option in ("query", "params", "body")]
     if function := locate_source(config.exec, source):
         selection += [function, source.get("config")]
+
     place = "-" if piped else locate_endpoint(source)
-    place = CALLER if source["plugin"] == CALLER else place
+    if source["plugin"] == CALLER:
+        place = CALLER
+
     section = task.spec.range
     if section is not None:  # another spelling of the same times changes nothing
         section = replace(section, from_=ordering.to_canonical(section.from_), to=ordering.to_canonical(section.to))
@@ -444,6 +509,7 @@ def _keeps_name(table: str, destination: str, sink: Table) -> bool:
 def locate_endpoint(table: Mapping[str, Any]) -> tuple[str, ...]:
     """Return what tells the place of a source or sink from others: its address, the route to it, and its schema."""
     address = str(table.get("url") or table.get("path") or table.get("program"))
+
     # The same URL leads to another database through another SSH server or socket.
     connections = Secrets(None).list_connections().values()
     tunnel = next((info.ssh for info in connections if info.name == table.get("connection")), None)
@@ -451,6 +517,7 @@ def locate_endpoint(table: Mapping[str, Any]) -> tuple[str, ...]:
     route = (tunnel or "") + address.partition("socket=")[2] + str(store.get("endpoint") or store.get("account") or "")
     if "url" in table and not address.startswith(("http://", "https://")):
         address = address.partition("?")[0]  # these parameters only say how to connect
+
     # The stored places of the sink `sqlite`, which belongs to no system, have no schema.
     has_default = get_traits(table).has_dialect and find_table_option(table["plugin"])
     schema = table.get("schema") or (find_default_schema(table) if has_default else table.get("database"))

@@ -28,6 +28,7 @@ def add_logins(draft: DraftTask, registry: Registry) -> DraftTask:
     for role, table in [*endpoints, ("source", get_list_source(completed.table))]:
         if not isinstance(table, dict) or table.keys() & _LOGIN_KEYS or find_secret_names([table]):
             continue
+
         address = str(table.get("url") or table.get("path"))
         plugin = registry.find_plugin(role, str(table.get("plugin")))
         if plugin and "://" in address:
@@ -39,10 +40,14 @@ def add_logins(draft: DraftTask, registry: Registry) -> DraftTask:
 
 
 def _find_login_options(table: Table, address: str, logins: dict[str, ConnectionSpec]) -> Table:
-    """The URL stays as it is written, except that it gets the user to whom the password belongs."""
+    """Return the options that give a source or sink the caller's credentials for its address.
+
+    The URL stays as it is written, except that it gets the user to whom the password belongs.
+    """
     given = {name: table[name] for name in ("headers", get_store_option(address)) if name in table}
     if not all(isinstance(value, dict) for value in given.values()):
         return {}  # the check of the task reports it
+
     password = logins[address].password if address in logins else None
     login = logins[address] = complete_connection(ConnectionSpec(url=address, password=password, options=given))
     options = {name: value for name, value in login.options.items() if value and value != given.get(name)}
@@ -63,7 +68,9 @@ def ask_for_password(error: CopyFailed, login: ConnectionSpec | None, prompts: i
         raise error
     if prompts and sys.stderr.isatty():
         print(format_message(str(error)), file=sys.stderr)
-    if prompts == MAX_PROMPTS or (completed := prompt_password(login)) is None:
+
+    completed = None if prompts == MAX_PROMPTS else prompt_password(login)
+    if completed is None:
         text = "; ".join(filter(None, [str(error), describe_password_sources(login.url)]))
         raise CopyFailed(text, error.reason, fault=error.fault) from None
     return completed

@@ -93,13 +93,18 @@ def format_problems(items: Sequence[ProblemItem], file: str) -> str:
     for item in items:
         key = item.pointer[1:].replace("/", ".")
         label = f"{file}: {key}" if file else _ARGUMENTS.get(item.pointer, f"--set {key}")
-        if not file and (match := re.fullmatch(r"/transform/0/(where|compute)/?(.*)", item.pointer)):
-            label = f"--{match[1]} {match[2]}".strip()
+        expression = None if file else re.fullmatch(r"/transform/0/(where|compute)/?(.*)", item.pointer)
+        if expression:
+            label = f"--{expression[1]} {expression[2]}".strip()
+
         shown = item.value if isinstance(item.value, str) else format_json(item.value)
         if item.code == "missing" and label == f"--set {key}" and item.remedy == f"add {key.rpartition('.')[2]}":
             lines.append(f"{key} is missing; add --set {key}=VALUE")
             continue
-        parts = [f"{label}{'' if item.value in (None, '***') else f' {shown}'}: {item.message}"]
+
+        if item.value not in (None, "***"):
+            label += f" {shown}"
+        parts = [f"{label}: {item.message}"]
         if not file and item.code == "structure":
             parts.append(JSON_REMEDY)
         elif item.allowed not in (None, []):

@@ -29,6 +29,7 @@ def select_new_notes(job: CopyJob, result: CopyResult, remedies: Iterable[str], 
     known = list(map(hash_value, lines))
     if result.stale_tables:
         lines.append(f"Gone from the source, but still in the copy: {abbreviate_names(result.stale_tables)}")
+
     with contextlib.suppress(OSError, ValueError):
         known = file.read_text().split()
     with contextlib.suppress(OSError):  # the copy itself is complete
@@ -60,10 +61,13 @@ def _describe_definitions(result: CopyResult) -> list[str]:
     objects = []
     for kind in get_args(ObjectKind):
         if names := result.left_out.get(kind):
-            plural = "es" if kind.endswith("index") else "s"
+            suffix = ""
+            if len(names) != 1:
+                suffix = "es" if kind.endswith("index") else "s"
             is_named = kind in (*STANDALONE_KINDS, "full-text rowid", "primary key")
             examples = f" ({abbreviate_names(names)})" if is_named else ""
-            objects.append(f"{len(names):,} {kind}{plural * (len(names) != 1)}{examples}")
+            objects.append(f"{len(names):,} {kind}{suffix}{examples}")
+
     changes = [f"{change} ({abbreviate_names(names, 1)})" for change, names in result.replaced_types.items()]
     lines = [f"Left out: {', '.join(objects)}"] if objects else []
     if result.unlisted:

@@ -134,6 +134,7 @@ class PrivateNode(LocalNode):
         start = await self._found_or_join_mesh()
         self._roots = build_roots(self.config)
         self._rules = NetworkRules(**msgspec.structs.asdict(self.config.network), is_command=True)
+
         self._open_storage(start)
         self.core.scheduler.mesh_id = PRIVATE_MESH_ID
         self.core.scheduler.default_attempts = ATTEMPTS
@@ -142,6 +143,7 @@ class PrivateNode(LocalNode):
         self.health = self._create_health()
         self._ring = KeyRing(start.cluster, self._data.path)
         self.membership = cast("Membership", None)  # only calls from other nodes and HTTP routes use it
+
         self._announce_node()
         self._host = self._build_host(start, self._runner)
         make_services(self._services, self._host)
@@ -150,6 +152,7 @@ class PrivateNode(LocalNode):
         stack.push_async_callback(self._background.stop)
         stack.push_async_callback(self._drain_jobs)
         self._host.rpc.on_unknown_call = self._start_mesh_services
+
         (self._submission,) = user_facts.split_submit(
             [self._task.data], tenant=self._task.tenant, key=self._key, region=self.config.node.region,
             name=self._task.name, slots=self.core.config.slots,
@@ -293,23 +296,29 @@ def _attach_drafts(job: Job, drafts: Mapping[str, BookmarkDraft], reader: TaskRe
     """Let a job leave bookmarks. One that only publishes also gets what the plan and the shards have found."""
     name = job.stream.name if job.stream else ""
     run = reader.live_run
-    if job.key.kind in ("solo", "publish") and name in drafts and (letters := _count_run_letters(job, name, reader)):
-        drafts = {**drafts, name: replace(drafts[name], run_letters=letters)}
+    if job.key.kind in ("solo", "publish") and name in drafts:
+        letters = _count_run_letters(job, name, reader)
+        if letters:
+            drafts = {**drafts, name: replace(drafts[name], run_letters=letters)}
     if job.key.kind != "publish":
         return replace(job, bookmarks={**drafts})
     if run is None or name not in drafts:
         return job
+
     if streams := run.stream_runs:
         cursor = streams.compute_cursor(name)
         planned = streams.plans[name]
         state = (streams.states or {}).get(name)
         notes = (state.source_state if state and continues_stream(planned, state) else {}) | planned.source_state
-        cursor = planned.cursor if cursor is None else cursor
+        if cursor is None:
+            cursor = planned.cursor
     else:
         cursor = advance_cursor(job.cursor, (shard.max_cursor for shard in run.shards.values()))
         plan = merge.pick_plan(reader.facts.runs[run.name])
         notes = merge.merge_source_state(reader.facts, run.generation, reader.desired.cursor_revision)
-        notes |= plan.notes if plan else {}
+        if plan:
+            notes |= plan.notes
+
     totals = streams.sum_totals(name) if streams else run.shards.sum_totals()
     return replace(
         job,

@@ -54,9 +54,11 @@ class Repeater(Copier):
             outcome = f"Caught up: {format_count(self.result.rows, 'row')}. Following; press Ctrl-C to stop."
         except CopyFailed as error:
             run = self._node.open_task().describe_task().run if self._has_begun else None
-            if not (run and run.records.written and self._should_retry(error)):
+            has_written = run and run.records.written
+            if not (has_written and self._should_retry(error)):
                 raise
             outcome = f"retrying: {error}"
+
         is_terminal = self._options.shows_progress and not (self._job.spool and sys.stdout.isatty())
         with RepeatDisplay(is_terminal=is_terminal, is_quiet=self._options.is_quiet) as self._display:
             self._print_problems(self._display)
@@ -82,6 +84,7 @@ class Repeater(Copier):
             if not self._should_retry(error):
                 raise
             display.print_retry(str(error))
+
         self._print_problems(display)
         await asyncio.sleep(max(0.0, started + pause - time.monotonic()))
 

@@ -63,15 +63,22 @@ class ProgressBars:
             self._progress.stop()
 
     def update(self, task: Task, retried: str) -> None:
-        """`retried`: an error after which the copy is trying again."""
+        """Show the state of the task. `retried`: an error after which the copy is trying again."""
         if self._progress is None or task.run is None:
             return
+
         statuses = {status.name: status for status in task.streams}
         for stream, bar in zip(self._streams, self._bars, strict=True):
             status = statuses.get(stream.name) if stream.name else None
             rows, state = (status.records.read, status.state) if status else (task.run.records.read, task.run.state)
-            share = task.run.progress if not stream.name else stream.records and min(rows / stream.records, 0.99)
-            share = 1.0 if state in TERMINAL else share
+            share: float | None
+            if state in TERMINAL:
+                share = 1.0
+            elif stream.name:
+                share = stream.records and min(rows / stream.records, 0.99)  # the number of records is an estimate
+            else:
+                share = task.run.progress
+
             is_visible = len(self._bars) <= MAX_BARS or (state == "running" and status is not None)
             note = f"retrying: {format_message(retried)}" if retried and state == "running" else ""
             total = 1.0 if share else None
@@ -79,6 +86,7 @@ class ProgressBars:
             self._progress.update(
                 bar, total=total, completed=share or 0, rows=rows, rate=rate, note=note, visible=is_visible
             )
+
         if len(self._streams) > 1 and self._groups is not None:
             tables, rows = self._count_totals(task)
             label = f"{tables:,} of {len(self._streams):,} tables"
@@ -163,29 +171,43 @@ def add_run(
     statuses = [status for status in task.streams if status.name and status.state not in ("skipped", "missing")]
     only = task.spec["source"].get("table") or task.spec["source"].get("collection") or ""
     runs = [(status.name, status.name, status.records, status.error) for status in statuses]
+
     known = {(table.name, table.destination): table for table in result.tables}
     changed_values = Counter(result.changed_values)
     for stream, name, records, error in runs or [("", only, task.run.records, None)]:
         place = places.get(stream, "")
         table = known.get((name, place))
         if table is None:
-            result.tables.append(table := CopiedTable(name=name, destination=place))
-        table.rows += 0 if error else records.written
+            table = CopiedTable(name=name, destination=place)
+            result.tables.append(table)
+        if not error:
+            table.rows += records.written
         table.dead_letters += records.dead
         table.error = error and format_message(error)
-        changed = {
-            f"{stream}: {reason.removeprefix(f'{stream}.')}" if stream else reason: count
-            for reason, count in records.changed_values.items()
-        }
-        changed_values.update(changed)
+        changed_values.update(_prefix_reasons(records.changed_values, stream))
+
     result.changed_values = dict(+changed_values)
     result.rows = sum(table.rows for table in result.tables)
     result.dead_letters = sum(table.dead_letters for table in result.tables)
-    result.warnings += [text for text in task.run.warnings if text not in result.warnings]
-    result.warnings += [f"{count:,} left out: {reason}" for reason, count in task.run.records.dropped.items()]
-    result.warnings += [f"{status.name or only}: {text}" for status in task.streams for text in status.warnings]
+
+    _add_warnings(result, task, only)
     if task.run.records.dead:
         result.warnings += describe_rejections(letters, names_tables=bool(statuses))
+
+
+def _prefix_reasons(counts: Mapping[str, int], stream: str) -> dict[str, int]:
+    """Begin each reason for changed values with the name of its stream, if that has one."""
+    if not stream:
+        return dict(counts)
+    return {f"{stream}: {reason.removeprefix(f'{stream}.')}": count for reason, count in counts.items()}
+
+
+def _add_warnings(result: CopyResult, task: Task, only_table: str) -> None:
+    """Add the warnings of the run and of its streams. `only_table` stands for a stream that has no name."""
+    assert task.run is not None
+    result.warnings += [text for text in task.run.warnings if text not in result.warnings]
+    result.warnings += [f"{count:,} left out: {reason}" for reason, count in task.run.records.dropped.items()]
+    result.warnings += [f"{status.name or only_table}: {text}" for status in task.streams for text in status.warnings]
 
 
 def describe_rejections(letters: Sequence[DeadLetterItem], *, names_tables: bool) -> list[str]:
@@ -200,27 +222,17 @@ def describe_rejections(letters: Sequence[DeadLetterItem], *, names_tables: bool
 
 def print_summary(result: CopyResult, *, is_quiet: bool = False) -> None:
     """Print the tables, the warnings and the totals on standard error, which keeps standard output for data."""
-    lines = []
-    tables = result.tables
-    if result.followed:
-        lines += [f"{table.name} is stopped: {table.error}" for table in tables if table.error]
-    elif is_quiet:
-        lines += [f"{table.name} failed: {table.error}" for table in tables if table.error]
-    elif len(tables) > 1:
-        names, counts = (
-            max(len(text) for text in column) for column in zip(*((t.name, f"{t.rows:,}") for t in tables), strict=True)
-        )
-        for table in tables:
-            outcome = f"failed: {table.error}" if table.error else f"{table.rows:>{counts},}  {table.destination}"
-            lines.append(f"{table.name:<{names}}  {outcome}")
+    lines = _describe_tables(result, is_quiet=is_quiet)
     lines += _describe_failed_targets(result.failed_targets)
     lines += [f"warning: {text}" for text in result.warnings]
     lines += [f"warning: {text}" for text in result.describe_changed_values()]
+
     if result.dead_letters:
         verb = "was rejected as a dead letter" if result.dead_letters == 1 else "were rejected as dead letters"
         lines.append(f"{format_count(result.dead_letters, 'row')} {verb}; see {result.dead_letters_file}")
     elif result.error and result.dead_letters_file:
         lines.append(f"The rejected rows and their reasons are in {result.dead_letters_file}")
+
     if not is_quiet:
         lines += [*_describe_totals(result), *dict.fromkeys(result.notes)]
     if result.error:
@@ -228,15 +240,32 @@ def print_summary(result: CopyResult, *, is_quiet: bool = False) -> None:
     sys.stderr.writelines(f"{sanitize_text(line)}\n" for line in lines)
 
 
+def _describe_tables(result: CopyResult, *, is_quiet: bool) -> list[str]:
+    """Return a line for each of several tables. A quiet or followed copy lists only those with an error."""
+    tables = result.tables
+    if result.followed:
+        return [f"{table.name} is stopped: {table.error}" for table in tables if table.error]
+    if is_quiet:
+        return [f"{table.name} failed: {table.error}" for table in tables if table.error]
+    if len(tables) <= 1:
+        return []
+
+    name_width = max(len(table.name) for table in tables)
+    count_width = max(len(f"{table.rows:,}") for table in tables)
+    lines = []
+    for table in tables:
+        outcome = f"failed: {table.error}" if table.error else f"{table.rows:>{count_width},}  {table.destination}"
+        lines.append(f"{table.name:<{name_width}}  {outcome}")
+    return lines
+
+
 def _describe_failed_targets(errors: Mapping[str, str]) -> list[str]:
     """Return one line for each error, with the targets that have it."""
     targets = group_pairs((error, name) for name, error in errors.items())
     lines = [f"{abbreviate_names(names)} failed: {error}" for error, names in targets.items()]
-    return (
-        lines
-        if len(lines) <= MAX_TARGET_ERRORS
-        else [*lines[:MAX_TARGET_ERRORS], "--output json lists the other failures"]
-    )
+    if len(lines) > MAX_TARGET_ERRORS:
+        return [*lines[:MAX_TARGET_ERRORS], "--output json lists the other failures"]
+    return lines
 
 
 def _describe_totals(result: CopyResult) -> list[str]:
@@ -244,17 +273,22 @@ def _describe_totals(result: CopyResult) -> list[str]:
     tables = result.tables
     if result.overlaps and result.rows:
         lines.append("Rows with the last cursor value are copied again, so these rows may not all be new.")
+
     if tables and result.followed:
+        noun = "table" if len(tables) == 1 else "tables"
+        written = format_count(result.rows, "row or change", "rows and changes")
+        resumed = " (including earlier calls)" if result.resumed else ""
         lines.append(
-            f"Followed {len(tables)} table{'s' * (len(tables) != 1)} for {result.seconds:.1f} s, "
-            f"and wrote {format_count(result.rows, 'row or change', 'rows and changes')} to {result.destination}"
-            + " (including earlier calls)"
-            * result.resumed
+            f"Followed {len(tables)} {noun} for {result.seconds:.1f} s, "
+            f"and wrote {written} to {result.destination}{resumed}"
         )
     elif tables:
-        copied = [table for table in tables if not table.error]
-        several = f" of {len(copied)} table{'s' * (len(copied) != 1)}" if len({t.name for t in tables}) > 1 else ""
-        several += f" of {format_count(result.targets, 'target')}" if result.targets else ""
+        several = ""
+        if len({table.name for table in tables}) > 1:
+            copied = sum(not table.error for table in tables)
+            several += f" of {copied} {'table' if copied == 1 else 'tables'}"
+        if result.targets:
+            several += f" of {format_count(result.targets, 'target')}"
         resumed = " (continued after an interruption)" if result.resumed else ""
         rows = format_count(result.rows, "row")
         lines.append(f"Copied {rows}{several} to {result.destination} in {result.seconds:.1f} s{resumed}")

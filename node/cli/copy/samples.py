@@ -26,9 +26,11 @@ def apply_limit(task: dict[str, Any], limit: int | None) -> None:
     if limit < 1:
         raise UsageError(f"--limit {limit}: give 1 or more rows, or leave it out to copy all")
     task["limit"] = limit
+
     transforms = task["transform"] if isinstance(task.get("transform"), list) else []
     has_filter = any(isinstance(table, dict) and "where" in table for table in transforms)
-    if isinstance(limits := task.setdefault("limits", {}), dict) and limit < MAX_SAMPLE_BATCH and not has_filter:
+    limits = task.setdefault("limits", {})
+    if isinstance(limits, dict) and limit < MAX_SAMPLE_BATCH and not has_filter:
         limits.setdefault("batch_records", max(limit, MIN_TRANSFORMED_BATCH) if transforms else limit)
 
 
@@ -37,6 +39,7 @@ def check_sample(spec: TaskSpec, registry: Registry) -> None:
     source = registry.get_source(spec.source["plugin"])
     if spec.limit is None:
         return
+
     if source.captures_changes and spec.mode == "incremental":
         reason = "--follow applies each change to a complete copy; leave out one of them"
     elif not source.replayable:

@@ -61,14 +61,10 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path, takeov
 
     `takeover`: the result of `list_takeover_steps`, if the command has run.
     """
-    steps = []
-    private_hosts: dict[str, list[str]] = {}
     draft.table["source"].pop("temporary_slot", None)  # with it, each restart of a node would load all tables again
-    if "default" not in roots:
-        steps.append("Start a node with `collect-node`, unless one is running")
-    for root, folder in roots.items():
-        declaration = f'declare [roots.{root}] path = "{folder.as_posix()}" in node.toml'
-        steps.append(f"Start the node in {folder}, or {declaration}" if root == "default" else f"D{declaration[1:]}")
+    steps = _list_root_steps(roots)
+
+    private_hosts: dict[str, list[str]] = {}
     credentials = []
     for role, table in _list_endpoints(draft).items():
         if connection := table.get("connection"):
@@ -82,6 +78,7 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path, takeov
             private_hosts[str(host)] = private
         binding = "" if get_function_name(table) else f" --host {shlex.quote(host or 'HOST')}"
         credentials += [f"collect secrets set {secret}{binding}" for secret in sorted(find_secret_names([table]))]
+
     if private_hosts:  # in one step, because a second line `allow` would take the place of the first
         allowed = json.dumps(list(dict.fromkeys(itertools.chain(*private_hosts.values()))))
         hosts = " and ".join(private_hosts)
@@ -92,7 +89,25 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path, takeov
     for function in filter(None, map(get_function_name, [draft.table["source"], *draft.table.get("transform", ())])):
         steps.append(f'Allow the function in node.toml, and restart the node: [exec] functions = ["{function}"]')
     steps += [*takeover, *_list_submit_steps(draft, file)]
-    return [*(f"  - {step}" for step in dict.fromkeys(steps)), *([CONNECTION_HINT] if private_hosts else [])]
+
+    lines = [f"  - {step}" for step in dict.fromkeys(steps)]
+    if private_hosts:
+        lines.append(CONNECTION_HINT)
+    return lines
+
+
+def _list_root_steps(roots: dict[str, Path]) -> list[str]:
+    """Say how to start a node that has these roots."""
+    steps = []
+    if "default" not in roots:
+        steps.append("Start a node with `collect-node`, unless one is running")
+    for root, folder in roots.items():
+        declaration = f'[roots.{root}] path = "{folder.as_posix()}" in node.toml'
+        if root == "default":
+            steps.append(f"Start the node in {folder}, or declare {declaration}")
+        else:
+            steps.append(f"Declare {declaration}")
+    return steps
 
 
 def list_takeover_steps(job: CopyJob, registry: Registry, name: str, tenant: str | None) -> list[str]:
@@ -118,13 +133,17 @@ def list_takeover_steps(job: CopyJob, registry: Registry, name: str, tenant: str
                 "A task takes over only a finished copy with the same options"
             )
         ]
+
     steps = []
     for work, target in job.list_single_files():
         if not locate_parts(work).is_dir():
-            return [f"Move {target} away, because a task replaces only a file that it has written"] * target.exists()
+            if not target.exists():
+                return []
+            return [f"Move {target} away, because a task replaces only a file that it has written"]
         steps.append(f"Give the task the parts of the file: move {locate_parts(work)} to {locate_parts(target)}")
     if "://" not in spec.sink[0].get("path", "://"):
         steps.append("If the node is on another host, first copy the sink there, including its hidden files")
+
     effect = "continues where the command ended"
     if spec.targets and registry.get_source(spec.source["plugin"]).captures_changes:
         effect = "needs `collect run --full-refresh`, because it cannot continue the change streams of a command"

@@ -125,6 +125,7 @@ def run_copies(
         is_quiet=quiet,
         bare_patterns=() if names_schema else tuple(filter(is_stream_pattern, arguments.tables)),
     )
+
     code = OK
     try:
         with (
@@ -134,22 +135,35 @@ def run_copies(
             _translate_errors(),
             _create_scratch_folder() as scratch,
         ):
-            (_copy_tables if arguments.sink else _copy_task_file)(arguments, options, scratch, result)
+            if arguments.sink:
+                _copy_tables(arguments, options, scratch, result)
+            else:
+                _copy_task_file(arguments, options, scratch, result)
     except CommandError as error:
         message = "\n".join(map(format_message, str(error).split("\n")))
         code = error.code
         reason, fault = (error.reason, error.fault) if isinstance(error, CopyFailed) else ("usage", None)
         result.error = CopyFailure(code=reason, message=message, fault=fault)
-    if result.error is None and (failed := [table.name for table in result.tables if table.error]):
-        result.error = CopyFailure(code="tables", message=f"not copied: {', '.join(failed)}")
-    result.warnings = list(dict.fromkeys(map(format_message, result.warnings)))
-    if len({table.destination for table in result.tables}) <= 1 or not result.destination:
-        written = [table for table in result.tables if not table.error] or result.tables
-        result.destination = abbreviate_names(list(dict.fromkeys(table.destination for table in written)))
+
+    _complete_result(result)
     if code != INTERRUPTED and result.tables and (result.error or result.dead_letters):
         code = PARTLY
     result.state = {OK: "succeeded", PARTLY: "partial"}.get(code, "failed")  # type: ignore[assignment]  # they are literals
     return code
+
+
+def _complete_result(result: CopyResult) -> None:
+    """Derive the error and the destination of the whole call from its tables, and word its warnings."""
+    failed = [table.name for table in result.tables if table.error]
+    if failed and result.error is None:
+        result.error = CopyFailure(code="tables", message=f"not copied: {', '.join(failed)}")
+
+    result.warnings = list(dict.fromkeys(map(format_message, result.warnings)))
+
+    # With several destinations, the address of the sink stays, if it is known.
+    if len({table.destination for table in result.tables}) <= 1 or not result.destination:
+        written = [table for table in result.tables if not table.error] or result.tables
+        result.destination = abbreviate_names(list(dict.fromkeys(table.destination for table in written)))
 
 
 @contextlib.contextmanager
@@ -192,6 +206,7 @@ def _create_scratch_folder() -> Iterator[Path]:
             with os.fdopen(open_descriptor(folder / "lock", os.O_RDONLY)) as file:
                 lock_file(file.fileno(), waits=False)
             shutil.rmtree(folder)
+
     with (
         tempfile.TemporaryDirectory(prefix="scratch-", dir=parent) as name,
         os.fdopen(open_descriptor(Path(name, "new"), os.O_WRONLY | os.O_CREAT), "w") as lock,
@@ -202,7 +217,10 @@ def _create_scratch_folder() -> Iterator[Path]:
 
 
 def _confirm_losses(losses: Sequence[Loss], lacks_mode: bool) -> None:  # noqa: FBT001 -- a callback
-    """A script that lacks only a write mode is not told of --yes, which would also answer all later questions."""
+    """Ask the user to accept these losses. Raises CopyFailed without consent.
+
+    A script that lacks only a write mode is not told of --yes, which would also answer all later questions.
+    """
     shown = [replace(loss, tables=tuple(map(files.shorten_paths, loss.tables))) for loss in losses]
     try:
         confirm_losses(shown, yes=False)
@@ -216,15 +234,18 @@ def _copy_tables(arguments: CopyArguments, options: CopyOptions, scratch: Path, 
     connections = _resolve_addresses(arguments)
     if not (tables := split_by_table(arguments)):
         _copy_addresses(arguments, connections, options, scratch, result)
+
     for name, table in tables.items():
         connections["source"] = resolve_address("source", table.source)
         if table.sink != arguments.sink:
             connections["sink"] = resolve_address("sink", table.sink)
+
         known = len(result.tables)
         try:
             _copy_addresses(table, connections, options, scratch, result)
         except CopyFailed as error:
-            if len(tables) == 1 or error.reason in ("credentials", "unconfirmed", "unreachable", "disk-full"):
+            affects_all_tables = error.reason in ("credentials", "unconfirmed", "unreachable", "disk-full")
+            if len(tables) == 1 or affects_all_tables:
                 raise
             if error.reason == NO_PARTS:
                 result.warnings.append(f"{name} was left out, because it has no rows and no columns")
@@ -246,7 +267,8 @@ def _copy_addresses(
     piped = None
     if _is_pipe(arguments.source):
         suffix = "".join(split_suffix(arguments.source))
-        guessed = files.spool_input(arguments.source, piped := scratch / f"input{suffix}")
+        piped = scratch / f"input{suffix}"
+        guessed = files.spool_input(arguments.source, piped)
         arguments = dataclasses.replace(arguments, source_format=arguments.source_format or ("" if suffix else guessed))
     result.destination = connections["sink"].url.partition("?")[0]
 
@@ -275,16 +297,19 @@ def _run_jobs_for_source(
     jobs = prepare(has_events=False)
     if not jobs[0].task.spec.source.get(CHANGE_EVENTS_OPTION):
         return _run_jobs(jobs, registry, options, result, is_endless=is_endless)
+
     try:
         mirror = prepare(has_events=True)
     except UsageError:  # as with several topics
         mirror = []
-    if not (mirror and (mirror[0].folder / "node").exists()):
+    has_mirrored_before = mirror and (mirror[0].folder / "node").exists()
+    if not has_mirrored_before:
         try:
             return _run_jobs(jobs, registry, options, result, is_endless=is_endless)
         except CopyFailed as error:
             if error.reason != CHANGE_EVENTS_CODE:
                 raise
+
     result.tables = []
     return _run_jobs(prepare(has_events=True), registry, options, result)
 
@@ -300,6 +325,7 @@ def _is_pipe(address: str) -> bool:
 
 
 def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Path, result: CopyResult) -> None:
+    """Run each job of the task file that `arguments.source` names. Raises CopyFailed with all their errors."""
     name = arguments.source
     registry = Registry.from_entry_points()
     if get_scheme(name) or (name != STANDARD_STREAM and Path(name).suffix.lower() not in FORMATS):
@@ -309,6 +335,7 @@ def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Pat
         if arguments.follow:
             remedy = "a source of changes keeps running with --set source.idle_timeout=never"
         raise UsageError(f"{name} says what to copy, so leave out {', '.join(options_given)}; {remedy}")
+
     jobs = []
     for label, table in read_specs(name):
         for setting in arguments.settings:
@@ -316,6 +343,7 @@ def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Pat
         apply_limit(table, arguments.limit)
         draft = DraftTask(table=table, file=label)
         jobs += [(draft, job) for job in prepare_jobs(add_logins(draft, registry), registry, scratch)]
+
     failures = []
     for draft, job in jobs:  # as in a mesh, a sink that fails does not hold up the others
         try:
@@ -343,10 +371,12 @@ def _run_file_job(draft: DraftTask, job: CopyJob, registry: Registry, options: C
 def _run_jobs(
     jobs: list[CopyJob], registry: Registry, options: CopyOptions, result: CopyResult, *, is_endless: bool = False
 ) -> None:
+    """Run the jobs one after another, each with the kind of `Copier` that it needs."""
     for job in jobs:
         follows = registry.get_source(job.task.spec.source["plugin"]).captures_changes
         if options.streams and not follows:
             raise UsageError("--stream needs --follow, or a task file with a source of changes; leave it out")
+
         loads_singly = follows and not job.task.spec.source.get("temporary_slot")
         with lock_job(job), use_wording(STREAM_WORDING if loads_singly else {}), start_workers(job, registry):
             result.warnings += job.task.hints
@@ -373,6 +403,7 @@ def _run_jobs(
                 from node.cli.copy.repeater import Repeater
 
                 copier = Repeater
+
             run_loop(run_until_signal(copier(job, registry.select_loaded(), options, result).copy()))
 
 
@@ -419,12 +450,15 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
         raise UsageError("--limit takes a sample, which a mesh does not do; leave out --limit or --save")
     if any(function.endswith(SOCKET_SUFFIX) for function in arguments.functions):
         raise UsageError('a task file cannot hold a function; put it into a file, and name it as "file.py:name"')
+
     registry = Registry.from_entry_points()
     connections = _resolve_addresses(arguments)
     draft, job = _prepare_saved_task(arguments, connections, registry)
     unique = job.derive_unique_job()  # see `Copier._needs_own_name`
-    if not (job.is_named or (job.folder / "node").exists()) and (job.topic_prefix or (unique.folder / "node").exists()):
+    is_new_and_unnamed = not (job.is_named or (job.folder / "node").exists())
+    if is_new_and_unnamed and (job.topic_prefix or (unique.folder / "node").exists()):
         job = unique
+
     has_run = job.name_mark.exists()
     recorded = job.task.name if has_run or job.task.spec.mode == "incremental" else None  # it may run on another host
     name = draft.table["name"] if job.is_named else choose_task_name(file, recorded)
@@ -433,6 +467,7 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
         arguments = dataclasses.replace(arguments, settings=(*arguments.settings, f'name="{name}"'))
         draft, job = _prepare_saved_task(arguments, connections, registry)
     steps = list_mesh_steps(draft, relate_paths(draft), file, takeover)
+
     try:
         text = escape_variables(format_task_file(draft.table))
     except ValueError as error:
@@ -443,5 +478,6 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
         file.write_text(text, encoding="utf-8")
     except OSError as error:
         raise CommandError(f"--save {file}: cannot be written: {error.strerror}", FAILED) from None
+
     heading = f"Wrote the task {job.task.name} to {file}. Nothing was copied. To run it on a mesh:"
     print("\n".join([heading, *steps]), file=sys.stderr)

@@ -15,9 +15,12 @@ STEP_FAILED = "step"
 def allow_step_programs(config: ExecConfig, table: dict[str, Any]) -> ExecConfig:
     """Add the programs of the steps that `node.toml` does not name. Raises UsageError if one is not on the PATH."""
     programs = dict(config.programs)
-    for step in table["steps"] if isinstance(table.get("steps"), list) else ():
-        if isinstance(step, dict) and isinstance(name := step.get("program"), str) and name not in programs:
-            if (file := shutil.which(name)) is None:
-                raise UsageError(f"the program {name!r} of a step was not found; install it, or give its path")
-            programs[name] = (file,)
+    steps = table.get("steps")
+    if isinstance(steps, list):  # the task has not been checked yet
+        for step in steps:
+            name = step.get("program") if isinstance(step, dict) else None
+            if isinstance(name, str) and name not in programs:
+                if (file := shutil.which(name)) is None:
+                    raise UsageError(f"the program {name!r} of a step was not found; install it, or give its path")
+                programs[name] = (file,)
     return replace(config, programs=programs)

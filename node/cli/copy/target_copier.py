@@ -29,18 +29,20 @@ class TargetCopier(Copier):
         if self._options.reload or self._options.streams:
             option = "--reload" if self._options.reload else "--stream"
             raise UsageError(f"{option} cannot be used with targets; use --full-refresh")
+
         self._streams = await self._inspect_task(InspectJob())
         for sink in self._list_sinks():
-            sink.has_cursor = self._is_incremental and bool(
-                sink.identity and sink.identity.request == self._node.request
-            )
+            is_own = bool(sink.identity and sink.identity.request == self._node.request)
+            sink.has_cursor = self._is_incremental and is_own
         await self._confirm_writes(replaces=self._options.full_refresh)
+
         self._streams = self._describe_whole_copy()
         await self._prepare_run()
         self._keeps_state = True
         self._mark_name()
         self._node.start_scheduling()
         task, code = await self._wait_for_run()
+
         self._run = ""  # a failed target keeps what it has committed
         self._keeps_state = self._job.adds_records or self._hides_fields
         await self._report_targets(task, code)
@@ -59,12 +61,14 @@ class TargetCopier(Copier):
             await self._node.submit_task()
         elif reader.effective.raw != self._job.task.data:
             await self._replace_settings()
+
         if self._options.full_refresh:
             self._node.refresh_all_tables()
         if self._options.accept_new:
             self._node.accept_all_columns()
             if reader is None and self._hides_fields and self._is_incremental and not self._options.full_refresh:
                 self.result.warnings.append(ACCEPTED_WARNING)
+
         is_open = reader is not None and reader.describe_task().state not in TERMINAL
         self.result.resumed = is_open and not (self._is_incremental or self._options.full_refresh)
         if not self.result.resumed:
@@ -76,7 +80,7 @@ class TargetCopier(Copier):
                 await self._node.write_commands([AbandonRun(request.run), retry])
 
     def _describe_whole_copy(self) -> list[InspectedStream]:
-        """A run has counts only for all tables together."""
+        """Return one stream that stands for all tables, because a run has counts only for all of them together."""
         table = {
             option: value.removesuffix(STREAM_PLACEHOLDER) if option == "path" else value
             for option, value in self._job.task.spec.sink[0].items()
@@ -94,6 +98,7 @@ class TargetCopier(Copier):
         fact = merge.pick_run_fact(self._node.open_task().facts.runs[task.run.id].facts)
         totals = (fact and fact.totals.targets) or TargetTotals()
         self.result.targets = totals.succeeded
+
         if task.state != "failed" or not totals.failed:
             self._finish_run(task, code if task.state == "failed" else "")
         if totals.failed:
@@ -107,7 +112,10 @@ class TargetCopier(Copier):
         failed = ListTargetsJob.read_result(await self._ask_sink(call, "list-targets")).items
         self.result.failed_targets = {target.id: format_message(target.error or "") for target in failed}
         text = f"{totals.failed:,} of {format_count(totals.listed, 'target')} failed"
+
         is_refused = any(target.fault and target.fault.code == "credentials" for target in failed)
-        if is_refused and (sources := describe_password_sources(str(self._job.task.spec.source.get("url")))):
-            text += f"; {sources}"
+        if is_refused:
+            sources = describe_password_sources(str(self._job.task.spec.source.get("url")))
+            if sources:
+                text += f"; {sources}"
         raise CopyFailed(text, "targets")

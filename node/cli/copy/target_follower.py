@@ -37,12 +37,15 @@ class TargetsDisplay(StatusDisplay):
         self.print_retry(retried)
         run = self._node.open_task().live_run
         totals = self.totals = (run and run.shards.sum_totals().targets) or self.totals
+
         problems = [*self._node.alerts, *(f"target {name}: {error}" for name, error, _ in totals.errors)]
-        problems += [f"the previous list of targets is used: {totals.list_error}"] * bool(totals.list_error)
+        if totals.list_error:
+            problems.append(f"the previous list of targets is used: {totals.list_error}")
         for text in dict.fromkeys(problems):
             if text not in self._printed:
                 self.print_problem(f"warning: {text}")
         self._printed = problems
+
         share = f"{totals.succeeded:,} of {format_count(totals.listed, 'target')}"
         if totals.succeeded and totals.succeeded + totals.failed == totals.listed and not self.has_caught_up:
             self.has_caught_up = True

@@ -19,7 +19,10 @@ Table = dict[str, Any]
 
 
 def confine_network(network: NetworkConfig, task: Table, denied: tuple[str, ...]) -> NetworkConfig:
-    """A command reaches all addresses, but a host from a list not those of clouds, nor those that node.toml denies."""
+    """Keep the hosts of a list from the metadata services of clouds, and from the addresses that node.toml denies.
+
+    Otherwise a command reaches all addresses.
+    """
     if "targets" in task and has_variable_host(task.get("source")):
         return replace(network, deny=(*denied, *METADATA_NETWORKS))
     return network
