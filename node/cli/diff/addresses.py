@@ -51,6 +51,7 @@ def compare_addresses(arguments: CopyArguments, comparison: Comparison, rate: fl
     """Compare the two ends of a copy. Raises CommandError."""
     if STANDARD_STREAM in (arguments.source, arguments.sink):
         raise UsageError("standard input and output cannot be read again; name a file")
+
     registry = Registry.from_entry_points()
     connections = {
         "source": resolve_address("source", arguments.source),
@@ -58,9 +59,11 @@ def compare_addresses(arguments: CopyArguments, comparison: Comparison, rate: fl
     }
     with tempfile.TemporaryDirectory() as scratch:
         (job,) = prepare_jobs(build_task(arguments, connections, registry), registry, Path(scratch))
+
     if job.task.spec.targets:
         raise UsageError("targets can be compared only through a task, with `collect diff TASK --target ID`")
-    source = registry.get_source(plugin := job.task.spec.source["plugin"])
+    plugin = job.task.spec.source["plugin"]
+    source = registry.get_source(plugin)
     if source.captures_changes:  # the comparison would wait for a task that tells how far it has read the log
         raise UsageError(
             f"the source {plugin} can be compared only through a task, with `collect diff TASK`; to compare a mirror "
@@ -68,6 +71,7 @@ def compare_addresses(arguments: CopyArguments, comparison: Comparison, rate: fl
         )
     if reason := explain_incomparable(source):
         raise UsageError(f"this copy cannot be compared: {reason}")
+
     if comparison.repair and not comparison.confirmed:
         result = _confirm_and_repair(job, comparison, rate)
     else:
@@ -97,13 +101,16 @@ async def open_companion(
 
     The compared task has the id that its copy had. An error in the block becomes a CommandError.
     """
+    # A single file is compared in its place, and not in the work folder where a copy builds it.
     spec = job.task.spec
     targets = (files.find_target(table.get("path")) for table in job.task.spec.sink)
     sinks = [
         table | ({"path": files.to_node_path(target)} if target else {})
         for table, target in zip(spec.sink, targets, strict=True)
     ]
-    data = msgspec.json.encode(spec := replace(spec, sink=sinks))
+    spec = replace(spec, sink=sinks)
+    data = msgspec.json.encode(spec)
+
     (group,) = user_facts.split_submit(
         [data], tenant=spec.tenant, key="", region=job.config.node.region, name=spec.name
     )
@@ -111,6 +118,7 @@ async def open_companion(
         build_trial_job(build_companion(spec, replace(comparison, task=group.ids[0]), REQUESTED, rate)),
         hints={"shards": 4},
     )
+
     async with open_job(build_trial_job(data), job.config, {}, "", is_command=True) as plugins:
         states = await _choose_streams(plugins)
         request = hash_request(PRIVATE_MESH_ID, job.origin)

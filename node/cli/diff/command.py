@@ -69,15 +69,15 @@ def compare_task(
     """
     if quick and repair:
         raise UsageError("--quick finds no rows to repair; leave out --quick or --repair")
-    if last and (sink or stream or quick or repair or rate or site or target):
+    if last and any((sink, stream, quick, repair, rate, site, target)):
         raise UsageError("--last starts no comparison; give only the task")
     if sink and site:
         raise UsageError("--site needs a task with `sites`, and no sink")
     if sink and target:
         raise UsageError("--target needs a task with [targets], and no sink")
-    copy_options = {"--set": settings, "--where": where, "--compute": compute, "--transform": transform}
-    if not sink and (option := next((name for name, given in copy_options.items() if given), "")):
-        raise UsageError(f"{option} needs a source and a sink; a task is compared as it was submitted")
+    if not sink:
+        _refuse_copy_options({"--set": settings, "--where": where, "--compute": compute, "--transform": transform})
+
     options = {
         "streams": stream,
         "quick": quick,
@@ -86,6 +86,7 @@ def compare_task(
         "site": site,
         "target": target,
     }
+
     if sink:
         from node.cli.copy.arguments import CopyArguments
         from node.cli.diff.addresses import compare_addresses
@@ -104,6 +105,13 @@ def compare_task(
         return [await send_confirmed(partial(_run_diff, client, task.id, options), yes=yes) for task in tasks]
 
     return print_results(call_mesh(endpoint, compare_sinks), output)
+
+
+def _refuse_copy_options(options: dict[str, RepeatedOption]) -> None:
+    """Raise UsageError for the first of these options that was given."""
+    for option, given in options.items():
+        if given:
+            raise UsageError(f"{option} needs a source and a sink; a task is compared as it was submitted")
 
 
 def _parse_rate_flag(text: str | None) -> float | None:
@@ -143,36 +151,45 @@ def print_results(results: Sequence[DiffResult], output: Output) -> int:
         (_label_stream(results, result, stream), result, stream) for result in results for stream in result.streams
     ]
     if output == "table":
-        print(
-            *map(sanitize_text, _format_streams([(label, stream) for label, _, stream in streams])),
-            sep="\n",
-            end="\n" * bool(streams),
-        )
+        if streams:
+            print(*map(sanitize_text, _format_streams([(label, stream) for label, _, stream in streams])), sep="\n")
+        if any(result.quick for result in results):
+            print("note: values were compared only where the numbers of rows differ")
     elif output == "json":
         print_result(results[0] if len(results) == 1 else results, [], output)
     else:
-        rows = [
-            {"task": result.name or result.task, "stream": stream.name, "sink": stream.sink, "kind": row.kind,
-             "key": row.key, "columns": row.columns, "repaired": row.repaired}
-            | ({"site": stream.site} if stream.site else {})
-            for _, result, stream in streams
-            for row in stream.differences
-        ]  # fmt: skip
+        rows = [_build_row(result, stream, row) for _, result, stream in streams for row in stream.differences]
         print_result(rows, rows, output)
         for label, _, stream in streams:
-            is_unlisted = stream.truncated or stream.rejected or stream.kept or stream.unsettled
-            if is_unlisted or stream.error or (stream.remaining and not stream.differences):
-                print_warning(f"{label}: {describe_stream_diff(stream)}; {len(stream.differences):,} rows are listed")
-            if stream.repaired:
-                for note in stream.notes:
-                    print_warning(f"{label}: {note}")
-    if output == "table" and any(result.quick for result in results):
-        print("note: values were compared only where the numbers of rows differ")
+            _warn_of_unlisted_findings(label, stream)
+
     for result in results:
         if result.error or result.state == "running":
             print_warning(f"{result.name or result.task} was not compared: {result.error or 'it is still running'}")
+
     states = {result.state for result in results}
     return choose_exit_code(failed="different" in states, partly=bool(states & {"incomplete", "running"}))
+
+
+def _build_row(result: DiffResult, stream: StreamDiff, row: RowDifference) -> dict[str, Any]:
+    """Return the record that stands for a differing row in JSON Lines and CSV."""
+    record: dict[str, Any] = {
+        "task": result.name or result.task, "stream": stream.name, "sink": stream.sink, "kind": row.kind,
+        "key": row.key, "columns": row.columns, "repaired": row.repaired,
+    }  # fmt: skip
+    if stream.site:
+        record["site"] = stream.site
+    return record
+
+
+def _warn_of_unlisted_findings(label: str, stream: StreamDiff) -> None:
+    """Print what a plain list of the differing rows does not show."""
+    is_unlisted = stream.truncated or stream.rejected or stream.kept or stream.unsettled
+    if is_unlisted or stream.error or (stream.remaining and not stream.differences):
+        print_warning(f"{label}: {describe_stream_diff(stream)}; {len(stream.differences):,} rows are listed")
+    if stream.repaired:
+        for note in stream.notes:
+            print_warning(f"{label}: {note}")
 
 
 def _label_stream(results: Sequence[DiffResult], result: DiffResult, stream: StreamDiff) -> str:
@@ -188,11 +205,13 @@ def _format_streams(streams: Sequence[tuple[str, StreamDiff]]) -> Iterator[str]:
     for (label, stream), size in zip(streams, sizes, strict=True):
         unit = "row " if stream.rows == 1 else "rows"
         yield f"{label:<{label_width}}   {size:>{size_width}} {unit}   {describe_stream_diff(stream)}"
+
     for label, stream in streams:
         if stream.differences or stream.examples or stream.notes:
             yield from ("", f"{label}:")
         yield from map(_format_row, stream.differences[:SHOWN_ROWS])
-        if stream.differences and (more := stream.missing + stream.extra + stream.changed - SHOWN_ROWS) > 0:
+        more = stream.missing + stream.extra + stream.changed - SHOWN_ROWS
+        if stream.differences and more > 0:
             yield f"  and {more:,} more; `--last -o jsonl` lists {'the first ones' if stream.truncated else 'them'}"
         yield from map(_format_row, stream.examples[:SHOWN_ROWS])
         yield from (f"  note: {note}" for note in stream.notes)
@@ -201,4 +220,5 @@ def _format_streams(streams: Sequence[tuple[str, StreamDiff]]) -> Iterator[str]:
 def _format_row(row: RowDifference) -> str:
     key = ", ".join(f"{name} = {format_json(value)}" for name, value in row.key.items())
     columns = f" ({', '.join(row.columns)})" if row.columns else ""
-    return f"  {row.kind:<9} {key:.200}{columns}{', repaired' * row.repaired}"
+    repaired = ", repaired" if row.repaired else ""
+    return f"  {row.kind:<9} {key:.200}{columns}{repaired}"

@@ -47,12 +47,14 @@ def migrate_database(
         collect migrate mysql://me@old/shop postgresql://me@new/shop --cut-over
     """
     actions = {"--cut-over": cut_over, "--dry-run": dry_run, "--give-up": give_up}
-    if len(given := [name for name, is_given in actions.items() if is_given]) > 1:
+    given = [name for name, is_given in actions.items() if is_given]
+    if len(given) > 1:
         raise UsageError(f"{' and '.join(given)} cannot be combined; leave out one of them")
     if script and not dry_run:
         raise UsageError("--script needs --dry-run")
     if publication and not (follow or cut_over or give_up):
         raise UsageError("--publication needs --follow")
+
     from node.cli.migrate.endpoints import MigrationArguments
     from node.cli.migrate.session import run_migration
 

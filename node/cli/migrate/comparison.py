@@ -73,49 +73,63 @@ class TableComparer:
             await rows.open(stack)
             if not rows.copy.has_columns:
                 raise Permanent(f"the sink no longer has the table {name}; give the migration up", code="sink-behind")
+
             if keys is None:
-                result = await self._compare_selection(name, rows, ALL_ROWS)
-                self.row_counts[name] = result.source_rows
-                for column, reason in (await rows.explain_uncompared_columns(())).items():
-                    if column not in self._tables[name].skipped_columns:
-                        self._add_caveat("not-compared", f"{name}.{column}", reason)
-                return result
-            if not rows.key or any(key.keys() != set(rows.key) for key in keys):
+                return await self._compare_all_rows(name, rows)
+            return await self._compare_keys(name, rows, keys)
+
+    async def _compare_all_rows(self, name: str, rows: StreamRows) -> ComparisonResult:
+        result = await self._compare_selection(name, rows, ALL_ROWS)
+        self.row_counts[name] = result.source_rows
+        for column, reason in (await rows.explain_uncompared_columns(())).items():
+            if column not in self._tables[name].skipped_columns:
+                self._add_caveat("not-compared", f"{name}.{column}", reason)
+        return result
+
+    async def _compare_keys(self, name: str, rows: StreamRows, keys: Collection[Record]) -> ComparisonResult | None:
+        """Compare the rows with these keys. Returns None if the table can only be compared whole."""
+        if not rows.key or any(key.keys() != set(rows.key) for key in keys):
+            return None
+        if conversions := self._index_key_conversions(name, rows):
+            fields = (await rows.source.describe_stream(name)).schema.index_fields()
+            if not all(_is_reversible(conversions[column], fields[column]) for column in conversions):
                 return None
-            if conversions := self._index_key_conversions(name, rows):
-                fields = (await rows.source.describe_stream(name)).schema.index_fields()
-                if not all(_is_reversible(conversions[column], fields[column]) for column in conversions):
-                    return None
-            values = [[key[field] for field in rows.key] for key in keys]
-            size = MAX_SOUGHT_KEYS if rows.seeks and rows.copy.seeks else len(values)
-            total = ComparisonResult()
-            for start in range(0, len(values), size):
-                part = await self._compare_selection(name, rows, RowSelection(keys=values[start : start + size]))
-                total.source_rows += part.source_rows
-                total.differences += part.differences
-                total.missing_columns = part.missing_columns
-                for kind, count in part.counts.items():
-                    total.counts[kind] = total.counts.get(kind, 0) + count
-            return total
+
+        values = [[key[field] for field in rows.key] for key in keys]
+        size = MAX_SOUGHT_KEYS if rows.seeks and rows.copy.seeks else len(values)
+        total = ComparisonResult()
+        for start in range(0, len(values), size):
+            part = await self._compare_selection(name, rows, RowSelection(keys=values[start : start + size]))
+            total.source_rows += part.source_rows
+            total.differences += part.differences
+            total.missing_columns = part.missing_columns
+            for kind, count in part.counts.items():
+                total.counts[kind] = total.counts.get(kind, 0) + count
+        return total
 
     def _index_key_conversions(self, name: str, rows: StreamRows) -> dict[str, Conversion]:
         return {each.column: each for each in self._tables[name].conversions if each.column in rows.key}
 
     async def _compare_selection(self, name: str, rows: StreamRows, selection: RowSelection) -> ComparisonResult:
+        """Compare the selected rows. The keys of `selection` and of the result are spelled as in the source."""
         source = self._read_source(name, rows, selection)
         conversions = self._index_key_conversions(name, rows)
-        if conversions and selection.keys is not None:
+        if conversions and selection.keys is not None:  # the sink has these keys in their converted form
             keys = [dict(zip(rows.key, key, strict=True)) for key in selection.keys]
             batch = Batch(name, keys, None, None, schema=(await rows.source.describe_stream(name)).schema)
             converted = convert_batch(batch, list(conversions.values())).records
             selection = RowSelection(keys=[to_json_value(list(key.values())) for key in converted])
+
         result = await compare_batches(source, rows.read_sink(selection), rows.copy, rows.key, selection=selection)
         count, reason = rows.rejected
         if count:
             raise Permanent(f"table {name}: {format_count(count, 'row')} cannot be read: {reason}", code="value")
+
         for substitute in result.substitutes:
-            kind = "zero-date" if substitute.kind == "null" and rows.copy.nulled_values == ("zero date",) else "value"
+            is_zero_date = substitute.kind == "null" and rows.copy.nulled_values == ("zero date",)
+            kind = "zero-date" if is_zero_date else "value"
             self._add_caveat(kind, f"{name}.{substitute.column}".removesuffix("."), substitute.message)
+
         if result.differences and rows.key:
             fields = (await rows.source.describe_stream(name)).schema.index_fields()
             result.differences = [
@@ -139,6 +153,7 @@ class TableComparer:
                 batch = convert_batch(given, conversions, report_loss) if conversions else given
                 if conversions and batch.rejected:
                     raise Permanent(f"table {name}: {batch.rejected[0].reason}; correct it in the source", code="value")
+
                 for field in batch.schema.fields:
                     target = stored.get(sink.fold_case(field.name))
                     change = target and choose_value_change(source, sink, field, target)
@@ -163,6 +178,7 @@ def _spell_source_key(key: Record, fields: Mapping[str, Field], conversions: Map
         kind = fields[name].type
         if value is None or (name in conversions and not _is_reversible(conversions[name], fields[name])):
             continue
+
         if name in conversions and kind.kind == "binary":
             spelled[name] = to_json_value(str(value).encode().ljust(conversions[name].padded_length, b"\0"))
         elif name in conversions:

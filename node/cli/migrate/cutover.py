@@ -51,6 +51,7 @@ class PendingRows:
             self._keep_differences(name, result)
 
     def _keep_differences(self, table: str, result: ComparisonResult | None) -> None:
+        """Make the rows that differ pending again, or the whole table if the result does not list them all."""
         changes = self._watch.changes
         if result is None or result.missing_columns or len(result.differences) < sum(result.counts.values()):
             changes.add_table(table)
@@ -67,10 +68,13 @@ class PendingRows:
         if not taken:
             self._rounds.clear()
             return []
+
         watch.changes = ChangedRows(tables=watch.changes.tables)
         await self._mirror.wait_for_position(watch.last_change)
         results = await self._comparer.compare_tables(_list_keys(taken))
         await watch.drain()
+
+        # A row that has changed again during the comparison is pending anyway, so it is no suspect.
         suspects = dict[str, list[RowDifference]]()
         for name, result in results.items():
             if result is not None:
@@ -82,6 +86,7 @@ class PendingRows:
         return self._confirm_suspects(suspects)
 
     def _confirm_suspects(self, suspects: Mapping[str, list[RowDifference]]) -> list[Finding]:
+        """Count the rounds for which each row has differed in the same way, and report those that are certain."""
         before = self._rounds
         self._rounds = Counter()
         problems = []
@@ -90,7 +95,8 @@ class PendingRows:
             for row in rows:
                 state = (name, identify_key(row.key), row.digest)
                 self._rounds[state] = before[state] + 1
-                certain += [row] if self._rounds[state] >= CONFIRMING_ROUNDS else []
+                if self._rounds[state] >= CONFIRMING_ROUNDS:
+                    certain.append(row)
             if certain:
                 counts = Counter(row.kind for row in certain)
                 problems.append(report_difference(name, ComparisonResult(counts=counts, differences=certain)))
@@ -112,10 +118,13 @@ def _list_keys(rows: Mapping[str, Mapping[bytes, ChangedRow]]) -> dict[str, list
 async def compare_changes(comparer: TableComparer, changes: ChangedRows) -> list[Finding]:
     """Compare rows and tables while nothing writes, and return a problem for each table that differs."""
     results = await comparer.compare_tables({**_list_keys(changes.rows), **dict.fromkeys(changes.tables)})
-    unproven = [
-        name
-        for name, rows in changes.rows.items()
-        if (result := results[name]) is None or result.source_rows < sum(row.exists for row in rows.values())
-    ]
+
+    # If the keys do not find all their rows, the table is compared whole.
+    unproven = []
+    for name, rows in changes.rows.items():
+        result = results[name]
+        if result is None or result.source_rows < sum(row.exists for row in rows.values()):
+            unproven.append(name)
     results |= await comparer.compare_tables(dict.fromkeys(unproven))
+
     return [report_difference(name, result) for name, result in results.items() if result and not result.is_equal]

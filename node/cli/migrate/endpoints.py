@@ -72,9 +72,10 @@ async def _identify_database(db: Database) -> tuple[object, ...]:
 
 
 class Endpoints:
-    """Raises UsageError for a pair of systems that cannot be migrated. Call `connect` first, and `aclose` at the end.
+    """The source and the sink of a migration. Call `connect` first, and `aclose` at the end.
 
-    It can then connect again, and remembers the passwords that the user has typed.
+    It can then connect again, and remembers the passwords that the user has typed. The constructor raises UsageError
+    for a pair of systems that cannot be migrated.
 
     `source`, `sink`: one connection to each. `source_tables`: the tables that a copy would read.
     """
@@ -92,6 +93,7 @@ class Endpoints:
         self._settings: dict[str, Any] = {f"{role}.timeout": STATEMENT_SECONDS for role in self._addresses}
         self._contexts: dict[str, PluginContext] = {}
         self._stack = contextlib.AsyncExitStack()
+
         systems = tuple(_name_system(spec.url) for spec in self._connections.values())
         if problem := explain_unsupported_pair(*systems):
             raise UsageError(problem)
@@ -112,9 +114,10 @@ class Endpoints:
     async def _sign_in(self, role: str) -> Database:
         for prompts in range(MAX_PROMPTS + 1):
             plugins = await self._open_plugins(self._format_arguments({}))
-            plugin = await (plugins.create_source() if role == "source" else plugins.create_sink(0))
+            plugin = await plugins.create_source() if role == "source" else await plugins.create_sink(0)
             self._contexts[role] = plugin.context
             await plugin.shutdown()
+
             try:
                 return await self.keep_connection(role)
             except Retryable as error:
@@ -140,7 +143,8 @@ class Endpoints:
 
     async def open_connection(self, role: str = "sink") -> Database:
         """Open a further connection, which the caller closes."""
-        return await connect_database(self._contexts[role], target="migration" * (role == "sink"), pooled=False)
+        target = "migration" if role == "sink" else ""
+        return await connect_database(self._contexts[role], target=target, pooled=False)
 
     async def keep_connection(self, role: str) -> Database:
         """Open a further connection, which `aclose` closes."""
@@ -175,8 +179,11 @@ class Endpoints:
         tables = record.followed_tables
         settings = {"name": "migration-changes", "source.tables": list(map(glob.escape, tables))}
         if is_postgresql(self.source):
-            settings["source.slot"] = record.slot + "_watch" * watches
-            if publication := record.publication or record.slot * watches:
+            settings["source.slot"] = f"{record.slot}_watch" if watches else record.slot
+            publication = record.publication
+            if watches and not publication:  # the watch uses the publication that the copy has created
+                publication = record.slot
+            if publication:
                 settings["source.publication"] = publication
         settings = self._list_table_settings(record, tables) | settings
         return self._format_arguments(settings, follow=True, keep_slot=not watches)
@@ -184,15 +191,21 @@ class Endpoints:
     def _list_table_settings(
         self, record: MigrationRecord, tables: Collection[str], upserted: Collection[str] = ()
     ) -> dict[str, Any]:
+        """Return the settings for the sink's schema, and for the mode and the transforms of each table."""
+        settings: dict[str, Any] = {}
+        if schema := self.choose_sink_schema(record):
+            settings["sink.schema"] = schema
+
         rules: dict[str, dict[str, Any]] = {glob.escape(name): {"mode": "upsert"} for name in upserted}
-        settings: dict[str, Any] = {"sink.schema": schema} if (schema := self.choose_sink_schema(record)) else {}
         for table in record.plan.tables:
             steps = [{"plugin": "fields", "drop": list(table.skipped_columns)}] if table.skipped_columns else []
             if table.conversions:
                 steps.append({"plugin": CONVERSION_TRANSFORM, "columns": msgspec.to_builtins(list(table.conversions))})
             if steps and table.source in tables:
                 rules.setdefault(glob.escape(table.source), {})["transform"] = steps
-        return settings | {"streams": rules} if rules else settings
+        if rules:
+            settings["streams"] = rules
+        return settings
 
     def _format_arguments(
         self, settings: Mapping[str, Any], *, follow: bool = False, keep_slot: bool = False

@@ -85,7 +85,7 @@ class CopyEngine:
     def _create_copier(
         self, kind: type[Copier], job: CopyJob, name: str, on_progress: Callable[[str], None] | None = None
     ) -> Copier:
-        """The copy continues the earlier one with the same `name`. The user has agreed to what it replaces."""
+        """Create a copier that continues the earlier copy with this `name`. The user has agreed to what it replaces."""
         folder = self._folder / name / "collect" / "copies" / job.folder.name  # where version 3.0.0 has it
         job = dataclasses.replace(job, folder=folder, letters_file=folder / job.letters_file.name, is_embedded=True)
         options = CopyOptions(
@@ -107,6 +107,7 @@ async def _run_copy(copier: Copier) -> CopyFailed | None:
             await copier.copy()
     except CommandError as raised:
         error = raised
+
     result = copier.result
     reasons = [f"table {table.name}: {table.error}" for table in result.tables if table.error]
     if error and not reasons:
@@ -140,15 +141,22 @@ class MirrorProgress:
         """Check whether all tables are loaded. Raises CommandError if the copy has ended, or has stopped a table."""
         if self._running.done():
             raise self._running.result() or CopyFailed("the copy has ended unexpectedly", "")
+
+        # An older position is from an earlier call.
         positions = [position for position in await self._read_positions() if position.at >= self._started_at]
         self.position = max(positions, key=lambda position: position.at, default=self.position)
         tables = self.position.tables
-        reasons = {
-            name: state.reason for name, state in tables.items() if state.status and state.fault != Fault(cause=WAITING)
-        }
-        if stopped := [f"table {name}: {why}" for name, why in reasons.items()]:
+
+        stopped = [
+            f"table {name}: {state.reason}"
+            for name, state in tables.items()
+            if state.status and state.fault != Fault(cause=WAITING)
+        ]
+        if stopped:
             raise CommandError("\n".join(stopped))
-        return bool(tables) and all(state.live and not (state.load or state.status) for state in tables.values())
+
+        are_all_live = all(state.live and not (state.load or state.status) for state in tables.values())
+        return bool(tables) and are_all_live
 
     async def wait_for_position(self, wanted: Any) -> None:
         """Wait until the sink has all tables, with the changes up to a result of `to_log_order`."""

@@ -77,6 +77,8 @@ class Migrator:
         self._watch: LogWatch | None = None
         self._stopped_at: float | None = None
         """When the user has said that the application has stopped."""
+
+        # Checksums show the changes that no log of the source and no guard in the sink would show.
         unfollowed = [table.source for table in self._plan.tables if table.source not in record.followed_tables]
         schema = choose_schema(self._source)
         self._unfollowed = unfollowed
@@ -94,6 +96,7 @@ class Migrator:
         record = self._record
         self._requests = lock
         self._stopped_at = time.monotonic() if has_stopped else None
+
         with self._display:
             await require_same_structure(self._source, record)
             if record.step == "prepare":
@@ -102,6 +105,7 @@ class Migrator:
                 record.created = await list_created_objects(self._sink, record)
                 record.upserted = await choose_upserted_tables(self._source, self._sink, record)
                 await self._advance("load")
+
             await suspend_rules(self._records, record)
             if record.step == "load":
                 await self._load_tables()
@@ -109,6 +113,7 @@ class Migrator:
             if record.step == "index":
                 await self._build_indexes()
                 await self._advance("compare")
+
             await guards.install_guards(self._records, self._plan.tables)
             async with contextlib.aclosing(contextlib.AsyncExitStack()) as stack:
                 await self._store_verdict(await self._compare_and_cut_over(stack))
@@ -179,6 +184,8 @@ class Migrator:
         build_plugins = await stack.enter_async_context(open_companion(job, Comparison(task="")))
         plugins = build_plugins(ShardPlan(key="0"))  # a plan would ask for each table whether the databases differ
         comparer = TableComparer(self._endpoints, plugins, self._plan.tables, self._display.count_rows)
+
+        # Only the writes from here on count, because the comparison sees the earlier ones.
         await self._take_sink_writes()
         await self._source_checksums.take_changed_tables()
         problems = await compare_changes(comparer, ChangedRows(tables=set(self._unfollowed)))
@@ -186,9 +193,11 @@ class Migrator:
             problems = await self._follow_until_cutover(stack, comparer, {item.subject for item in problems})
         if not problems:
             problems = await compare_changes(comparer, ChangedRows(tables=await self._take_sink_writes()))
+
         self._report.tables = [ComparedTable(name, rows) for name, rows in sorted(comparer.row_counts.items())]
         open_findings = self._list_open_findings(comparer)
-        if problems := problems or open_findings:
+        problems = problems or open_findings
+        if problems:
             return [*problems, *await self._find_late_writes()]
         return await self._finish_structure()
 
@@ -215,19 +224,24 @@ class Migrator:
                 stack.callback(_print_refusals, mirror)
                 pending = PendingRows(comparer, watch, mirror)
                 await pending.compare_all(record.followed_tables)
+
             if problems := await self._wait_for_cutover(comparer, pending):
                 return problems
+
             self._display.begin_step("Cutting over")
             if pending is not None:
                 changes = await pending.take_last_changes()
                 for name, _ in (await read_update_times(self._source)).items() - update_times.items():
                     if name in record.followed_tables and name not in watch.logged_tables:
                         changes.add_table(name)  # a session may have turned its log off
+
         await require_same_structure(self._source, record)
-        if outdated := outdated | await self._source_checksums.take_changed_tables():
+        outdated = outdated | await self._source_checksums.take_changed_tables()
+        if outdated:
             self._engine.remove_state("cutover")
             job = self._endpoints.build_job(self._endpoints.format_copy(record, outdated))
             await self._engine.copy_tables(job, "cutover", self._display.log_status)
+
         for name in outdated | await self._take_sink_writes():
             changes.add_table(name)
         return await compare_changes(comparer, changes)
@@ -245,16 +259,17 @@ class Migrator:
 
         Returns early if rows differ or a loss is not accepted, so that nobody stops the application in vain.
         """
-        for _ in range(CONFIRMING_ROUNDS if pending and self._stopped_at is None else 0):
-            assert pending is not None
-            if problems := await pending.settle():
-                return problems
-            if not pending.has_suspects:
-                break
+        if pending and self._stopped_at is None:
+            for _ in range(CONFIRMING_ROUNDS):
+                if problems := await pending.settle():
+                    return problems
+                if not pending.has_suspects:
+                    break
         if self._stopped_at is not None:
             return []
         if problems := self._list_open_findings(comparer):
             return problems
+
         settled_at = described_at = time.monotonic()
         with listen_for_enter() as entered:
             self._display.announce_readiness()
@@ -268,6 +283,7 @@ class Migrator:
                         return problems
                     self._display.show_status(await pending.describe_lag())
                     settled_at = time.monotonic()
+
         self._stopped_at = time.monotonic()
         return []
 
@@ -277,6 +293,7 @@ class Migrator:
         await restore_rules(self._sink, self._record)
         await set_sequences(self._source, self._sink, self._plan)
         await self._run_phase("cutover")
+
         plan = self._plan
         problems = []
         if validates_later(self._record):
@@ -286,9 +303,11 @@ class Migrator:
             plan = replace(plan, expected=expected)
         else:
             problems = await self.validate_keys()
+
         if not problems:
             await self._run_phase("finish")
             problems = await check_structure(self._source, self._sink, plan)
+
         await require_same_structure(self._source, self._record)
         for name in sorted(await guards.take_foreign_writes(self._records)):
             message = "somebody else has written to this table of the sink during the cut-over"
@@ -307,8 +326,10 @@ class Migrator:
         return problems
 
     async def _find_late_writes(self) -> list[Finding]:
+        """Find the sessions that are still writing to the source, and the tables that have changed meanwhile."""
         if self._record.follow and self._stopped_at is None:
             return []  # the application may still run
+
         remedy = "stop everything that writes to the source, and repeat the command"
         tables = [quote_table(self._source, table.source) for table in self._plan.tables]
         problems = [
@@ -343,8 +364,11 @@ class Migrator:
             return [Finding("obstacle", "late-write", "", f"the log no longer shows what has changed {since}", remedy)]
 
     async def _store_verdict(self, problems: Collection[Finding]) -> None:
+        """Write the verdict to the record, and only then to the report; see the invariant of this module."""
         record = self._record
         report = self._report
+
+        # A table that was written late is reported for that alone, and not also because its rows differ.
         written = {problem.subject for problem in problems if problem.kind == "late-write"}
         report.problems = [
             problem for problem in problems if not (problem.remedy == RELOAD_REMEDY and problem.subject in written)
@@ -352,14 +376,18 @@ class Migrator:
         report.followed = bool(record.followed_tables)
         if record.follow and self._stopped_at is not None:
             report.pause_seconds = round(time.monotonic() - self._stopped_at, 3)
+
+        # The next call loads these tables again.
         record.stale = sorted({problem.subject for problem in report.problems if problem.remedy == RELOAD_REMEDY})
         if not record.follow:
             record.stale = sorted({*record.stale, *written})
+
         if not problems:
             await guards.remove_guards(self._records)
             record.step = "clean up"
             record.checksums = self._source_checksums.checksums
             record.position = self._watch.export_position(record.slot) if self._watch else None
+
         report.list_findings(record)
         record.report = replace(report, verdict="not safe to switch" if problems else record.best_verdict)
         await self._records.write_record(record)

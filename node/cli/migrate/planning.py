@@ -51,6 +51,7 @@ async def plan_migration(endpoints: Endpoints, arguments: MigrationArguments) ->
         definitions=definitions,
         existing=await list_drop_statements(sink),
     )
+
     advance_sink_sequences(sink, record.plan, arguments.advance_sequence)
     record.plan.findings += await _find_columnless_rows(source, record.plan.tables)
     record.plan.tables = [table for table in record.plan.tables if table.columns]
@@ -58,6 +59,7 @@ async def plan_migration(endpoints: Endpoints, arguments: MigrationArguments) ->
         record.plan.tables = [await _note_log_gap(source, table) for table in record.plan.tables]
     followed = record.followed_tables
     record.unloaded = [table.source for table in record.plan.tables if table.source not in followed]
+
     record.plan.findings += await _find_obstacles(endpoints, record)
     if record.follow:
         record.plan.findings += await _check_log(endpoints, record)
@@ -65,7 +67,7 @@ async def plan_migration(endpoints: Endpoints, arguments: MigrationArguments) ->
 
 
 async def _find_columnless_rows(source: Database, tables: Sequence[TablePair]) -> list[Finding]:
-    """A copy cannot load a table without any column."""
+    """Report the tables that have rows but no column, which a copy cannot load."""
     return [
         Finding("loss", "table", table.source, "the table has rows, but no column that could be loaded")
         for table in tables
@@ -87,6 +89,7 @@ async def _note_log_gap(source: Database, table: TablePair) -> TablePair:
 async def _find_obstacles(endpoints: Endpoints, record: MigrationRecord) -> list[Finding]:
     findings = await find_foreign_triggers(endpoints.sink, record.plan)
     findings += _find_invalid_names(endpoints.sink, record.plan.tables)
+
     if not record.plan.tables:
         message = "the source has no table that would be loaded"
         findings.append(Finding("obstacle", "no-tables", "", message, "check its name, and the user's privileges"))
@@ -94,11 +97,14 @@ async def _find_obstacles(endpoints: Endpoints, record: MigrationRecord) -> list
         message = f"`collect copy` or a task has written to the sink, which has its table {tables[0]}"
         remedy = "migrate into a new database, since a copy has no indexes, defaults or foreign keys"
         findings.append(Finding("obstacle", "earlier-copy", "", message, remedy))
-    for table in record.plan.tables if is_postgresql(endpoints.source) else ():
-        schema, _ = endpoints.source.locate_table(ALL_SCHEMAS, table.source)
-        if schema != (other := locate_sink_table(endpoints.sink, table)[0]):
-            message = f"its schema is called {other} in the sink"
-            findings.append(Finding("obstacle", "schema", table.source, message, f"rename that to {schema}"))
+
+    if is_postgresql(endpoints.source):
+        for table in record.plan.tables:
+            schema, _ = endpoints.source.locate_table(ALL_SCHEMAS, table.source)
+            sink_schema = locate_sink_table(endpoints.sink, table)[0]
+            if schema != sink_schema:
+                message = f"its schema is called {sink_schema} in the sink"
+                findings.append(Finding("obstacle", "schema", table.source, message, f"rename that to {schema}"))
     return findings
 
 
@@ -120,6 +126,7 @@ def _find_invalid_names(sink: Database, tables: Sequence[TablePair]) -> Iterator
 
 
 async def _check_log(endpoints: Endpoints, record: MigrationRecord) -> list[Finding]:
+    """Return the notes and the obstacles that concern following the source's log."""
     findings = [
         Finding("note", "not-followed", table.source, f"{table.log_gap}; if it changes, the cut-over loads it again")
         for table in record.plan.tables
@@ -130,11 +137,13 @@ async def _check_log(endpoints: Endpoints, record: MigrationRecord) -> list[Find
         findings.append(Finding("note", "pause", "", message))
     if not record.followed_tables:
         return findings
+
     if not is_postgresql(endpoints.source):
         message = "the verdict may miss the writes of a session with sql_log_bin = 0, which MySQL does not log"
         findings.append(Finding("note", "unlogged-writes", "", message, "if there may be any, leave out --follow"))
     elif record.publication:
         findings += await _find_partly_published_tables(endpoints.source, record)
+
     source, context = await endpoints.create_log_source(endpoints.format_follow(record))
     try:
         preview = await source.preview_changes(replace(context.changes, refuses_tables=True))
@@ -149,13 +158,16 @@ async def _check_log(endpoints: Endpoints, record: MigrationRecord) -> list[Find
 
 
 async def _find_partly_published_tables(source: Database, record: MigrationRecord) -> list[Finding]:
-    """A row filter or a column list of the user's publication also limits what is loaded."""
+    """Report the tables that the user's publication limits by a row filter or a column list.
+
+    These also limit what is loaded.
+    """
     remedy = "publish the whole table, without a row filter or a list of columns"
-    return [
-        Finding("obstacle", "publication", table.name, table.describe_omissions(), remedy)
-        for table in await read_tables(source, ALL_SCHEMAS, list(record.followed_tables), record.publication)
-        if table.row_filter or not all(column.is_published or column.is_generated for column in table.columns)
-    ]
+    findings = []
+    for table in await read_tables(source, ALL_SCHEMAS, list(record.followed_tables), record.publication):
+        if table.row_filter or not all(column.is_published or column.is_generated for column in table.columns):
+            findings.append(Finding("obstacle", "publication", table.name, table.describe_omissions(), remedy))
+    return findings
 
 
 async def choose_upserted_tables(source: Database, sink: Database, record: MigrationRecord) -> list[str]:
@@ -165,6 +177,7 @@ async def choose_upserted_tables(source: Database, sink: Database, record: Migra
     """
     if record.plan.route == "prepared" or not is_postgresql(sink):
         return []
+
     unloaded = set(record.unloaded)
     names = []
     for table in (table for table in record.plan.tables if table.source in unloaded):
@@ -195,13 +208,14 @@ async def list_replaced_rows(sink: Database, record: MigrationRecord) -> list[Lo
     for names in split_tables(list(quoted)):
         [row] = await sink.fetch_rows("SELECT " + ", ".join(f"(SELECT count(*) FROM {quoted[name]})" for name in names))  # noqa: S608 -- quoted
         counts |= zip(names, row, strict=True)
+
     tables = tuple(name for name, count in counts.items() if count)
     effect = "the migration would replace the rows that the sink has"
     return [Loss(effect=effect, tables=tables, rows=sum(counts.values()))] if tables else []
 
 
 def save_text(file: Path, text: str) -> None:
-    """Raises CommandError."""
+    """Write a text file. Raises CommandError."""
     try:
         file.write_text(text, encoding="utf-8")
     except OSError as error:

@@ -105,12 +105,15 @@ def listen_for_enter() -> Iterator[asyncio.Event]:
 
 
 def print_plan(record: MigrationRecord, report: MigrationReport, *, is_final: bool) -> None:
-    """`is_final`: the command ends here."""
+    """Print the plan and its findings. `is_final`: the command ends here."""
     tables = record.plan.tables
-    rows = sum(table.rows or 0 for table in tables)
-    size = format_count(len(tables), "table") + (f" with about {format_count(rows, 'row')}" if rows else "")
+    size = format_count(len(tables), "table")
+    if rows := sum(table.rows or 0 for table in tables):
+        size += f" with about {format_count(rows, 'row')}"
+
     lines = [f"Plan: {size} from {shorten_paths(record.source)}. {_ROUTES[record.plan.route]}"]
-    lines += [f"Left out: {', '.join(report.excluded)}"] if report.excluded else []
+    if report.excluded:
+        lines.append(f"Left out: {', '.join(report.excluded)}")
     lines += _format_findings("Notes", report.notes)
     lines += _format_findings("Accepted", report.accepted, has_remedies=False)
     lines += _format_findings("Problems", report.problems)
@@ -118,6 +121,7 @@ def print_plan(record: MigrationRecord, report: MigrationReport, *, is_final: bo
         lines.append(
             f"The source's statements for the objects that are not created are in {report.omitted_objects_file}."
         )
+
     if is_final:
         outcome = (
             f"Not ready: {format_count(len(report.problems), 'problem')}" if report.problems else "Ready to migrate"

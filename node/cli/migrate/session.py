@@ -86,7 +86,10 @@ class MigrationSession:
         self.report = MigrationReport()
 
     async def run(self) -> None:
-        """Raises CommandError and CollectError."""
+        """Do what the arguments ask for. With --follow, connect again after an outage.
+
+        Raises CommandError and CollectError.
+        """
         with tempfile.TemporaryDirectory() as scratch:
             self._endpoints = Endpoints(self._arguments, Path(scratch))
             while True:
@@ -95,15 +98,17 @@ class MigrationSession:
                     return await self._connect_and_work()
                 except Retryable as error:
                     record = self._unfinished
-                    if record is None or record.report or not self._arguments.follow or self._arguments.give_up:
+                    is_under_way = record is not None and not record.report
+                    if not (is_under_way and self._arguments.follow) or self._arguments.give_up:
                         raise
                     print_event(f"retrying: {format_message(str(error))}")
+
                 has_worked = time.monotonic() - started > MAX_RETRY_SECONDS
                 self._retry_seconds = 1 if has_worked else min(2 * self._retry_seconds or 1, MAX_RETRY_SECONDS)
                 await asyncio.sleep(self._retry_seconds)
 
     async def _connect_and_work(self) -> None:
-        """Each attempt continues the migration as a new call would: nobody has watched the databases in between."""
+        """Make one attempt. It continues the migration as a new call would, since nobody has watched meanwhile."""
         async with contextlib.aclosing(self._endpoints):
             await self._endpoints.connect()
             self._records = await RecordTable.locate(self._endpoints.sink)
@@ -149,14 +154,21 @@ class MigrationSession:
         """Take the lock, on a session of its own. Returns False if its holder has given a final verdict instead."""
         self._lock = RecordTable(await self._endpoints.keep_connection("sink"), self._records.schema)
         deadline = time.monotonic() + LOCK_SECONDS
-        earlier = record.report if (record := await self._read_record()) else None
+        record = await self._read_record()
+        earlier = record.report if record else None
         has_asked = False
-        while not (is_locked := await self._lock.try_lock()) or has_asked:
+        while True:
+            is_locked = await self._lock.try_lock()
+            if is_locked and not has_asked:
+                break
+
+            # With --cut-over, the holder is asked to cut over. It may have given its verdict just before it ended.
             record = await self._read_record() if self._arguments.cut_over else None
             if record is not None and record.report != earlier and await self._adopt_verdict(record):
                 return False
             if is_locked:
                 break
+
             if record is not None:
                 await self._records.request_cutover()  # again, since a call that begins discards older requests
                 has_asked = True
@@ -171,6 +183,7 @@ class MigrationSession:
         """Show the verdict of another call at once. Returns False while there is none, or it can be overturned."""
         if record.report is None:
             return False
+
         is_validating = record.step == "clean up" and validates_later(record) and record.validation is None
         if self.report != record.report:
             self.report = record.report
@@ -179,6 +192,7 @@ class MigrationSession:
                 print_event(_VALIDATING)
         if is_validating:
             return False
+
         await self._records.withdraw_request()
         self._apply_validation(record)
         return True
@@ -208,6 +222,7 @@ class MigrationSession:
         self.report.list_findings(record)
 
     async def _work_on_migration(self) -> None:
+        """Begin, continue, finish or give up the migration, as its record and the arguments say."""
         record = await self._read_record()
         if record is None and self.report.has_passed:  # this call has missed the handover
             self.report.verdict = "failed"
@@ -217,26 +232,34 @@ class MigrationSession:
             print_event("The sink has no unfinished migration.")
             self.report.verdict = "given up"
             return
+
         if record is not None:
             self._unfinished = record
             self._describe_migration(record)
-        elif (record := await self._begin_migration()) is None:
-            return
+        else:
+            record = await self._begin_migration()
+            if record is None:  # the plan has open problems
+                return
+
         with contextlib.closing(CopyEngine(record.id, self._endpoints.registry)) as engine:
             await engine.lock()
             await self._records.withdraw_request()
             if record.step == "clean up":
-                assert record.report is not None
-                self.report = msgspec.structs.replace(record.report, verdict="failed")
-                migrator = Migrator(self._endpoints, self._records, record, engine, self.report)
-                self.report.problems = await migrator.find_writes_since_verdict()
-                self.report.verdict = "not safe to switch" if self.report.problems else record.best_verdict
-                self._print_verdict()
+                await self._confirm_verdict(record, engine)
                 await self._finish_migration(record, engine)
             elif self._arguments.give_up or record.step == "giving up":
                 await self._give_up(record, engine)
             else:
                 await self._continue_migration(record, engine)
+
+    async def _confirm_verdict(self, record: MigrationRecord, engine: CopyEngine) -> None:
+        """Print the verdict that an earlier call has stored, unless the source has changed since."""
+        assert record.report is not None
+        self.report = msgspec.structs.replace(record.report, verdict="failed")
+        migrator = Migrator(self._endpoints, self._records, record, engine, self.report)
+        self.report.problems = await migrator.find_writes_since_verdict()
+        self.report.verdict = "not safe to switch" if self.report.problems else record.best_verdict
+        self._print_verdict()
 
     async def _begin_migration(self) -> MigrationRecord | None:
         """Plan, ask and store the record. Returns None if the plan has open problems."""
@@ -247,6 +270,7 @@ class MigrationSession:
         self._report_plan(record)
         if self.report.problems:
             return None
+
         confirm_losses(await list_replaced_rows(self._records.db, record), yes=self._arguments.yes)
         await self._records.create()
         await self._records.write_record(record)
@@ -256,15 +280,19 @@ class MigrationSession:
     async def _continue_migration(self, record: MigrationRecord, engine: CopyEngine) -> None:
         arguments = self._arguments
         is_same = arguments.follow == record.follow and set(arguments.exclude) == set(record.exclude)
-        if not (is_same or (arguments.cut_over and not arguments.exclude)):
-            options = " ".join(["--follow"] * record.follow + [f"--exclude {name}" for name in record.exclude])
+        is_plain_cutover = arguments.cut_over and not arguments.exclude
+        if not (is_same or is_plain_cutover):
+            flags = ["--follow"] if record.follow else []
+            options = " ".join(flags + [f"--exclude {name}" for name in record.exclude])
             raise UsageError(f"the unfinished migration was begun with {options or 'neither --follow nor --exclude'}")
+
         record.accept = list(dict.fromkeys([*record.accept, *arguments.accept]))
         advance_sink_sequences(self._records.db, record.plan, arguments.advance_sequence)
         if record.stale:
             self._plan_reload(record)
         record.report = None
         await self._records.write_record(record)
+
         await Migrator(self._endpoints, self._records, record, engine, self.report).reach_verdict(
             self._lock, has_stopped=arguments.cut_over
         )
@@ -276,7 +304,10 @@ class MigrationSession:
             self._explain_next_steps()
 
     def _plan_reload(self, record: MigrationRecord) -> None:
-        """Ask, because somebody may have begun to use the sink although the verdict was against it."""
+        """Let the migration load its stale tables again.
+
+        The user is asked, because somebody may have begun to use the sink although the verdict was against it.
+        """
         followed = record.followed_tables
         tables = tuple(dict.fromkeys([*record.stale, *followed]))
         effect = "the migration would load tables again, and replace the rows that the sink has"
@@ -320,15 +351,18 @@ class MigrationSession:
             effect = "giving up would drop what the migration has created in the sink"
             names = tuple(map(cleanup.name_dropped_object, created))
             confirm_losses([Loss(effect=effect, tables=names)], yes=self._arguments.yes)
+
         record.step = "giving up"
         await self._records.write_record(record)
         await cleanup.release_source(self._endpoints.source, record)
+
         if record.plan.route == "prepared":
             await restore_rules(sink, record)
             self.report.problems = await validate_rules(sink, record)
         await cleanup.remove_state_tables(self._records)  # a staging table may use the created types
         for statement in await cleanup.drop_objects(sink, created):
             print_event(f"{cleanup.name_dropped_object(statement)} stays, because objects of others need it.")
+
         await self._remove_traces(record, engine)
         self.report.verdict = "given up"
         self._print_verdict()
