@@ -81,7 +81,8 @@ def run_command(argv: Sequence[str] | None = None) -> int:
 
 def _is_plain_copy(words: Sequence[str]) -> bool:
     """Check for `copy SOURCE SINK` without options. Loading the parser would take a tenth of a small copy's time."""
-    return len(words) == 3 and words[0] == "copy" and all(word and not word.startswith("-") for word in words)
+    has_only_addresses = all(word and not word.startswith("-") for word in words)
+    return len(words) == 3 and words[0] == "copy" and has_only_addresses
 
 
 def _parse_and_run(words: Sequence[str]) -> int:
@@ -141,6 +142,8 @@ def _check_command(words: Sequence[str]) -> None:
     siblings = [name for name in NAMES if name.split()[:-1] == group]
     if word.startswith("-") or not siblings:
         return
+
+    # Look first for this very word in another group, then for a similar one in this group, then in all groups.
     lines = [f"unknown command {' '.join([*group, word])!r}"]
     for names in ([name for name in NAMES if name.split()[-1] == word], siblings, NAMES):
         if close := difflib.get_close_matches(word, {name.split()[-1] for name in names}, n=1, cutoff=0.65):

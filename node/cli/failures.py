@@ -50,6 +50,7 @@ def format_problem(problem: Problem) -> str:
     """Format the problem, and each error with its pointer, value, allowed values and remedy."""
     if problem.losses:
         return "\n".join(map(sanitize_text, [*problem.detail.split("\n"), "  add --yes to accept this"]))
+
     detail = _strip_first_error(problem)
     lines = [f"{problem.title}: {detail}" if detail not in ("", problem.title) else problem.title]
     for item in problem.errors:
@@ -59,6 +60,7 @@ def format_problem(problem: Problem) -> str:
             lines.append(f"      allowed: {_format_allowed_values(item.allowed)}")
         if item.remedy:
             lines.append(f"      remedy: {item.remedy}")
+
     if problem.state_changed:
         lines.append("  part of the request was carried out")
     if problem.request_id:

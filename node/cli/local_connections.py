@@ -108,14 +108,18 @@ def _read_node_connection(name: str, tenant: str) -> "Connection | None":
     for folder in (None, *_list_node_folders()):
         with contextlib.suppress(CommandError, Retryable):
             config = load_node_config(None, folder)
-            if os.access(secrets := config.node.data_dir / "secrets", os.R_OK):
+            secrets = config.node.data_dir / "secrets"
+            if os.access(secrets, os.R_OK):
                 store = Secrets(secrets, cipher=load_secrets_cipher(config))
                 connections[config.node.data_dir.resolve()] = store.read_connection(tenant, name)
+
     first = next(iter(connections.values()), None)
     if first is None or all(connection.spec == first.spec for connection in connections.values()):
         return first
+
     for url in resolve_urls((), None):
-        if (token_file := locate_token_file(url)) and token_file.parent in connections:
+        token_file = locate_token_file(url)
+        if token_file and token_file.parent in connections:
             return connections[token_file.parent]
     raise UsageError(
         f"the nodes in {', '.join(map(str, connections))} define the connection {name} differently; set COLLECT_URL "
@@ -132,6 +136,7 @@ def _ask_mesh(name: str, tenant: str) -> "Connection | None":
         )
     except CommandError:
         return None
+
     remedy = f"add it for yourself with `collect connections add {name} URL --local`"
     if info.ssh or not info.plugin:
         raise UsageError(f"the mesh does not hand out the SSH or storage settings of the connection {name}; {remedy}")
@@ -165,11 +170,16 @@ def export_connections(task: dict[str, Any], tenant: str = "") -> dict[str, str]
     sink = task.get("sink")
     sinks = task.get("sinks")
     tables = [task.get("source"), get_list_source(task), *(sink if isinstance(sink, list) else [sink])]
-    tables += sinks.values() if isinstance(sinks, dict) else ()
-    names = {name for table in tables if isinstance(table, dict) and isinstance(name := table.get("connection"), str)}
+    if isinstance(sinks, dict):
+        tables += sinks.values()
+    named = [table.get("connection") for table in tables if isinstance(table, dict)]
+    names = {name for name in named if isinstance(name, str)}
+
+    # A name with a field of the targets stands for each local connection that it matches.
     owner = str(task.get("tenant", "default"))
     for template in [name for name in names if MARK in name]:
-        names = names - {template} | set(match_names(template, _list_local_names(owner)))
+        names = (names - {template}) | set(match_names(template, _list_local_names(owner)))
+
     variables = dict[str, str]()
     for name in sorted(names):
         if (connection := find_connection(name, owner)) is not None:

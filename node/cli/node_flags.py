@@ -36,10 +36,9 @@ class NodeFlags(msgspec.Struct, frozen=True, kw_only=True):
 def parse_flags(argv: Sequence[str]) -> NodeFlags:
     """Parse `argv`, without the program's name. Exits with 0 for --help and --version, with 2 for wrong usage."""
     arguments = vars(build_parser().parse_args(argv))
-    return NodeFlags(
-        settings={key: value for key, value in arguments.items() if key in KEYS and value is not None},
-        **{name: value for name, value in arguments.items() if name not in KEYS},
-    )
+    settings = {key: value for key, value in arguments.items() if key in KEYS and value is not None}
+    others = {name: value for name, value in arguments.items() if name not in KEYS}
+    return NodeFlags(settings=settings, **others)
 
 
 def read_join_token(flags: NodeFlags, environ: Mapping[str, str]) -> str | None:
@@ -74,6 +73,7 @@ def run_setup(flags: NodeFlags, environ: Mapping[str, str]) -> int:
 
         remedy = f"start each node of the new mesh with: collect-node --key-file {flags.new_key} --seed HOST"
         return _write_new_file(flags.new_key, generate_cluster_key().to_text() + "\n", remedy, mode=0o600)
+
     try:
         config = load_config(flags.config, environ, flags.settings)
     except ConfigError as error:
@@ -81,6 +81,7 @@ def run_setup(flags: NodeFlags, environ: Mapping[str, str]) -> int:
         return 1
     if flags.verify:
         return _verify_data_dir(config.node.data_dir)
+
     from node.check import find_startup_problems
 
     problems = find_startup_problems(config, read_join_token(flags, environ))
@@ -139,6 +140,8 @@ def build_parser() -> argparse.ArgumentParser:
     )
     add = parser.add_argument
     add("--config", type=Path, metavar="FILE", help="configuration file (default: ./node.toml if it exists)")
+
+    # The settings of node.toml that have a flag.
     for name, key in KEYS.items():
         if key.flag is None:
             continue
@@ -152,6 +155,7 @@ def build_parser() -> argparse.ArgumentParser:
         else:
             default = re.sub(r'[\[\]" ]', "", key.format_default())
             add(flag, dest=name, metavar=metavar, help=text + (default and f" (default: {default})"))
+
     add("--join", metavar="TOKEN", help=f"join a mesh; `collect token join` prints the token (or set {JOIN_VARIABLE})")
     add("--join-file", type=Path, metavar="FILE", help="file with the token; - reads it from standard input")
     add("--init", action="store_true", help="write a commented node.toml and exit")

@@ -82,6 +82,7 @@ def format_table(
     """Format rows as aligned columns, with numbers to the right. Without rows, return "nothing found"."""
     if not rows:
         return "nothing found"
+
     names = [name for name in rows[0] if any(row[name] is not None for row in rows)]
     cells = [[_format_cell(row[name]) for name in names] for row in rows]
     head = [headings.get(name, name).upper() for name in names]

@@ -96,46 +96,67 @@ def complete_connection(spec: ConnectionSpec) -> ConnectionSpec:
     spec = replace(spec, url=_normalize_scheme(spec.url))
     match = _URL.fullmatch(spec.url)
     scheme = match["scheme"].lower() if match else ""
+
     if scheme == "s3":
         options = _find_s3_options(spec.options.get("s3", {}), needs_keys=not spec.credentials)
         return replace(spec, options={**spec.options, "s3": options})
-    if spec.credentials:
-        if match is None or scheme in ("http", "https", *STORE_OPTIONS):
+    if match is None:  # not a URL
+        return spec
+    if spec.credentials:  # they take the place of the caller's password
+        if scheme in ("http", "https", *STORE_OPTIONS):
             return spec
         completed = complete_connection(replace(spec, credentials=None))  # for the user and the TLS files
         return replace(completed, password=spec.password or match["password"], credentials=spec.credentials)
-    if match is not None and STORE_OPTIONS.get(scheme) == "azure":
-        has_secret = bool(spec.password or match["password"] or "sig=" in (match["query"] or ""))
-        azure = _find_azure_options(spec.url, spec.options.get("azure", {}), has_secret=has_secret)
-        return replace(spec, options={**spec.options, "azure": azure})
-    if match is not None and scheme == "sftp":
+
+    if STORE_OPTIONS.get(scheme) == "azure":
+        return _complete_azure(spec, match)
+    if scheme == "sftp":
         return _complete_sftp(spec, match)
     if scheme == "gs" and not (spec.password or spec.options.get("gcs", {}).get("service_account_key")):
-        file = os.environ.get("GOOGLE_APPLICATION_CREDENTIALS")
-        key = {"service_account_key": read_text_file(file, "GOOGLE_APPLICATION_CREDENTIALS")} if file else {}
-        return replace(spec, options={**spec.options, "gcs": spec.options.get("gcs", {}) | key})
-    if match is not None and scheme in ("http", "https"):
+        return _complete_gcs(spec)
+    if scheme in ("http", "https"):
         return _complete_http(spec, match)
+
     system = find_system(spec.url)
-    if match is None or system is None or scheme in DATABASE_FILES:
+    if system is None or scheme in DATABASE_FILES:
         return spec
     if uses_sqlalchemy(spec.url):
-        url = _split_url(match)
-        password = url.pop_parameter("password") or os.environ.get(system.password_variable)
-        password = spec.password or url.password or password or _read_netrc(url.host, url.user)[1]
-        return replace(spec, url=str(url), password=password)
+        return _complete_sqlalchemy(spec, match, system)
     return _complete_server(spec, match, system)
 
 
+def _complete_azure(spec: ConnectionSpec, match: re.Match[str]) -> ConnectionSpec:
+    has_secret = bool(spec.password or match["password"] or "sig=" in (match["query"] or ""))
+    azure = _find_azure_options(spec.url, spec.options.get("azure", {}), has_secret=has_secret)
+    return replace(spec, options={**spec.options, "azure": azure})
+
+
+def _complete_gcs(spec: ConnectionSpec) -> ConnectionSpec:
+    file = os.environ.get("GOOGLE_APPLICATION_CREDENTIALS")
+    key = {"service_account_key": read_text_file(file, "GOOGLE_APPLICATION_CREDENTIALS")} if file else {}
+    return replace(spec, options={**spec.options, "gcs": spec.options.get("gcs", {}) | key})
+
+
+def _complete_sqlalchemy(spec: ConnectionSpec, match: re.Match[str], system: System) -> ConnectionSpec:
+    url = _split_url(match)
+    password = url.pop_parameter("password") or os.environ.get(system.password_variable)
+    password = spec.password or url.password or password or _read_netrc(url.host, url.user)[1]
+    return replace(spec, url=str(url), password=password)
+
+
 def _complete_server(spec: ConnectionSpec, match: re.Match[str], system: System) -> ConnectionSpec:
+    """Move the password and the TLS files out of a server's URL, and add the defaults of the system's own client."""
     url = _split_url(match)
     parameter = url.pop_parameter("password")
-    url.password = stated = spec.password or url.password or parameter or None
+    stated = spec.password or url.password or parameter or None
+    url.password = stated
     if not system.password_variable:
         return replace(spec, url=str(url), password=url.password)
-    if url.get_parameter("sslrootcert") != "system":
+
+    if url.get_parameter("sslrootcert") != "system":  # libpq's word for the certificates of the system, not a file
         url.files["ca"] = url.pop_parameter(*_TLS_PARAMETERS["ca"])
     url.files |= {name: url.pop_parameter(*_TLS_PARAMETERS[name]) for name in ("cert", "key")}
+
     if url.scheme in ("postgresql", "postgres"):
         _complete_postgresql(url, is_tunneled=spec.ssh is not None)
     elif url.scheme in ("mysql", "mariadb"):
@@ -144,6 +165,7 @@ def _complete_server(spec: ConnectionSpec, match: re.Match[str], system: System)
         url.user, url.password = _read_netrc(url.host, url.user)
     elif url.user or url.password or not url.scheme.startswith("mongodb"):  # MongoDB has no password without a user
         url.password = password
+
     if MARK in url.host:  # a list of targets chooses it, and the caller's defaults are not meant for any host
         url.password = stated
     return replace(spec, url=str(url), password=url.password, tls=_read_tls_files(url.files, spec.tls))
@@ -199,19 +221,26 @@ def _is_mistyped_url(address: str) -> bool:
 
 
 def _split_url(match: re.Match[str]) -> _Url:
-    server = None if "," in match["server"] else _SERVER.fullmatch(match["server"])
-    if "@" in match["path"] or (server is None and "@" in (match["query"] or "")):
+    """Decode a match of `_URL`. Raises UsageError."""
+    is_list = "," in match["server"]
+    server = None if is_list else _SERVER.fullmatch(match["server"])
+    query = match["query"] or ""
+    if "@" in match["path"] or (server is None and "@" in query):
         raise UsageError("the URL cannot be parsed; in a password, write / as %2F, ? as %3F, # as %23 and @ as %40")
-    if (server is None and "," not in match["server"]) or (server and server["port"] and not _is_port(server["port"])):
+
+    port = (server and server["port"]) or ""
+    is_malformed = server is None and not is_list
+    if is_malformed or (port and not _is_port(port)):
         raise UsageError("the port in the URL must be a number from 1 to 65535, as in scheme://user@host:5432/database")
+
     return _Url(
         scheme=match["scheme"].lower(),
         user=unquote(match["user"] or ""),
         password=match["password"] and unquote(match["password"]),
         host=unquote(server["host"]).strip("[]") if server else match["server"],
-        port=(server and server["port"]) or "",
+        port=port,
         path=match["path"],
-        query=parse_qsl((match["query"] or "").replace("+", "%2B"), keep_blank_values=True),
+        query=parse_qsl(query.replace("+", "%2B"), keep_blank_values=True),
     )
 
 
@@ -221,12 +250,9 @@ def _is_port(text: str) -> bool:
 
 def _complete_postgresql(url: _Url, *, is_tunneled: bool) -> None:
     """Apply libpq's defaults. A Unix socket becomes the parameter `socket`, with the host `localhost`."""
-    get = os.environ.get
-    url.user = url.pop_parameter("user") or url.user or get("PGUSER") or getpass.getuser()
-    url.host = url.pop_parameter("host") or url.host or get("PGHOST", "")
-    url.port = url.pop_parameter("port") or url.port or get("PGPORT", "")
-    database = url.pop_parameter("dbname") or unquote(url.path[1:]) or get("PGDATABASE") or url.user
-    url.path = f"/{quote(database, safe='')}"
+    database = _fill_postgresql_address(url)
+
+    # `names` and `port` are those under which ~/.pgpass is searched.
     port = url.port or "5432"
     names = [url.host or "localhost"]
     if "," in url.host:
@@ -235,14 +261,27 @@ def _complete_postgresql(url: _Url, *, is_tunneled: bool) -> None:
         url.port = ""
         names = [servers[0][0].strip("[]")]
         port = servers[0][1]
+
     if url.host.startswith("/") or not (url.host or is_tunneled):
         folders = [url.host] if url.host else POSTGRESQL_SOCKET_FOLDERS
         _use_socket(url, [f"{folder.rstrip('/')}/.s.PGSQL.{port}" for folder in folders])
         names.append("localhost")
     url.host = url.host or "localhost"
+
     if not url.get_parameter("socket"):
         _find_postgresql_tls_files(url)
-    url.password = url.password or get("PGPASSWORD") or _read_pgpass(names, port, database, url.user)
+    url.password = url.password or os.environ.get("PGPASSWORD") or _read_pgpass(names, port, database, url.user)
+
+
+def _fill_postgresql_address(url: _Url) -> str:
+    """Take the user, host, port and database from the query, the URL or the environment. Returns the database."""
+    get = os.environ.get
+    url.user = url.pop_parameter("user") or url.user or get("PGUSER") or getpass.getuser()
+    url.host = url.pop_parameter("host") or url.host or get("PGHOST", "")
+    url.port = url.pop_parameter("port") or url.port or get("PGPORT", "")
+    database = url.pop_parameter("dbname") or unquote(url.path[1:]) or get("PGDATABASE") or url.user
+    url.path = f"/{quote(database, safe='')}"
+    return database
 
 
 def _list_postgresql_servers(hosts: str, ports: str) -> list[tuple[str, str]]:
@@ -256,14 +295,17 @@ def _list_postgresql_servers(hosts: str, ports: str) -> list[tuple[str, str]]:
 
 
 def _find_postgresql_tls_files(url: _Url) -> None:
+    """Fill in the TLS mode and files from libpq's variables, and then from its folder ~/.postgresql."""
     if not url.get_parameter("sslmode", "ssl") and os.environ.get("PGSSLMODE"):
         url.query.append(("sslmode", os.environ["PGSSLMODE"]))
     if not (url.get_parameter("sslrootcert") or url.files["ca"]) and os.environ.get("PGSSLROOTCERT") == "system":
         url.query.append(("sslrootcert", "system"))
+
     mode = url.get_parameter("sslmode")
     if mode == "disable":
         url.files = {}
         return
+
     defaults = {"cert": ("PGSSLCERT", "postgresql.crt"), "key": ("PGSSLKEY", "postgresql.key")}
     if mode.startswith(("require", "verify")) and not url.get_parameter("sslrootcert"):
         defaults["ca"] = "PGSSLROOTCERT", "root.crt"
@@ -282,6 +324,7 @@ def _complete_mysql(url: _Url, *, is_tunneled: bool) -> None:
         for group in ("client", "client-server", "client-mariadb", "mysql")
         for name, value in groups.get(group, {}).items()
     }
+
     url.user = url.pop_parameter("user") or url.user or saved.get("user") or getpass.getuser()
     if not url.host:
         url.host = saved.get("host") or get("MYSQL_HOST", "")
@@ -292,6 +335,7 @@ def _complete_mysql(url: _Url, *, is_tunneled: bool) -> None:
         path = saved.get("socket") or get("MYSQL_UNIX_PORT", "")
         _use_socket(url, [path] if path else list(MYSQL_SOCKETS))
     url.host = url.host or "localhost"
+
     is_same_user = saved.get("user", url.user) == url.user
     url.password = url.password or get("MYSQL_PWD") or (saved.get("password") if is_same_user else None)
 
@@ -322,23 +366,29 @@ def _read_pgpass(hosts: list[str], port: str, database: str, user: str) -> str |
 def read_pgpass_entries() -> list[list[str | None]]:
     """Return host, port, database, user and password of each line; None for `*`. asyncpg's reader keeps the escapes."""
     lines = _read_optional_file(os.environ.get("PGPASSFILE") or "~/.pgpass", must_be_private=True).split("\n")
-    return [
-        [
-            None if field == "*" and index < 4 else re.sub(r"\\(.)", r"\1", field)
-            for index, field in enumerate(match.groups())
-        ]
-        for line in lines
-        if not line.startswith("#") and (match := _PGPASS_LINE.match(line))
-    ]
+    entries = []
+    for line in lines:
+        match = None if line.startswith("#") else _PGPASS_LINE.match(line)
+        if match:
+            *fields, password = match.groups()
+            patterns = [None if field == "*" else _unescape_pgpass(field) for field in fields]
+            entries.append([*patterns, _unescape_pgpass(password)])
+    return entries
+
+
+def _unescape_pgpass(field: str) -> str:
+    return re.sub(r"\\(.)", r"\1", field)
 
 
 def _read_optional_file(path: str, *, must_be_private: bool = False) -> str:
     """Return "" if the file does not exist. Warn if it exists but cannot be used."""
     try:
         file = Path(path).expanduser()
-        if must_be_private and stat.S_ISREG((status := file.stat()).st_mode) and get_permissions(status) & 0o077:
-            print_warning(f"{file} is ignored because other users have access to it; run: chmod 600 {file}")
-            return ""
+        if must_be_private:
+            status = file.stat()
+            if stat.S_ISREG(status.st_mode) and get_permissions(status) & 0o077:
+                print_warning(f"{file} is ignored because other users have access to it; run: chmod 600 {file}")
+                return ""
         return file.read_text(errors="replace")
     except (FileNotFoundError, NotADirectoryError, RuntimeError):  # RuntimeError: the account has no home folder
         return ""
@@ -369,7 +419,11 @@ def _read_netrc(host: str, user: str) -> tuple[str, str | None]:
     except (OSError, ValueError, netrc.NetrcParseError):  # its text may quote a password
         print_warning(f"{path} is ignored because it cannot be read or parsed")
         return user, None
-    return (user or login, password) if password and (not user or login in ("", user)) else (user, None)
+
+    is_same_user = not user or login in ("", user)
+    if password and is_same_user:
+        return user or login, password
+    return user, None
 
 
 def _complete_http(spec: ConnectionSpec, match: re.Match[str]) -> ConnectionSpec:
@@ -377,13 +431,16 @@ def _complete_http(spec: ConnectionSpec, match: re.Match[str]) -> ConnectionSpec
     headers = spec.options.get("headers", {})
     if "auth" in spec.options or not isinstance(headers, dict) or "authorization" in map(str.lower, headers):
         return spec
+
     user = unquote(match["user"] or "")
     password = spec.password or unquote(match["password"] or "")
-    if not password and (server := _SERVER.fullmatch(match["server"])):
+    server = _SERVER.fullmatch(match["server"])
+    if server and not password:
         user, saved = _read_netrc(server["host"].strip("[]"), user)
         password = saved or ""
     if not (user or password):
         return spec
+
     headers = {**headers, "Authorization": "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()}
     return replace(
         spec,
@@ -403,14 +460,15 @@ def _find_s3_options(given: dict[str, Any], *, needs_keys: bool) -> dict[str, An
     config = _read_ini_file(get("AWS_CONFIG_FILE") or "~/.aws/config")
     credentials = _read_ini_file(get("AWS_SHARED_CREDENTIALS_FILE") or "~/.aws/credentials")
     profile = config.get(f"profile {name}", config.get(name, {})) | credentials.get(name, {})
+
+    endpoint = get("AWS_ENDPOINT_URL_S3") or get("AWS_ENDPOINT_URL") or profile.get("endpoint_url")
+    region = get("AWS_REGION") or get("AWS_DEFAULT_REGION") or profile.get("region")
+    options = {"endpoint": endpoint, "region": region}
+
     keys = {
         "access_key": "aws_access_key_id",
         "secret_key": "aws_secret_access_key",
         "session_token": "aws_session_token",
-    }
-    options = {
-        "endpoint": get("AWS_ENDPOINT_URL_S3") or get("AWS_ENDPOINT_URL") or profile.get("endpoint_url"),
-        "region": get("AWS_REGION") or get("AWS_DEFAULT_REGION") or profile.get("region"),
     }
     if needs_keys and not given.keys() & keys.keys():
         if get("AWS_ACCESS_KEY_ID"):
@@ -447,15 +505,15 @@ def _find_azure_options(url: str, given: dict[str, Any], *, has_secret: bool) ->
     }
     if given.keys() & secrets.keys():
         return given
+
+    # Only the first credential that is set is used.
     credential = {} if has_secret else dict([(name, value) for name, value in secrets.items() if value][:1])
     if "connection_string" not in credential:
         account = "" if "@" in url else get("AZURE_STORAGE_ACCOUNT") or get("AZURE_STORAGE_ACCOUNT_NAME")
         endpoint = get("AZURE_STORAGE_SERVICE_ENDPOINT") or get("AZURE_STORAGE_ENDPOINT")
-        return (
-            {name: value for name, value in (("account", account), ("endpoint", endpoint)) if value}
-            | credential
-            | given
-        )
+        place = {name: value for name, value in (("account", account), ("endpoint", endpoint)) if value}
+        return place | credential | given
+
     try:
         azure = Azure(connection_string=credential["connection_string"]).resolve_account(url)
     except InvalidOption as error:
@@ -464,8 +522,10 @@ def _find_azure_options(url: str, given: dict[str, Any], *, has_secret: bool) ->
 
 
 def _read_tls_files(paths: dict[str, str], given: TlsFiles | None) -> TlsFiles | None:
+    """Read the files that `given` lacks. A client certificate that is given keeps its own key. Raises UsageError."""
     labels = {"ca": "the CA certificate", "cert": "the client certificate", "key": "the client key"}
     tls = given or TlsFiles()
-    wanted = {name: path for name, path in paths.items() if path and not (tls.ca if name == "ca" else tls.cert)}
+    present = {"ca": tls.ca, "cert": tls.cert, "key": tls.cert}
+    wanted = {name: path for name, path in paths.items() if path and not present[name]}
     contents = {name: read_text_file(path, labels[name]) for name, path in wanted.items()}
     return replace(tls, **contents) if contents else given

@@ -122,8 +122,9 @@ def find_target(endpoint: Endpoint) -> ConnectionTarget:
 
 
 def call_mesh(endpoint: Endpoint, action: Callable[[AsyncClient], Awaitable[T]], *, timeout: float = TIMEOUT) -> T:
-    """Run `action` with a client. Raises CommandError if the mesh refuses (exit code 1), a value is invalid (2), or no
-    node answers (4).
+    """Run `action` with a client.
+
+    Raises CommandError if the mesh refuses (exit code 1), a value is invalid (2), or no node answers (4).
     """
     find_target(endpoint)
     client = AsyncClient(

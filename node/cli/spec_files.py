@@ -55,27 +55,32 @@ def _list_task_files(name: str) -> list[str]:
 
 def _sort_by_dependencies(specs: Specs) -> Specs:
     """Put upstream tasks first. Raises UsageError for a cycle, before any of its tasks is sent."""
-
-    def list_names(spec: dict[str, Any]) -> list[str]:
-        sinks = spec.get("sinks")
-        return (
-            [f"{spec.get('name')}.{sink}" for sink in sinks]
-            if sinks and isinstance(sinks, dict)
-            else [str(spec.get("name"))]
-        )
-
     ranks: dict[tuple[str, str], int] = {}
-    for tenant in {str(spec.get("tenant", "default")) for _, spec in specs if spec.get("after")}:
-        edges = {
-            name: list(map(str, after)) if isinstance(after := spec.get("after"), list) else []
-            for _, spec in specs
-            if str(spec.get("tenant", "default")) == tenant
-            for name in list_names(spec)
-        }
+    for tenant in {_get_tenant(spec) for _, spec in specs if spec.get("after")}:
+        own = [spec for _, spec in specs if _get_tenant(spec) == tenant]
+        edges = {name: _list_upstream_names(spec) for spec in own for name in _list_task_names(spec)}
         if cycle := describe_cycle(edges):
             raise UsageError(f"after: {cycle}; remove one link")
         ranks |= {(tenant, name): rank for rank, name in enumerate(sort_tasks(edges))}
-    return sorted(specs, key=lambda item: ranks.get((str(item[1].get("tenant", "default")), list_names(item[1])[0]), 0))
+
+    return sorted(specs, key=lambda item: ranks.get((_get_tenant(item[1]), _list_task_names(item[1])[0]), 0))
+
+
+def _get_tenant(spec: dict[str, Any]) -> str:
+    return str(spec.get("tenant", "default"))
+
+
+def _list_task_names(spec: dict[str, Any]) -> list[str]:
+    """Name the tasks of a file that has not been checked. With `sinks`, it has one for each sink."""
+    sinks = spec.get("sinks")
+    if sinks and isinstance(sinks, dict):
+        return [f"{spec.get('name')}.{sink}" for sink in sinks]
+    return [str(spec.get("name"))]
+
+
+def _list_upstream_names(spec: dict[str, Any]) -> list[str]:
+    after = spec.get("after")
+    return list(map(str, after)) if isinstance(after, list) else []
 
 
 def read_specs(name: str) -> Specs:

@@ -55,9 +55,12 @@ def build_ssh_tunnel(server: str | None, key_file: Path | None, host_key: str | 
         if key_file or host_key:
             raise UsageError("--ssh-key and --ssh-host-key need an SSH server; add --ssh user@host")
         return None
+
     match = _SERVER.fullmatch(server)
-    if match is None or not 0 < (port := int(match["port"] or 22)) < 1 << 16:
+    port = int(match["port"] or 22) if match else 0
+    if match is None or not 0 < port < 1 << 16:
         raise UsageError("--ssh must have the form user@host or user@host:port")
+
     ssh = SshTunnel(host=match["host"].strip("[]"), port=port, user=match["user"] or getpass.getuser())
     ssh = _add_private_key(ssh, key_file) if key_file else _add_password(ssh)
     return replace(ssh, host_key=_choose_host_keys(ssh, host_key))
@@ -76,15 +79,23 @@ def complete_sftp_login(
     except InvalidOption as error:
         raise UsageError(f"the address {error.message}; write it as sftp://user@host/folder") from None
     table["host_key"] = _choose_host_keys(ssh, table.get("host_key") or os.environ.get("SSH_HOST_KEY"))
+
     if key_file or not table.keys() & {"password", "private_key"}:
         if not (key_file or os.environ.get("SSH_PASSWORD")):
-            defaults = (Path(os.path.expanduser(name)) for name in DEFAULT_KEY_FILES * (not is_stored))  # noqa: PTH111 -- never raises
-            key_file = (
-                Path(name) if (name := os.environ.get("SSH_KEY_FILE")) else next(filter(Path.exists, defaults), None)
-            )
+            key_file = _find_key_file(takes_default=not is_stored)
         ssh = _add_private_key(ssh, key_file) if key_file else _add_password(ssh)
         table |= {name: value for name in ("password", "private_key", "passphrase") if (value := getattr(ssh, name))}
     return table
+
+
+def _find_key_file(*, takes_default: bool) -> Path | None:
+    """Return the key that SSH_KEY_FILE names, or else the first default key that the caller has."""
+    if name := os.environ.get("SSH_KEY_FILE"):
+        return Path(name)
+    if not takes_default:
+        return None
+    defaults = (Path(os.path.expanduser(name)) for name in DEFAULT_KEY_FILES)  # noqa: PTH111 -- never raises
+    return next(filter(Path.exists, defaults), None)
 
 
 def _choose_host_keys(ssh: SshTunnel, given: str | None) -> str:
@@ -99,7 +110,10 @@ def _ask_secret(variable: str, prompt: str) -> str:
 
 
 def _add_password(ssh: SshTunnel) -> SshTunnel:
-    """The caller's default key is not a fallback, because a connection's key is stored on the nodes."""
+    """Add the password from SSH_PASSWORD or a prompt. Raises UsageError if there is none.
+
+    The caller's default key is not a fallback, because a connection's key is stored on the nodes.
+    """
     if not (password := _ask_secret("SSH_PASSWORD", f"SSH password for {ssh.user}@{ssh.host} (or use --ssh-key): ")):
         raise UsageError(f"the SSH server needs a key or a password; {_ADD_KEY}, or set SSH_PASSWORD")
     return replace(ssh, password=password)

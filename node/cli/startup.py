@@ -39,9 +39,13 @@ def wait_for_local_node(urls: Sequence[str]) -> None:
     addresses = [(parts.hostname or "", parts.port or 0) for parts in map(urlsplit, urls)]
     if not all(port and is_loopback(host) for host, port in addresses):
         return
+
     began = time.monotonic()
     announced = False
-    while _should_wait(addresses) and (waited := time.monotonic() - began) < MAX_WAIT:
+    while _should_wait(addresses):
+        waited = time.monotonic() - began
+        if waited >= MAX_WAIT:
+            return
         if waited > QUIET_WAIT and not announced:
             announced = True
             print("waiting for the node on this host to start", file=sys.stderr)
@@ -83,12 +87,9 @@ def _has_new_node_process() -> bool:
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, ValueError):
             interpreter, script = (Path(word).name for word in process.cmdline()[:2])
-            if (
-                script == "collect-node"
-                and interpreter.lower().startswith("python")
-                and process.num_threads() == 1
-                and process.status() != psutil.STATUS_STOPPED
-                and not any(file.path.endswith(".starting") for file in process.open_files())
-            ):
+            if script != "collect-node" or not interpreter.lower().startswith("python"):
+                continue
+            is_new = process.num_threads() == 1 and process.status() != psutil.STATUS_STOPPED
+            if is_new and not any(file.path.endswith(".starting") for file in process.open_files()):
                 return True
     return False

@@ -20,4 +20,5 @@ def print_event(text: str) -> None:
     """Print a line that stays, in place of the status."""
     with contextlib.suppress(OSError):  # the terminal has been closed
         lines = "\n".join(map(sanitize_text, text.split("\n")))
-        print("\r\x1b[K" * sys.stderr.isatty() + lines, file=sys.stderr, flush=True)
+        clear_status = "\r\x1b[K" if sys.stderr.isatty() else ""
+        print(clear_status + lines, file=sys.stderr, flush=True)

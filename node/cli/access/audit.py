@@ -77,7 +77,7 @@ def _build_audit_row(entry: AuditEntry) -> dict[str, Any]:
 
 
 def _verify_audit_logs(output: Output, endpoint: Endpoint) -> int:
-    """Exit code 1: a log was changed. 3: a node did not answer."""
+    """Check the logs of all nodes. The exit code is 1 if a log was changed, and 3 if a node did not answer."""
     checks = call_mesh(endpoint, AsyncClient.check_audit_logs)
     rows = [
         {"node": check.node, "entries": check.entries, "result": "sound" if check.sound else check.reason}

@@ -61,6 +61,7 @@ def set_secret(
     change = call_mesh(
         endpoint, lambda client: client.store_secret(name, value, hosts=host or None, nodes=split_node_names(nodes))
     )
+
     if not host:
         print_warning(f"any task may send {name} to any host; bind it with --host")
     elif len(value) < MIN_LENGTH_IN_DATA:

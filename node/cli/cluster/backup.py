@@ -88,7 +88,9 @@ def run_drill(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
 
 def _print_backup_statuses(backups: list[BackupStatus], output: Output) -> int:
     print_items(backups, _build_status_row, output)
-    return FAILED if any(backup.error or (backup.drill and backup.drill.problems) for backup in backups) else OK
+    has_error = any(backup.error for backup in backups)
+    has_failed_drill = any(backup.drill and backup.drill.problems for backup in backups)
+    return FAILED if has_error or has_failed_drill else OK
 
 
 def _build_status_row(backup: BackupStatus) -> dict[str, Any]:
@@ -155,14 +157,16 @@ def restore_backup(
         yes: Do not ask.
     """
     call_mesh(endpoint, AsyncClient.list_secrets)  # detect a wrong URL or token before the long read
+    checks_resets = not prefix and sinks != "restored"
     try:
         replay = _read_backup(backup, mesh, _read_identities(identity), _parse_restore_time(at))
-        checks_resets = not prefix and sinks != "restored"
+        # The end of the backup shows which tasks have started over after --at, and which tokens were revoked.
         latest = replay.replay_until(_parse_restore_time(None)) if at and (checks_resets or settings) else None
     except OSError as error:
         raise CommandError(f"{backup} cannot be read: {error.strerror or error}") from None
     if settings and latest:
         _keep_revocations(replay, latest)
+
     candidates = list(_select_tasks_to_restore(replay, latest if checks_resets else None, task, tenant, prefix))
     planned = call_mesh(endpoint, lambda client: _import_restored_tasks(client, candidates, plan=True))
     new = [candidate for candidate, answer in zip(candidates, planned, strict=True) if answer.result == "imported"]
@@ -173,20 +177,34 @@ def restore_backup(
     print_warnings(problems)
     if not candidates and not settings:
         raise CommandError("the backup has no such tasks at that time; for a deleted task, give an earlier --at")
-    if sinks is None and not plan and any(candidate.starts_over for candidate in new):
-        raise UsageError(OVERTAKEN_MESSAGE)
+
     if not plan and (new or settings):
-        if not yes:
-            ask_confirmation("restore?")
-        if settings:
-            call_mesh(endpoint, lambda client: _restore_settings(client, replay))
-        done = call_mesh(endpoint, lambda client: _import_restored_tasks(client, new, resume=resume))
-        refusals = _list_import_refusals(new, done)
-        print_warnings(refusals)
-        problems += refusals
-        counts = _count_tasks_by_result(new, done)
-        print(f"tasks restored: {counts['imported'] + counts['exists']:,}")
+        _confirm_restore(new, has_sinks_option=sinks is not None, yes=yes)
+        problems += _carry_out_restore(replay, new, endpoint, resume=resume, settings=settings)
     return PARTLY if problems else OK
+
+
+def _confirm_restore(new: list[RestoreCandidate], *, has_sinks_option: bool, yes: bool) -> None:
+    """Ask the user. Raises UsageError if a task has started over since, and --sinks does not say what to do."""
+    if not has_sinks_option and any(candidate.starts_over for candidate in new):
+        raise UsageError(OVERTAKEN_MESSAGE)
+    if not yes:
+        ask_confirmation("restore?")
+
+
+def _carry_out_restore(
+    replay: "BackupReplay", new: list[RestoreCandidate], endpoint: Endpoint, *, resume: bool, settings: bool
+) -> list[str]:
+    """Hand the settings and the tasks to the mesh, and print the outcome. Returns the refusals."""
+    if settings:
+        call_mesh(endpoint, lambda client: _restore_settings(client, replay))
+    done = call_mesh(endpoint, lambda client: _import_restored_tasks(client, new, resume=resume))
+
+    refusals = _list_import_refusals(new, done)
+    print_warnings(refusals)
+    counts = _count_tasks_by_result(new, done)
+    print(f"tasks restored: {counts['imported'] + counts['exists']:,}")
+    return refusals
 
 
 def _read_identities(file: Path) -> list[str]:
@@ -208,7 +226,8 @@ def _parse_restore_time(text: str | None) -> int:
     try:
         if "-" not in text:
             return max(0, read_wall_ms() - int(parse_duration(text) * 1000))
-        if (time := dt.datetime.fromisoformat(text)).tzinfo is not None and 1970 < time.year < 9999:
+        time = dt.datetime.fromisoformat(text)
+        if time.tzinfo is not None and 1970 < time.year < 9999:
             return round(time.timestamp() * 1000)
     except ValueError:
         pass
@@ -241,6 +260,7 @@ def _choose_mesh(store: "BackupStore", url: str, wanted: str | None) -> str:
         return wanted or min(meshes)
     if not meshes:
         raise UsageError(f"{url} has no backup; give the `url` from [backup] in node.toml")
+
     lines = [f"{url} has the backups of these meshes; choose one:"]
     for mesh, days in meshes.items():
         time = min(store.list_folders(f"{mesh}/{days[0]}"), default="000000")
@@ -267,6 +287,10 @@ def _keep_revocations(replay: "BackupReplay", latest: "BackupReplay") -> None:
 def _select_tasks_to_restore(
     replay: "BackupReplay", latest: "BackupReplay | None", patterns: Sequence[str], tenant: str | None, prefix: str
 ) -> Iterator[RestoreCandidate]:
+    """Yield the tasks of the backup that the options choose, ready to be imported.
+
+    With `latest`, a task that has started over since is changed so that it replaces the rows in its sink.
+    """
     from node.backup.replay import advance_generations, find_overtaken_tasks, rename_history
     from sharding.ids import parse_task_id
     from state.storage.archive import compress_facts
@@ -279,15 +303,19 @@ def _select_tasks_to_restore(
         matches = not patterns or any(fnmatchcase(text, pattern) for text in names for pattern in patterns)
         if not matches or tenant not in (None, original.group.tenant) or (prefix and not name):
             continue
+
         try:
             history = rename_history(original, prefix + name) if prefix else original
         except ValueError:
             raise UsageError(f"--prefix {prefix}: {prefix}{name} is not a valid name for a task; try old-") from None
-        if behind := find_overtaken_tasks(history, latest) if latest else {}:
+        behind = find_overtaken_tasks(history, latest) if latest else {}
+        if behind:
             advance_generations(history, behind)
+
         label = history.group.name or str(history.id)
         unfinished = history.list_unfinished_tasks()
-        if len(data := compress_facts(list(history.ledger.iter_facts()))) > MAX_HISTORY:
+        data = compress_facts(list(history.ledger.iter_facts()))
+        if len(data) > MAX_HISTORY:
             replay.problems.append(f"task {label}: its history has more than {MAX_HISTORY >> 20} MiB")
             continue
         secrets = {secret for task_state in unfinished for secret in task_state.needs.secrets}
@@ -328,26 +356,37 @@ def _print_restore_plan(
 ) -> None:
     from node.core.task_view import format_timestamp
 
+    secrets, connections = _name_missing_credentials(new, endpoint)
     unfinished = sum(candidate.unfinished for candidate in new)
-    existing = {secret.name for secret in call_mesh(endpoint, AsyncClient.list_secrets)}
-    existing |= {f"{info.name}@{info.tenant}" for info in call_mesh(endpoint, AsyncClient.list_connections)}
-    missing = sorted({name for candidate in new for name in candidate.secrets} - existing)
-    secrets, connections = (", ".join(name for name in missing if ("@" in name) == kind) for kind in (False, True))
     next_step = "they continue at once" if resume else "they wait for `collect task resume`"
-    ends = {
-        f"node {node}": format_timestamp(min(last.until_ms, replay.at_ms)) for node, last in sorted(replay.last.items())
-    }
-    lines = {
+    examples = ", ".join(candidate.label for candidate in new[:5])
+    overtaken = ", ".join(candidate.label for candidate in new if candidate.starts_over)
+
+    lines: dict[str, Any] = {}
+    for node, last in sorted(replay.last.items()):
+        lines[sanitize_text(f"node {node}")] = f"read until {format_timestamp(min(last.until_ms, replay.at_ms))}"
+    lines |= {
         "tasks to restore": counts["imported"],
-        "such as": ", ".join(candidate.label for candidate in new[:5]) or None,
+        "such as": examples or None,
         "unfinished": f"{unfinished:,}; {next_step}" if unfinished else None,
-        "started over later": ", ".join(candidate.label for candidate in new if candidate.starts_over) or None,
+        "started over later": overtaken or None,
         "in the mesh already": counts["exists"] or None,
         "missing secrets": f"{secrets}; store them with `collect secrets set`" if secrets else None,
         "missing connections": f"{connections}; add them with `collect connections add`" if connections else None,
         "settings and tokens": "to restore" if settings else "left out; --settings restores them",
     }
-    print(format_pairs({sanitize_text(node): f"read until {end}" for node, end in ends.items()} | lines), flush=True)
+    print(format_pairs(lines), flush=True)
+
+
+def _name_missing_credentials(new: list[RestoreCandidate], endpoint: Endpoint) -> tuple[str, str]:
+    """Name the secrets, and the connections, that the tasks need and the mesh lacks."""
+    existing = {secret.name for secret in call_mesh(endpoint, AsyncClient.list_secrets)}
+    existing |= {f"{info.name}@{info.tenant}" for info in call_mesh(endpoint, AsyncClient.list_connections)}
+    missing = sorted({name for candidate in new for name in candidate.secrets} - existing)
+
+    secrets = [name for name in missing if "@" not in name]
+    connections = [name for name in missing if "@" in name]
+    return ", ".join(secrets), ", ".join(connections)
 
 
 def _count_tasks_by_result(candidates: list[RestoreCandidate], answers: list[ImportResult]) -> Counter[str]:

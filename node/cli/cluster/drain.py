@@ -64,7 +64,7 @@ async def _drain_node_and_wait(client: AsyncClient, ref: str) -> None:
 
 
 async def _wait_until_node_empty(client: AsyncClient, node: Node, display: "DrainBar | DrainLines") -> None:
-    """Raise CommandError if the node disappears or the drain is cancelled."""
+    """Show the progress of a drain until it is done. Raises CommandError if the node disappears or the drain stops."""
     last_answer = monotonic()
     while node.drain is None or not node.drain.done:
         if node.drain is not None:
@@ -76,6 +76,7 @@ async def _wait_until_node_empty(client: AsyncClient, node: Node, display: "Drai
                 )
         elif monotonic() - last_answer > RESPONSE_TIMEOUT:
             raise CommandError(f"node {node.name} does not report its progress; the drain continues if it is alive")
+
         await asyncio.sleep(POLL_INTERVAL)
         current = next((member for member in (await client.get_cluster()).nodes if member.id == node.id), None)
         if current is None or current.state not in ("alive", "suspect"):
@@ -86,6 +87,7 @@ async def _wait_until_node_empty(client: AsyncClient, node: Node, display: "Drai
         if not current.draining and current.drain is None and monotonic() - last_answer > REPRINT_INTERVAL:
             raise CommandError(f"the drain of node {node.name} was cancelled")
         node = current
+
     display.update(sanitize_text(node.name), node.drain)
 
 

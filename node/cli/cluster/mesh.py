@@ -35,7 +35,8 @@ def show_cluster(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPO
     if output == "table":
         has_problems = answer.verdict is not None and any(check.problems for check in answer.verdict.checks)
         print(_format_cluster_summary(answer, call_mesh(endpoint, _list_affected_tasks) if has_problems else []))
-        if len({node.name for node in answer.nodes}) == len(answer.nodes):
+        has_unique_names = len({node.name for node in answer.nodes}) == len(answer.nodes)
+        if has_unique_names:
             rows = [{**row, "id": None} for row in rows]
         print(format_table(rows, colour=should_use_colour()))
         for hint in answer.hints:
@@ -75,6 +76,7 @@ def watch_meshes(
         connections[name] = connection
     for name in [*(list_contexts() if all_ else []), *also]:
         connections.setdefault(name, resolve_target((), None, name))
+
     meshes = [
         {"name": name, "urls": connection.urls, "token": connection.token} for name, connection in connections.items()
     ]
@@ -88,6 +90,10 @@ def watch_meshes(
 
 def build_node_row(node: Node) -> dict[str, Any]:
     load = node.load
+    cpu = f"{load['cpu']:.0%}" if "cpu" in load else None
+    rss_mb = round(load["rss"] / 2**20) if "rss" in load else None
+    jobs = {name: int(load[name]) if name in load else None for name in ("running", "queued")}
+    has_only_some_roles = 0 < len(node.roles) < len(NODE_ROLES)
     return {
         "id": node.id,
         "name": node.name,
@@ -95,13 +101,12 @@ def build_node_row(node: Node) -> dict[str, Any]:
         "region": node.region,
         "zone": node.zone or None,
         "slots": node.slots,
-        "cpu": f"{load['cpu']:.0%}" if "cpu" in load else None,
-        "rss_mb": round(load["rss"] / 2**20) if "rss" in load else None,
-        "running": int(load["running"]) if "running" in load else None,
-        "queued": int(load["queued"]) if "queued" in load else None,
+        "cpu": cpu,
+        "rss_mb": rss_mb,
+        **jobs,
         "http": node.addresses.get("http"),
         "note": describe_node_problem(node),
-        "roles": ",".join(node.roles) if 0 < len(node.roles) < len(NODE_ROLES) else None,
+        "roles": ",".join(node.roles) if has_only_some_roles else None,
     }
 
 
@@ -126,13 +131,14 @@ def _format_cluster_summary(cluster: Cluster, affected_tasks: list[str]) -> str:
     affected = f"{abbreviate_names(affected_tasks)}; `collect show TASK` has the details" if affected_tasks else None
     tasks = "  ".join(f"{count:,} {state}" for state, count in cluster.tasks.items() if count) or "none"
     rates = f"{cluster.tasks_per_s:,.1f} tasks/s, {cluster.records_per_s:,.1f} rows/s"
+    answered_by = next((node.name for node in cluster.nodes if node.id == cluster.node), cluster.node)
     return format_pairs(
         {
             "health": cluster.health and f"{cluster.health.state}: {cluster.health.summary}",
             "data": cluster.verdict and f"{cluster.verdict.headline}. {cluster.verdict.detail}",
             "affected": affected,
             "mesh": cluster.id,
-            "answered by": next((node.name for node in cluster.nodes if node.id == cluster.node), cluster.node),
+            "answered by": answered_by,
             "tasks": tasks,
             "backlog": cluster.backlog,
             "now": rates,
@@ -155,6 +161,7 @@ def diagnose_mesh(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDP
                 print(f"{'':<22} remedy: {sanitize_text(diagnosis.remedy)}")
     else:
         print_result(diagnoses, msgspec.to_builtins(diagnoses), output)
+
     if diagnoses[0].check == "connection":
         return UNREACHABLE
     return FAILED if any(diagnosis.state == "problem" for diagnosis in diagnoses) else OK

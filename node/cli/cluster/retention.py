@@ -1,6 +1,7 @@
 """The commands that delete data: what is too old, and the records of a person."""
 
 from functools import partial
+from typing import Any
 
 from collect_node.schema.tasks import DeletionReport
 from node.cli.failures import OK, PARTLY, CommandError, UsageError
@@ -79,6 +80,7 @@ def erase_records(
             timeout=SWEEP_TIMEOUT,
         )
         return _print_deletions([report], output)
+
     if not values:
         raise UsageError("name a field and its values, such as: collect task erase email ann@example.com")
     reports = call_mesh(
@@ -90,8 +92,9 @@ def erase_records(
     )
     if task and not reports:
         raise CommandError(f"--task {task}: there is no such task")
+
     code = _print_deletions(reports, output)
-    if not any(report.records or report.dead_letters or report.runs or report.problem for report in reports):
+    if not any(map(_has_findings, reports)):
         raise CommandError(
             f"no row has such a value in the field {field!r}, so nothing is erased; "
             "if you expected some, spell the field and the values exactly as the sink has them"
@@ -99,15 +102,24 @@ def erase_records(
     return code
 
 
+def _has_findings(report: DeletionReport) -> bool:
+    return bool(report.records or report.dead_letters or report.runs or report.problem)
+
+
 def _print_deletions(reports: list[DeletionReport], output: Output) -> int:
-    rows = [
-        {
-            "tenant": report.tenant, "task": report.name or report.task, "tasks": report.tasks or None,
-            "runs": report.runs or None, "records": report.records, "dead_letters": report.dead_letters,
-            "audit": report.audit or None,
-            "result": report.problem or ("would be deleted" if report.plan else "deleted"),
-        }
-        for report in reports
-    ]  # fmt: skip
-    print_result(reports, rows, output)
+    print_result(reports, list(map(_build_deletion_row, reports)), output)
     return PARTLY if any(report.problem for report in reports) else OK
+
+
+def _build_deletion_row(report: DeletionReport) -> dict[str, Any]:
+    outcome = "would be deleted" if report.plan else "deleted"
+    return {
+        "tenant": report.tenant,
+        "task": report.name or report.task,
+        "tasks": report.tasks or None,
+        "runs": report.runs or None,
+        "records": report.records,
+        "dead_letters": report.dead_letters,
+        "audit": report.audit or None,
+        "result": report.problem or outcome,
+    }

@@ -37,6 +37,7 @@ def verify_data(
     summary = lines[-1].summary if lines else None
     if summary is None:
         raise CommandError("the verification was interrupted; run it again")
+
     rows = [_build_finding_row(finding) for finding in findings]
     if output == "table":
         if rows:
@@ -49,6 +50,7 @@ def verify_data(
         print(_format_verify_summary(summary))
     else:
         print_result({"findings": findings, "summary": summary} if output == "json" else findings, rows, output)
+
     return choose_exit_code(failed=summary.differences > 0, partly=summary.unchecked > 0)
 
 
@@ -79,8 +81,9 @@ def _build_finding_row(finding: Finding) -> dict[str, Any]:
 
 def _substitute_node_names(value: Any, names: NodeNames) -> Any:
     """Replace node ids in a text by their names. Other values stay as they are."""
-    for node, name in names.items():
-        value = value.replace(node, name) if isinstance(value, str) else value
+    if isinstance(value, str):
+        for node, name in names.items():
+            value = value.replace(node, name)
     return value
 
 

@@ -104,10 +104,12 @@ def add_connection(
     """
     if not address and (is_local or settings != DEFAULT_SETTINGS):
         raise UsageError("the URL is missing; without it, a local connection is sent to the mesh as it is")
+
     given = _build_spec(address, settings) if address else _get_local_connection(name)
     given = replace(given, credentials=settings.credentials or given.credentials)
     given = replace(given, nodes=split_node_names(nodes) or given.nodes, allow_sql=allow_sql or given.allow_sql)
     spec = local.check_local_connection(name, given).spec
+
     uses_file = bool(address) and _should_use_file(endpoint, is_local=is_local, needs_mesh=bool(nodes or tenant))
     spec = _complete_password(given, spec, uses_file=uses_file)
     if uses_file:
@@ -124,30 +126,41 @@ def add_connection(
 
 def _complete_password(given: ConnectionSpec, spec: ConnectionSpec, *, uses_file: bool) -> ConnectionSpec:
     """Ask for a missing password. One from the usual places goes to the mesh, but is not copied into the own file."""
-    sources = name_password_sources(spec.url)
     if spec.tls and spec.tls.key and not (given.tls and given.tls.key):
         print("the connection stores the client key from the URL, PGSSLKEY or ~/.postgresql", file=sys.stderr)
-    if given.password or given.credentials or re.search(r"://[^/@]*:[^/]*@|[?&]password=", given.url):
+    if _states_credentials(given):
         return spec
-    if uses_file and (option := get_store_option(spec.url)) in ("s3", "azure", "gcs") and "sig=" not in given.url:
-        names = ("endpoint", "region", "account", *given.options.get(option, {}))
-        if "connection_string" in names:
-            return spec
-        return replace(
-            spec, options={option: {key: value for key, value in spec.options[option].items() if key in names}}
-        )
-    if get_store_option(spec.url) == "s3" and not spec.options["s3"].get("access_key"):
+
+    store = get_store_option(spec.url)
+    if uses_file and store in ("s3", "azure", "gcs") and "sig=" not in given.url:
+        return _drop_found_keys(given, spec, store)
+    if store == "s3" and not spec.options["s3"].get("access_key"):
         print(
             "the connection has no keys, so the bucket must be public; for a role, add --credentials", file=sys.stderr
         )
+
+    sources = name_password_sources(spec.url)
     if spec.password:
         print(f"the password is taken from {sources}", file=sys.stderr)
         return replace(spec, password=None) if uses_file else spec
-    if not sources or "@" not in spec.url:
+    if not sources or "@" not in spec.url:  # the system takes no password, or the URL has no user
         return spec
     if not sys.stdin.isatty():
         print_warning("the connection has no password; if it needs one, pass it with --password-stdin")
     return prompt_password(spec) or spec
+
+
+def _states_credentials(given: ConnectionSpec) -> bool:
+    """Check whether the user has given a password, in the URL or apart from it, or --credentials."""
+    return bool(given.password or given.credentials or re.search(r"://[^/@]*:[^/]*@|[?&]password=", given.url))
+
+
+def _drop_found_keys(given: ConnectionSpec, spec: ConnectionSpec, store: str) -> ConnectionSpec:
+    """Keep of a file store's options only its address and what the user has given, not keys from the usual places."""
+    names = ("endpoint", "region", "account", *given.options.get(store, {}))
+    if "connection_string" in names:
+        return spec
+    return replace(spec, options={store: {key: value for key, value in spec.options[store].items() if key in names}})
 
 
 def _build_spec(url: str, settings: Settings) -> ConnectionSpec:
@@ -157,6 +170,7 @@ def _build_spec(url: str, settings: Settings) -> ConnectionSpec:
     password = sys.stdin.read().rstrip("\r\n") if settings.password_stdin else None
     if password == "":
         raise UsageError("--password-stdin: standard input is empty")
+
     files = {"ca": settings.tls_ca, "cert": settings.tls_cert, "key": settings.tls_key}
     contents = {name: read_text_file(path, f"--tls-{name}") for name, path in files.items() if path}
     if "key" in contents and "cert" not in contents:
@@ -166,6 +180,7 @@ def _build_spec(url: str, settings: Settings) -> ConnectionSpec:
             create_client_context(TlsFiles(**contents))
     except Permanent as error:
         raise UsageError(str(error)) from None
+
     if url.startswith("sftp://") and not (settings.ssh or settings.credentials):
         return _build_sftp_spec(url, password, settings)
     return ConnectionSpec(
@@ -191,7 +206,7 @@ def _build_sftp_spec(url: str, password: str | None, settings: Settings) -> Conn
 
 
 def _parse_options(settings: Settings) -> dict[str, Any]:
-    """Errors do not repeat a value, because it may be a credential."""
+    """Parse `--option` and `--header`. Errors do not repeat a value, because it may be a credential."""
     options: dict[str, Any] = {}
     for text in settings.option:
         key, equals, value = text.partition("=")
@@ -202,6 +217,7 @@ def _parse_options(settings: Settings) -> dict[str, Any]:
         if not equals or not isinstance(table, dict):
             raise UsageError("--option must have the form NAME=VALUE or TABLE.NAME=VALUE, such as tls=verify")
         table[last] = parse_value(value) if value.startswith(("{", "[")) else value
+
     for text in settings.header:
         name, colon, value = text.partition(":")
         if not colon or not isinstance(options.setdefault("headers", {}), dict):
@@ -260,7 +276,9 @@ def try_connection(
     """
     result = _probe_connection(name, tenant, endpoint, is_local=is_local, streams=False)
     if output == "table":
-        print(f"{name} works{f' from {result.node}' if result.node else ''}{f'; {result.note}' if result.note else ''}")
+        place = f" from {result.node}" if result.node else ""
+        note = f"; {result.note}" if result.note else ""
+        print(f"{name} works{place}{note}")
     else:
         print_result(result, [{"node": result.node, "note": result.note}], output)
 

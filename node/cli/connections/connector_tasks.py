@@ -96,9 +96,12 @@ def list_option_rows(schema: Any, prefix: str = "") -> Iterator[dict[str, Any]]:
             "default": part.get("default") if isinstance(part, dict) else None,
             "meaning": _summarize_option(part),
         }
-        forms = get_part(part, "oneOf", list) or [part]
-        for number, form in enumerate(forms if prefix.count(".") < MAX_DEPTH else (), 1):
-            yield from list_option_rows(form, f"{prefix}{name}{f'({number})' if len(forms) > 1 else ''}.")
+
+        if prefix.count(".") < MAX_DEPTH:
+            forms = get_part(part, "oneOf", list) or [part]
+            for number, form in enumerate(forms, 1):
+                mark = f"({number})" if len(forms) > 1 else ""
+                yield from list_option_rows(form, f"{prefix}{name}{mark}.")
 
 
 def _draft_value(program: str, name: str, schema: Any, depth: int = 0) -> Any:
@@ -106,14 +109,13 @@ def _draft_value(program: str, name: str, schema: Any, depth: int = 0) -> Any:
     schema = next(iter(get_part(schema, "oneOf", list)), schema)
     if _is_secret(name, schema):
         return {"secret": re.sub(r"\W", "_", f"{program}_{name}").upper()[-64:]}
-    if (
-        isinstance(schema, dict)
-        and schema.get("default") is not None
-        and b"null" not in msgspec.json.encode(schema["default"])
-    ):
-        return schema["default"]
+
+    default = schema.get("default") if isinstance(schema, dict) else None
+    if default is not None and b"null" not in msgspec.json.encode(default):  # TOML has no null
+        return default
     if choices := [choice for choice in list_choices(schema) if choice is not None]:
         return choices[0]
+
     kind = next((kind for kind in list_types(schema) if kind != "null"), "string")
     if kind != "object" and not get_part(schema, "properties", dict):
         return _EMPTY_VALUES.get(kind, "")
@@ -132,6 +134,7 @@ def write_task_file(file: Path, program: str, details: ConnectorDetails, manifes
     else:
         sink = {"plugin": "sqlite", "path": f"out/{name}.db", "table": "{stream}"}
         task = {"name": name, "mode": "incremental", "sink": sink, "source": table}
+
     lines = [format_task_file(task).rstrip()]
     if details.streams:
         lines.append("# " + format_task_file({"streams": details.streams}).rstrip())
@@ -141,11 +144,12 @@ def write_task_file(file: Path, program: str, details: ConnectorDetails, manifes
         '# Store the value of each { secret = "NAME" } with `collect secrets set NAME`.',
     ]
     for option, schema in _list_options(details.options).items():
-        pair = format_task_file(
-            {"config": {"": 0, option: _draft_value(name if manifest else program, option, schema)}}
-        ).splitlines()[-1]
-        lines += ["", f"# {_summarize_option(schema)}"] if _summarize_option(schema) else []
+        value = _draft_value(name if manifest else program, option, schema)
+        pair = format_task_file({"config": {"": 0, option: value}}).splitlines()[-1]
+        if summary := _summarize_option(schema):
+            lines += ["", f"# {summary}"]
         lines.append(pair if option in list_required(details.options) else f"# {pair}")
+
     try:
         with file.open("x", encoding="utf-8") as out:
             out.write("\n".join(lines) + "\n")

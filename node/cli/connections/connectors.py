@@ -76,35 +76,51 @@ def install_connector(
         collect connectors install target-jsonl
         collect connectors install tap-mysql --package pipelinewise-tap-mysql==1.5.6
     """
-    if match := re.fullmatch(r"([\w-]+)[=<>~!\[].*", name):
+    if match := re.fullmatch(r"([\w-]+)[=<>~!\[].*", name):  # a requirement, such as tap-mysql==1.5.6
         package = (name, *package)
         name = match[1]
     _check_name(name)
     release = ConnectorRelease(packages=package or (name,))
+
     members = None if python else _ask_mesh(host, endpoint, _count_members)
     if members is None:
         _install_here(host.load_programs(), name, release, python, allow_components=allow_components)
         return OK
+
     own = _find_own_node(endpoint) if members == 1 else None
-    if allow_components and own is None:
-        raise UsageError("in a mesh, each node decides this: set allow_components = true in [exec] of its node.toml")
-    print(f"installing {name}; this can take a few minutes", file=sys.stderr)
-    if own is not None and (allow_components or not _is_shareable(release)):
-        refusal = "only this host can install it"
-    else:
-        refusal = call_mesh(endpoint, lambda client: _request_install(client, name, release), timeout=INSTALL_TIMEOUT)
-    if refusal:
-        if own is None:
-            raise CommandError(f"{refusal}\n  or run this command with --local on each host, as the user of the node")
-        pinned = _install_here(own, name, release, None, allow_components=allow_components)
-        if _is_shareable(pinned):
-            call_mesh(endpoint, lambda client: client.install_connector(name, pinned.packages, pins=pinned.pins))
-        else:  # the node would go back to the versions that are pinned
-            call_mesh(endpoint, lambda client: _remove_from_mesh(client, name))
+    _install_in_mesh(name, release, own, endpoint, allow_components=allow_components)
+
     statuses = call_mesh(endpoint, lambda client: _wait_for_nodes(client, name))
     print_items(statuses, msgspec.structs.asdict, "table")
     expected = [status for status in statuses if status.state != "not allowed"]
     return combine_exit_codes([status for status in expected if status.state != "ready"], len(expected))
+
+
+def _install_in_mesh(
+    name: str, release: ConnectorRelease, own: "Programs | None", endpoint: Endpoint, *, allow_components: bool
+) -> None:
+    """Ask the mesh to install a connector. If it cannot, install it here, provided that the only node is the user's.
+
+    `own`: the programs of that node, if there is one. Raises CommandError.
+    """
+    if allow_components and own is None:
+        raise UsageError("in a mesh, each node decides this: set allow_components = true in [exec] of its node.toml")
+    print(f"installing {name}; this can take a few minutes", file=sys.stderr)
+
+    if own is not None and (allow_components or not _is_shareable(release)):
+        refusal = "only this host can install it"
+    else:
+        refusal = call_mesh(endpoint, lambda client: _request_install(client, name, release), timeout=INSTALL_TIMEOUT)
+    if not refusal:
+        return
+    if own is None:
+        raise CommandError(f"{refusal}\n  or run this command with --local on each host, as the user of the node")
+
+    pinned = _install_here(own, name, release, None, allow_components=allow_components)
+    if _is_shareable(pinned):
+        call_mesh(endpoint, lambda client: client.install_connector(name, pinned.packages, pins=pinned.pins))
+    else:  # the node would go back to the versions that are pinned
+        call_mesh(endpoint, lambda client: _remove_from_mesh(client, name))
 
 
 def list_connectors(*, output: Output = "table", host: Host = ANY_HOST, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
@@ -161,6 +177,7 @@ def show_connector(
         if (installed := host.load_programs().find_installation(name)) is None:
             raise UsageError(f"{name} is not installed on this host; run `collect connectors install {name}`")
         details = installed.details
+
     if manifest is not None:
         details = connector_tasks.describe_manifest(manifest)
     elif details.runs_manifests and task is None:
@@ -168,6 +185,7 @@ def show_connector(
     if task is not None:
         config = load_node_config(host.config, host.data_dir) if is_local else None
         details = msgspec.structs.replace(details, streams=connector_tasks.discover_streams(task, config, endpoint))
+
     rows = list(connector_tasks.list_option_rows(details.options))
     if output == "table":
         _print_details(name, details, rows)
@@ -214,7 +232,10 @@ def _check_name(name: str) -> None:
 
 
 def _ask_mesh(host: Host, endpoint: Endpoint, action: Callable[[AsyncClient], Awaitable[T]]) -> T | None:
-    """Return None if the command is to work on this host: the user says so, or has named no node and none runs."""
+    """Run `action` with a client, or return None if the command is to work on this host.
+
+    That is so if the user asks for it, or has named no node and none runs.
+    """
     if host != ANY_HOST:
         return None
     try:

@@ -46,7 +46,7 @@ def list_plugins(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPO
 
 
 def _build_plugin_row(plugin: dict[str, Any], *, is_table: bool) -> dict[str, Any]:
-    """A table has no room for the options. A node of version 3.0.0 sends no maturity."""
+    """Build the row of a plugin. A table has no room for the options. A node of version 3.0.0 sends no maturity."""
     options = " ".join(sorted((plugin.get("options") or {}).get("properties", {}))) or "-"
     error = f"does not load: {plugin['error']}" if plugin.get("error") else None
     return {
@@ -81,6 +81,7 @@ def show_plugin(
         raise UsageError(f"there is no plugin {name!r} here; there are: {', '.join(known)}")
     if broken := next((info for info in matches if info.error is not None), None):
         raise CommandError(f"{broken.kind} {name} does not load: {broken.error}")
+
     if output == "table":
         print("\n\n\n".join("\n\n".join(_describe_plugin(info)) for info in matches))
     else:
@@ -152,6 +153,7 @@ def create_plugin(
         raise UsageError(f"{folder} exists already; choose another name, or remove it") from None
     except OSError as error:
         raise CommandError(f"{error.filename}: cannot be written: {error.strerror}") from None
+
     readme = (folder / "README.md").read_text(encoding="utf-8").splitlines()
     commands = [line for line in readme if line.startswith("    ")]
     print(f"wrote {folder}; now try it:\n\n    cd {folder}", *commands, sep="\n")
@@ -174,8 +176,9 @@ def _load_template_files(role: str) -> dict[str, str]:
     files = {}
     for name in SHARED_FILES:
         text = (start / name).read_text(encoding="utf-8")
-        for word, other in WORDS.items() if role == "sink" else ():
-            text = text.replace(word, other)
+        if role == "sink":
+            for word, other in WORDS.items():
+                text = text.replace(word, other)
         files[f"plugins.starter/{name}" if name == "__init__.py" else name] = text
     files["task.toml"] = (start / f"{role}.toml").read_text(encoding="utf-8")
     files[f"plugins.starter/{role}.py"] = (start / f"{role}.py").read_text(encoding="utf-8")

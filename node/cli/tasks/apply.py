@@ -73,6 +73,7 @@ def apply_files(
     """
     if output != "table" and not (plan or check):
         raise UsageError(f"--output {output} prints a plan; add --plan, or leave it out")
+
     specs = read_spec_files(files, "task apply")
     tasks = _list_named_tasks(specs)
     plans, refused = call_mesh(endpoint, partial(_plan_tasks, tasks, reload=reload))
@@ -80,6 +81,7 @@ def apply_files(
         code = report_refusals(refused, len(refused))
         print("nothing was changed", file=sys.stderr)
         return code
+
     losses = [loss for task in plans for loss in task.losses]
     if plan or check:
         _print_plans(plans, output)
@@ -92,6 +94,7 @@ def apply_files(
         confirmed = {(task.tenant, task.name) for task in plans if yes or task.losses}
         refused = call_mesh(endpoint, lambda client: _apply_tasks(client, tasks, confirmed, reload=reload))
         code = report_refusals(refused, len(tasks))
+
     call_mesh(endpoint, lambda client: _report_other_tasks(client, specs, has_folder=any(map(is_folder, files))))
     return code
 
@@ -109,7 +112,8 @@ def _list_named_tasks(specs: Specs) -> Specs:
                 f"{label}: the task has no name, so it cannot be found again; "
                 "add one, or begin the name of a file that is not a task with _"
             )
-        if (first := labels.setdefault(_identify_task(spec), label)) != label:
+        first = labels.setdefault(_identify_task(spec), label)
+        if first != label:
             raise UsageError(sanitize_text(f"{first} and {label} both define the task {spec['name']}; rename one"))
     return [task for label, spec in specs for task in expand_sinks(label, spec)]
 
@@ -127,10 +131,14 @@ async def _plan_tasks(tasks: Specs, client: AsyncClient, *, reload: bool) -> tup
 
 
 async def _plan_task(client: AsyncClient, spec: dict[str, Any], earlier: list[TaskPlan], *, reload: bool) -> TaskPlan:
-    """The node compares `after` with the stored tasks. So it does not know what the `earlier` plans change."""
+    """Ask the node what applying this task would do.
+
+    The node compares `after` with the stored tasks, so it does not know what the `earlier` plans change.
+    """
     tenant, name = _identify_task(spec)
     if (stored := await client.find_task_by_spec(spec)) is None:
         (new,) = await client.plan_task(spec)
+        # An upstream task that an earlier plan creates is not missing.
         resolved = {new.missing_tasks.get(task.name.partition(".")[0]) for task in earlier}
         return TaskPlan(
             name=name,
@@ -139,6 +147,7 @@ async def _plan_task(client: AsyncClient, spec: dict[str, Any], earlier: list[Ta
             warnings=[warning for warning in new.warnings if warning not in resolved],
             losses=new.losses,
         )
+
     if "after" in spec and any(pointer.startswith("/after") for task in earlier for pointer in task.changes):
         # A reversed link would look like a cycle. The files have none, and the change itself is checked again.
         unlinked = {key: value for key, value in spec.items() if key != "after"}
@@ -148,6 +157,7 @@ async def _plan_task(client: AsyncClient, spec: dict[str, Any], earlier: list[Ta
             edit.changes["/after"] = (stored.spec.get("after"), spec["after"])
     else:
         edit = await client.plan_edit(stored.id, spec, reload=reload)
+
     sites = await client.list_sites(task=stored.id, tenant=tenant) if "sites" in spec else []
     return TaskPlan(
         name=name,
@@ -209,8 +219,11 @@ async def _report_other_tasks(client: AsyncClient, specs: Specs, *, has_folder: 
     """Name the tasks that keep running although they have no file: removed sinks, and for a folder all others."""
     for label, spec in specs:
         print_warnings(await client.check_removed_sinks(spec, label))
+    if not has_folder:
+        return
+
     known = {_identify_task(spec) for _, spec in specs}
-    for tenant in sorted({tenant for tenant, _ in known if has_folder}):
+    for tenant in sorted({tenant for tenant, _ in known}):
         page = await client.list_tasks(name="?*", tenant=tenant, sort="name", limit=1000)
         names = dict.fromkeys((task.name or "").partition(".")[0] for task in page.items)
         if others := [name for name in names if (tenant, name) not in known]:

@@ -76,7 +76,8 @@ def _build_patch(changes: tuple[str, ...]) -> dict[str, Any]:
         key, _, value = change.partition("=")
         if key not in SECTIONS or not value:
             raise UsageError(f"{change!r}: write key=value, with one of the keys {', '.join(SECTIONS)}")
-        table = patch.setdefault(section, {}) if (section := SECTIONS[key]) else patch
+        section = SECTIONS[key]
+        table = patch.setdefault(section, {}) if section else patch
         table[key] = None if value == "none" else parse_value(value)
     if not patch:
         raise UsageError("name at least one change, such as: collect task set weather priority=9")

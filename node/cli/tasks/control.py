@@ -178,6 +178,7 @@ def run_tasks(
         raise UsageError("use --full-refresh or --accept-sink, but not both")
     if stream and not full_refresh:
         raise UsageError("--stream needs --full-refresh; to leave a table out, set skip = true in [streams.NAME]")
+
     options = {
         "full_refresh": full_refresh,
         "accept_sink": accept_sink,
@@ -230,20 +231,20 @@ def retry_tasks(
         wait: Follow the retry until it ends. The exit code is that of `collect run --wait`.
         timeout: With --wait: the longest wait, such as 90s or 2h. The run continues afterwards.
     """
-    arguments: dict[str, Any] = {
-        "strategy": strategy,
-        "attempts": attempts,
-        "delay": None if delay is None else parse_duration_flag("--delay", delay),
-        "max_delay": None if max_delay is None else parse_duration_flag("--max-delay", max_delay),
-        "codes": list(code) or None,
-        "ids": list(letter) or None,
-    }
+    arguments: dict[str, Any] = {"strategy": strategy, "attempts": attempts}
+    if delay is not None:
+        arguments["delay"] = parse_duration_flag("--delay", delay)
+    if max_delay is not None:
+        arguments["max_delay"] = parse_duration_flag("--max-delay", max_delay)
+    arguments |= {"codes": list(code) or None, "ids": list(letter) or None}
+
     if file and (code or letter):
         raise UsageError("use --file, or --code and --id, but not both")
     if file:
         arguments["letters"] = _read_letters(file)
     elif dead_letters and not (code or letter):
         arguments["dead_letters"] = True
+
     given = {name: value for name, value in arguments.items() if value is not None}
     deadline = monotonic() + parse_timeout(timeout, wait=wait)
     request = ControlRequest("retry", given, selection, output, endpoint, deadline if wait else None, site)
@@ -276,29 +277,14 @@ def _control_tasks(ids: tuple[str, ...], request: ControlRequest) -> int:
         raise UsageError("--wait needs the names of the tasks, not a filter")
     if request.site is not None and not (ids and request.site):
         raise UsageError("--site needs the name of a site, and the names of the tasks instead of a filter")
+
     return _control_by_ids(ids, request) if ids else _control_by_filter(request)
 
 
 def _control_by_ids(ids: tuple[str, ...], request: ControlRequest) -> int:
     """Send one request per id. A refusal is reported and does not stop the others."""
+    done, refused = call_mesh(request.endpoint, lambda client: _apply_to_each_task(client, ids, request))
 
-    async def apply_to_each_task(client: AsyncClient) -> tuple[list[Task], list[str]]:
-        done = list[Task]()
-        refused = list[str]()
-        if request.deadline is not None:
-            await _require_local_runs(client, ids, request)
-        for ref in ids:
-            try:
-                done += await _apply_action(client, ref, request)
-            except WaitTimeout as error:
-                refused.append(sanitize_text(str(error)))
-            except ProblemError as error:
-                if choose_refusal_code(error.problem) == USAGE:
-                    raise  # the arguments are the same for all tasks
-                refused.append(f"{ref}: {format_problem(error.problem)}")
-        return done, refused
-
-    done, refused = call_mesh(request.endpoint, apply_to_each_task)
     if request.action == "delete" and request.output == "table":
         for task in done:
             print(f"{get_task_label(task)} deleted")
@@ -308,10 +294,32 @@ def _control_by_ids(ids: tuple[str, ...], request: ControlRequest) -> int:
         _note_changed_policy(request)
     for task in done:
         print_task_warnings(task)
+
     code = report_refusals(refused, len(ids))
     if request.deadline is None or not done:
         return code
     return follow_runs(request.endpoint, done, request.output, timeout=request.deadline - monotonic()) or code
+
+
+async def _apply_to_each_task(
+    client: AsyncClient, ids: tuple[str, ...], request: ControlRequest
+) -> tuple[list[Task], list[str]]:
+    """Return the tasks that have accepted the action, and the refusals of the others."""
+    if request.deadline is not None:
+        await _require_local_runs(client, ids, request)
+
+    done = list[Task]()
+    refused = list[str]()
+    for ref in ids:
+        try:
+            done += await _apply_action(client, ref, request)
+        except WaitTimeout as error:
+            refused.append(sanitize_text(str(error)))
+        except ProblemError as error:
+            if choose_refusal_code(error.problem) == USAGE:
+                raise  # the arguments are the same for all tasks
+            refused.append(f"{ref}: {format_problem(error.problem)}")
+    return done, refused
 
 
 async def _require_local_runs(client: AsyncClient, ids: tuple[str, ...], request: ControlRequest) -> None:
@@ -329,6 +337,7 @@ def _print_changed_tasks(tasks: list[Task], request: ControlRequest) -> None:
     at_sites = [task for task in tasks if "sites" in task.spec and request.output == "table"]
     if others := [task for task in tasks if task not in at_sites]:
         print_tasks(others, request.output)
+
     for task in at_sites:
         listed = call_mesh(request.endpoint, methodcaller("list_sites", task=task.id))
         sites = [site for site in listed if request.site in (None, site.name)]
@@ -345,6 +354,7 @@ async def _apply_action(client: AsyncClient, ref: str, request: ControlRequest) 
         timeout = request.deadline - monotonic()
         start = partial(client.start_run, ref, **request.arguments, tenant=request.selection.tenant, timeout=timeout)
         return await send_confirmed(start, yes=request.selection.yes)
+
     done: dict[str, Task] = {}
     refused: ProblemError | None = None
     for task in await client.find_tasks(ref, tenant=request.selection.tenant):
@@ -354,6 +364,7 @@ async def _apply_action(client: AsyncClient, ref: str, request: ControlRequest) 
                 done[task.id] = await send_confirmed(send, yes=request.selection.yes)
             except ProblemError as error:
                 refused = error
+
     if refused is not None and (not done or refused.problem.status != CONFLICT):
         raise refused
     return list(done.values())
@@ -408,7 +419,8 @@ def _read_letters(file: Path) -> list[Any]:
             letter = msgspec.json.decode(line, type=dict[str, Any]) if line.strip() else {}
         except msgspec.DecodeError as error:
             raise UsageError(f"{file}:{number}: not a JSON object: {error}") from None
-        letters += [{"id": letter.get("id"), "record": letter.get("record")}] if letter else []
+        if letter:
+            letters.append({"id": letter.get("id"), "record": letter.get("record")})
     if not letters:
         raise UsageError(f"{file}: there are no dead letters in it")
     return letters

@@ -96,14 +96,17 @@ class LogPrinter:
         self._notices = notices
 
     def print_new_entries(self, entries: Sequence[LogEntry]) -> None:
+        """Print the entries that earlier calls have not seen. An entry without a time is printed as a warning."""
         notices = [entry.text for entry in entries if not entry.at]
         seen = Counter[tuple[Any, ...]]()
         new = []
         for entry in entries:
-            seen[key := msgspec.structs.astuple(entry)] += 1
+            key = msgspec.structs.astuple(entry)
+            seen[key] += 1
             if entry.at and entry.level in self._levels and seen[key] > self._seen[key]:
                 new.append(entry)
         self._seen = seen | self._seen if notices else seen  # the lines of a silent node come back
+
         self._print_entries(new if self._tail is None else new[max(0, len(new) - self._tail) :])
         self._tail = None
         sys.stdout.flush()

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -34,11 +35,13 @@ def move_task(
     other = Endpoint(context=to)
     if _fetch_node_ids(endpoint) & _fetch_node_ids(other):
         raise UsageError(f"--to {to}: the task is in this mesh already; name another context")
+
     tasks = call_mesh(endpoint, lambda client: client.find_tasks(ref, tenant=tenant))
     for task in tasks:
         _copy_history(task, endpoint, other, plan=True)
     for task in tasks:
-        print(f"{task.name or task.id}  {f'can move to {to}' if plan else _transfer_task(task, endpoint, other)}")
+        outcome = f"can move to {to}" if plan else _transfer_task(task, endpoint, other)
+        print(f"{task.name or task.id}  {outcome}")
 
 
 def _fetch_node_ids(endpoint: Endpoint) -> set[str]:
@@ -56,6 +59,7 @@ def _transfer_task(task: Task, source: Endpoint, target: Endpoint) -> str:
         call_mesh(source, lambda client: client.delete_task(task.id, keep_slot=keep_slot, yes=has_copy_of_all))
     except CommandError as failure:
         raise CommandError(f"{failure}\n  the task may be paused now; repeat the command", failure.code) from None
+
     moved = call_mesh(
         target, lambda client: client.control_task(task.id, "resume") if paused else client.get_task(task.id)
     )
@@ -111,17 +115,19 @@ def compare_meshes(
         call_mesh(mesh, lambda client: _fetch_comparable_state(client, name, tenant))
         for mesh in (endpoint, Endpoint(context=to))
     )
+
     rows = []
     for key in sorted(here.keys() | there.keys()):
-        changes = (
-            diff_specs(here[key], there[key])
-            if key in here and key in there
-            else {"exists": [key in here, key in there]}
-        )
+        changes: Mapping[str, Sequence[Any]]
+        if key in here and key in there:
+            changes = diff_specs(here[key], there[key])
+        else:
+            changes = {"exists": [key in here, key in there]}
         rows += [
             {"tenant": key[0], "task": key[1], "what": what.lstrip("/"), "here": ours, "there": theirs}
             for what, (ours, theirs) in changes.items()
         ]
+
     if rows or output != "table":
         print_result(rows, rows, output)
     else:

@@ -53,6 +53,7 @@ def _format_report_sections(result: RunReport) -> Iterable[str]:
             **{name: f"{seconds:,.1f} s" for name, seconds in times.items() if seconds is not None},
         }
     )
+
     if total := sum(result.stages.values()):
         slowest_stage = max(result.stages, key=result.stages.__getitem__)
         rows = [
@@ -66,4 +67,5 @@ def _format_report_sections(result: RunReport) -> Iterable[str]:
         yield f"The slowest shards:\n{format_table(msgspec.to_builtins(result.slowest))}"
     else:
         yield "No shard has run for long enough to be measured."
+
     yield "\n".join(map(sanitize_text, ["ERRORS", *result.errors])) if result.errors else "No errors."

@@ -111,7 +111,8 @@ async def _fetch_tasks(client: AsyncClient, limit: int, filters: dict[str, Any])
         page = await client.list_tasks(**filters, limit=size, cursor=cursor)
         tasks += page.items
         missing += page.missing
-        if (cursor := page.next) is None or (limit and len(tasks) >= limit):
+        cursor = page.next
+        if cursor is None or (limit and len(tasks) >= limit):
             return msgspec.structs.replace(page, items=tasks, missing=missing)
 
 
@@ -150,6 +151,7 @@ def show_task(
         raise UsageError(f"-o {output} shows one thing at a time, not --{' --'.join(parts)}")
     if runs or shards or coverage:
         require_local_runs(call_mesh(endpoint, lambda client: client.find_tasks(ref, tenant=tenant))[0])
+
     for part in parts:
         if len(parts) > 1:
             print(f"\n{part}:" if part != parts[0] else f"{part}:")
@@ -188,11 +190,13 @@ def _format_diff_summary(result: DiffResult) -> str:
     """Describe a comparison for `collect show`: its outcome, and the streams that are not equal."""
     time = result.finished_at or result.started_at
     subject = f" of target {result.target}" if result.target else ""
-    lines = [
-        f"last diff{subject}: {result.state}"
-        + (f", {time}" if time else "")
-        + (f"; {result.error}" if result.error else "")
-    ]
+    head = f"last diff{subject}: {result.state}"
+    if time:
+        head += f", {time}"
+    if result.error:
+        head += f"; {result.error}"
+
+    lines = [head]
     for stream in result.streams:
         if stream.state not in ("equal", "running"):
             label = " at ".join(filter(None, (stream.name, stream.site))) or f"sink {stream.sink + 1}"
@@ -279,7 +283,9 @@ def show_errors(
     """
     if cause is not None and not discard:
         raise UsageError("--cause needs --discard; --causes lists the groups")
-    if "sites" in (task := call_mesh(endpoint, lambda client: client.get_task(ref, tenant=tenant))).spec:
+
+    task = call_mesh(endpoint, lambda client: client.get_task(ref, tenant=tenant))
+    if "sites" in task.spec:
         _show_site_errors(task, output, endpoint, wants_letters=discard or causes or dead_letters)
     elif discard:
         _discard_letters(ref, tenant, endpoint, cause=cause, yes=yes)
@@ -337,17 +343,22 @@ def print_tasks(tasks: list[Task], output: Output) -> None:
 def build_short_task_row(task: Task) -> dict[str, Any]:
     """Build the row of a task for a table, which should fit 80 columns."""
     scheduled = "schedule" in task.spec or "after" in task.spec
+    tenant = None if task.tenant == "default" else task.tenant
+    next_run = task.next_run_at and f"{task.next_run_at[:16]}Z"
+    note = {"no-node": NO_NODE, QUARANTINED: QUARANTINED}.get(task.reason_code or "")
+    records = task.run.records.written if task.run else None
     row = {
         "task": task.name or task.id,
-        "tenant": None if task.tenant == "default" else task.tenant,
+        "tenant": tenant,
         "status": task.status or task.state,
         "last run": task.last_run if scheduled else None,
         "progress": format_progress(task.run),
-        "records": task.run.records.written if task.run else None,
+        "records": records,
         "dead letters": task.dead_letters or None,
-        "next run": task.next_run_at and f"{task.next_run_at[:16]}Z",
-        "note": {"no-node": NO_NODE, QUARANTINED: QUARANTINED}.get(task.reason_code or ""),
+        "next run": next_run,
+        "note": note,
     }
+
     if (sites := task.sites) is not None:
         row |= {"records": sites.delivered_records, "dead letters": sites.dead_letters or None}
         row["note"] = row["note"] or format_summary(sites)
@@ -380,15 +391,32 @@ def format_progress(run: Run | None) -> str | None:
 
 def format_task(task: Task, names: NodeNames) -> str:
     """Format a task as lines of names and values. `names`: node id -> name."""
+    head = _describe_task(task, names) | _describe_forecast(task) | _describe_changes(task.changes)
+    pairs = format_pairs(head, colour=should_use_colour())
+
+    if task.targets is not None:
+        return f"{pairs}\n\n{format_target_summary(task.targets)}"
+    changes = task.changes
+    if changes and (changes.tables or changes.dead_letters):
+        return "\n".join([pairs, "", *map(sanitize_text, _list_table_problems(changes))])
+    if task.streams:
+        return f"{pairs}\n\n{format_streams(task.streams)}"
+    return pairs
+
+
+def _describe_task(task: Task, names: NodeNames) -> dict[str, Any]:
+    """Return the names and values that describe a task and its current or last run."""
     run = task.run
-    head = {
+    status = None if task.status == task.state else task.status
+    is_running = run and not run.finished_at  # otherwise the run that is shown below is the last one
+    head: dict[str, Any] = {
         "id": task.id,
         "name": task.name,
         "tenant": task.tenant,
         "state": task.state,
-        "status": None if task.status == task.state else task.status or None,
+        "status": status or None,
         "reason": task.reason,
-        "last run": task.last_run if run and not run.finished_at else None,
+        "last run": task.last_run if is_running else None,
         "dead letters": task.dead_letters or None,
         "mode": task.mode,
         "priority": str(task.priority),
@@ -397,32 +425,33 @@ def format_task(task: Task, names: NodeNames) -> str:
         "created": task.created_at,
         "revision": str(task.revision),
     }
+
     if run is not None:
         head |= {name if name == "run" else f"run {name}": value for name, value in build_run_row(run).items()}
         del head["run warnings"]  # they are among those of the task
         head["written in 24 h"] = None if run.sink_bytes_per_day is None else format_size(run.sink_bytes_per_day)
         head["waiting"] = run.sink_wait
-    if (pruned := task.pruned) and pruned.runs:
+
+    pruned = task.pruned
+    if pruned and pruned.runs:
         states = ", ".join(f"{count:,} {state}" for state, count in pruned.runs.items())
         head["pruned runs"] = f"{states}; {format_count(pruned.records.written, 'row')} written"
-    pairs = format_pairs(head | _describe_forecast(task) | _describe_changes(task.changes), colour=should_use_colour())
-    if task.targets is not None:
-        return f"{pairs}\n\n{format_target_summary(task.targets)}"
-    if (changes := task.changes) and (changes.tables or changes.dead_letters):
-        lines = [
-            f"table {table.name} is {table.state}" + (f": {table.reason}" if table.reason else "")
-            for table in changes.tables
-        ]
-        for name, count in changes.dead_letters.items():
-            lines.append(
-                f"table {name} has {format_count(count, 'dead letter')}, so rows may be missing or out of date"
-            )
-        return "\n".join([pairs, "", *map(sanitize_text, lines)])
-    return f"{pairs}\n\n{format_streams(task.streams)}" if task.streams else pairs
+    return head
+
+
+def _list_table_problems(changes: ChangeStatus) -> list[str]:
+    """Return a line for each table of a change stream that is not streaming, or has dead letters."""
+    lines = [
+        f"table {table.name} is {table.state}" + (f": {table.reason}" if table.reason else "")
+        for table in changes.tables
+    ]
+    for name, count in changes.dead_letters.items():
+        lines.append(f"table {name} has {format_count(count, 'dead letter')}, so rows may be missing or out of date")
+    return lines
 
 
 def _describe_changes(changes: ChangeStatus | None) -> dict[str, str | None]:
-    """The lag behind the log takes the place of the time since the last run."""
+    """Describe a change stream. Its lag behind the log takes the place of the time since the last run."""
     if changes is None:
         return {}
     size = "" if changes.lag_bytes is None else f", {changes.lag_bytes:,} bytes"
@@ -450,16 +479,20 @@ def format_streams(streams: Sequence[StreamStatus]) -> str:
 
 
 def _build_stream_row(stream: StreamStatus) -> dict[str, Any]:
-    ran = stream.state not in ("pending", "skipped", "missing")
-    cursor = stream.cursor_field and stream.cursor_field + ("" if stream.cursor is None else f" = {stream.cursor}")
+    cursor = stream.cursor_field
+    if cursor and stream.cursor is not None:
+        cursor += f" = {stream.cursor}"
+    modes = ", ".join(filter(None, (stream.mode, *dict.fromkeys(stream.write_modes))))
+    has_run = stream.state not in ("pending", "skipped", "missing")
+    read, written = (stream.records.read, stream.records.written) if has_run else (None, None)
     return {
         "stream": stream.name or None,
         "state": stream.state,
-        "mode": ", ".join(filter(None, (stream.mode, *dict.fromkeys(stream.write_modes)))) or None,
+        "mode": modes or None,
         "key": ", ".join(stream.key) or None,
         "cursor": cursor,
-        "read": stream.records.read if ran else None,
-        "written": stream.records.written if ran else None,
+        "read": read,
+        "written": written,
         "dead letters": stream.dead_letters or None,
     }
 
@@ -470,6 +503,7 @@ def _describe_forecast(task: Task) -> dict[str, str | None]:
     delays = {name: format_duration(seconds) if seconds else None for name, seconds in times.items()}
     if task.lag_records is not None:
         delays["lag"] = ", ".join(filter(None, (delays["lag"], format_count(task.lag_records, "row"))))
+
     if (forecast := task.forecast) is None:
         return delays
     return delays | {
@@ -486,6 +520,11 @@ def _format_forecast_band(band: ForecastRange, text: Callable[[float], str]) -> 
 
 def build_run_row(run: Run) -> dict[str, Any]:
     records = run.records
+    left_out = "; ".join(f"{count:,}: {why}" for why, count in records.dropped.items())
+    changed_values = "; ".join(f"{count:,} in {why}" for why, count in records.changed_values.items())
+    shards = " ".join(f"{count} {state}" for state, count in run.shards.items())
+    anomalies = "; ".join(anomaly.text for anomaly in run.anomalies)
+
     return {
         "run": run.id,
         "state": run.state,
@@ -494,19 +533,19 @@ def build_run_row(run: Run) -> dict[str, Any]:
         "written": records.written,
         "skipped": records.skipped,
         "dead": records.dead,
-        "left out": "; ".join(f"{count:,}: {why}" for why, count in records.dropped.items()) or None,
-        "changed values": "; ".join(f"{count:,} in {why}" for why, count in records.changed_values.items()) or None,
+        "left out": left_out or None,
+        "changed values": changed_values or None,
         "schema changes": "; ".join(run.schema_changes) or None,
         "warnings": "; ".join(run.warnings) or None,
         "held back": ", ".join(run.held_back) or None,
         "new fields": _format_new_fields(run.new_fields),
         "rate": None if run.rate is None else f"{run.rate:,.0f}/s",
         "eta": None if run.eta_s is None else f"{run.eta_s:,.0f} s",
-        "shards": " ".join(f"{count} {state}" for state, count in run.shards.items()) or None,
+        "shards": shards or None,
         "started": run.started_at,
         "finished": run.finished_at,
         "error": run.error,
-        "unusual": "; ".join(anomaly.text for anomaly in run.anomalies) or None,
+        "unusual": anomalies or None,
     }
 
 
@@ -535,6 +574,7 @@ def _show_coverage(ref: str, tenant: str | None, output: Output, endpoint: Endpo
     if output != "table":
         print_result(answer, rows, output)
         return
+
     wanted = None if answer.wanted is None else f"{answer.wanted[0]} .. {answer.wanted[1]}"
     cursor = None if answer.cursor is None else str(_shorten_position(answer.cursor))
     print(format_pairs({"task": answer.task, "field": answer.field, "wanted": wanted, "cursor": cursor}))

@@ -131,12 +131,18 @@ def list_sites(
     """
     if limit < 0:
         raise UsageError("--limit must not be negative; 0 shows all sites")
+
     labels = _parse_labels(label)
-    listed = call_mesh(endpoint, lambda client: client.list_sites(task=task, label=labels, tenant=tenant))
-    sites = [site for site in listed if (not state or site.state in state) and (site.problems or not problems)]
+    sites = call_mesh(endpoint, lambda client: client.list_sites(task=task, label=labels, tenant=tenant))
+    if state:
+        sites = [site for site in sites if site.state in state]
+    if problems:
+        sites = [site for site in sites if site.problems]
+
+    is_filtered = any((state, label, task, problems, tenant))
     if sites or output != "table":
         print_sites(sites, output, of_task=task is not None, limit=limit)
-    elif state or label or task or problems or tenant:
+    elif is_filtered:
         print("no site matches")
     else:
         print("this mesh has no sites; `collect sites add NAME` adds one")
@@ -153,10 +159,12 @@ def show_site(name: Name, /, *, output: Output = "table", endpoint: Endpoint = D
     if output != "table":
         print_item(site, _build_full_row, output)
         return
+
     buffer = f"{format_size(site.buffer_bytes)} of {format_size(site.buffer_limit)}" if site.buffer_limit else None
     row = _build_site_row(site) | {"status": None if site.status == site.state else site.status, "buffer": buffer}
     more = {"address": site.address, "version": site.version, "added": site.created_at}
     print(format_pairs({"site": site.name, "state": site.state} | row | more, colour=should_use_colour()))
+
     rows = [{"task": task.name, **_build_task_cells(task)} for task in site.tasks]
     print(f"\n{format_table(rows, colour=should_use_colour()) if rows else _describe_assignments(site)}")
     if texts := [problem.text for problem in site.problems] or site.warnings:  # a revoked site has no problems
@@ -251,6 +259,7 @@ def print_sites(sites: Sequence[Site], output: OutputFormat, *, of_task: bool, l
     if output != "table":
         print_items(sites, _build_full_row, output)
         return
+
     rows = []
     for site in sites[: limit or None]:
         if of_task:  # a task with `sinks` has a row for each
@@ -266,6 +275,7 @@ def print_sites(sites: Sequence[Site], output: OutputFormat, *, of_task: bool, l
     if 0 < limit < len(sites):
         command = f"collect sites list --task {sites[0].tasks[0].name} --limit 0" if of_task else "--limit 0"
         print(f"and {len(sites) - limit:,} more; `{command}` shows all")
+
     if lines := list_problem_lines(sites):
         print("", *map(sanitize_text, lines), sep="\n")
     summary = summarize_sites(sites)
@@ -305,6 +315,8 @@ def refuse_waiting(name: str, remedy: str = "leave out --wait; ") -> UsageError:
 
 
 def _build_site_row(site: Site) -> dict[str, Any]:
+    buffer = f"{site.buffer_bytes / site.buffer_limit:.0%}" if site.buffer_limit else None
+    dead_letters = sum(task.dead_letters for task in site.tasks)
     return {
         "site": site.name,
         "tenant": None if site.tenant == "default" else site.tenant,
@@ -313,8 +325,8 @@ def _build_site_row(site: Site) -> dict[str, Any]:
         "tasks": len(site.tasks),
         "backlog": _format_backlog(site.backlog_records, site.backlog_bytes),
         "data age": _format_age(site.data_age),
-        "buffer": f"{site.buffer_bytes / site.buffer_limit:.0%}" if site.buffer_limit else None,
-        "dead letters": sum(task.dead_letters for task in site.tasks) or None,
+        "buffer": buffer,
+        "dead letters": dead_letters or None,
         "labels": _format_labels(site) or None,
     }
 
@@ -331,9 +343,10 @@ def _build_task_cells(task: SiteTask) -> dict[str, Any]:
 
 def _build_full_row(site: Site) -> dict[str, Any]:
     names = ("tenant", "state", "status", "last_seen", "backlog_records", "backlog_bytes", "data_age", "buffer_bytes")
+    fields = {name: getattr(site, name) for name in (*names, "buffer_limit", "labels")}
     return {
         "site": site.name,
-        **{name: getattr(site, name) for name in (*names, "buffer_limit", "labels")},
+        **fields,
         "tasks": [task.name for task in site.tasks],
         "dead_letters": sum(task.dead_letters for task in site.tasks),
         "problems": [problem.text for problem in site.problems],

@@ -58,11 +58,13 @@ def set_cursor(
     """
     if (cursor is None) == (file is None):
         raise UsageError("give either a cursor or --file, such as: collect state set orders 2024-03-01")
+
     cursors = _read_cursors(file, stream) if file else {stream or "": parse_value(cursor or "")}
     before = call_mesh(endpoint, lambda client: client.get_coverage(ref, tenant=tenant))
-    streams = None if "" in cursors else cursors
+    streams = None if "" in cursors else cursors  # "" stands for the only stream of a task
     old = {name: before.streams.get(name) for name in streams} if streams else before.cursor
     new = streams or cursors[""]
+
     if not yes:
         ask_confirmation(f"move the cursor of {ref} from {old!r} to {new!r}?")
     _change_state(endpoint, before, lambda client: client.set_cursor(before.task, cursors.get(""), streams=streams))

@@ -86,32 +86,53 @@ def submit_tasks(
         raise UsageError("--durability must be 1 or 2")
     if plan and (bulk is not None or wait):
         raise UsageError("--plan cannot be combined with --bulk or --wait")
+
     if bulk is not None:
         if files or wait:
             raise UsageError("--bulk cannot be combined with task files or --wait")
-        if force and not yes:
-            ask_confirmation(
-                f"{bulk}: existing tasks collect everything again, and a sink without a key gets duplicates. Go on?"
-            )
         return _submit_bulk_file(bulk, durability, output, endpoint, force=force, yes=yes)
+
     specs = read_spec_files(files, "submit")
     if plan:
         return _show_plans(specs, output, endpoint, force=force)
-    if wait and (at_sites := [spec for _, spec in specs if "sites" in spec]):
-        raise refuse_waiting(str(at_sites[0].get("name", "TASK")), "nothing was submitted: leave out --wait; ")
-    if force and not yes and (names := call_mesh(endpoint, lambda client: _find_duplicating_tasks(client, specs))):
-        listed = sanitize_text(", ".join(names))
-        ask_confirmation(f"{listed}: a sink has no key, so rows that were collected before will be there twice. Go on?")
+    if wait:
+        _require_local_runs(specs)
+    if force and not yes:
+        _confirm_duplicates(specs, endpoint)
 
     async def submit_spec(client: AsyncClient, spec: dict[str, Any]) -> list[Task]:
         return await send_confirmed(partial(client.submit, spec, durability=durability, force=force), yes=yes)
 
     submitted, refused = call_mesh(endpoint, lambda client: send_each_spec(specs, partial(submit_spec, client)))
     tasks = list(chain.from_iterable(submitted))
+    _print_submitted_tasks(tasks, output, endpoint, wait=wait)
+
+    code = report_refusals(refused, len(specs))
+    ended = follow_runs(endpoint, tasks, output, timeout=limit) if wait and tasks else OK
+    return code if ended == OK or code == PARTLY else ended
+
+
+def _require_local_runs(specs: Specs) -> None:
+    """Refuse --wait for a task with `sites`, before anything is submitted."""
+    for _, spec in specs:
+        if "sites" in spec:
+            raise refuse_waiting(str(spec.get("name", "TASK")), "nothing was submitted: leave out --wait; ")
+
+
+def _confirm_duplicates(specs: Specs, endpoint: Endpoint) -> None:
+    """Ask before --force stores rows a second time."""
+    if names := call_mesh(endpoint, lambda client: _find_duplicating_tasks(client, specs)):
+        listed = sanitize_text(", ".join(names))
+        ask_confirmation(f"{listed}: a sink has no key, so rows that were collected before will be there twice. Go on?")
+
+
+def _print_submitted_tasks(tasks: list[Task], output: Output, endpoint: Endpoint, *, wait: bool) -> None:
+    """Print the tasks and their warnings. With --wait, a program gets the tasks only when their runs have ended."""
     if any("sites" in task.spec for task in tasks):
         call_mesh(endpoint, lambda client: fetch_site_summaries(client, tasks))
     if tasks and (output == "table" or not wait):
         print_tasks(tasks, output)
+
     for task in tasks:
         print_task_warnings(task)
         if wait and task.state == "scheduled" and not task.started_run:
@@ -120,9 +141,6 @@ def submit_tasks(
             if task.run is None:
                 effect = "--wait waits until the task is due. Ctrl-C ends the wait and keeps the task"
             print_warning(f"{label}: no run was started, so {effect}; `collect run {label} --wait` starts one")
-    code = report_refusals(refused, len(specs))
-    ended = follow_runs(endpoint, tasks, output, timeout=limit) if wait and tasks else OK
-    return code if ended == OK or code == PARTLY else ended
 
 
 async def _find_duplicating_tasks(client: AsyncClient, specs: Specs) -> list[str]:
@@ -130,9 +148,10 @@ async def _find_duplicating_tasks(client: AsyncClient, specs: Specs) -> list[str
     names = []
     for _, task in (task for label, spec in specs for task in expand_sinks(label, spec)):
         sinks = task.get("sink")
-        keyed = [isinstance(s, dict) and s.get("key") for s in (sinks if isinstance(sinks, list) else [sinks])]
-        if task.get("mode") == "range" and not all(keyed) and isinstance(task.get("name"), str):
-            names += [task["name"]] if await client.find_task_by_spec(task) is not None else []
+        keyed = [isinstance(sink, dict) and sink.get("key") for sink in (sinks if isinstance(sinks, list) else [sinks])]
+        may_duplicate = task.get("mode") == "range" and not all(keyed) and isinstance(task.get("name"), str)
+        if may_duplicate and await client.find_task_by_spec(task) is not None:
+            names.append(task["name"])
     return names
 
 
@@ -140,6 +159,10 @@ def _submit_bulk_file(
     path: Path, durability: int | None, output: Output, endpoint: Endpoint, *, force: bool, yes: bool
 ) -> int:
     """Submit the lines in large requests. Refused lines are reported with their number."""
+    if force and not yes:
+        ask_confirmation(
+            f"{path}: existing tasks collect everything again, and a sink without a key gets duplicates. Go on?"
+        )
 
     async def send_chunks(client: AsyncClient) -> BulkSubmitResult:
         total = BulkSubmitResult(accepted=0, ids=[], rejected=[], durability=2)
@@ -161,6 +184,7 @@ def _submit_bulk_file(
         )
     else:
         print_result(answer, [{"line": i, "id": ref} for i, ref in enumerate(answer.ids, 1)], output)
+
     refused = [build_refusal_error(f"{path} line {line.line}", line.problem) for line in answer.rejected]
     return report_refusals(refused, answer.accepted + len(refused))
 
@@ -183,6 +207,7 @@ def _show_plans(specs: Specs, output: Output, endpoint: Endpoint, *, force: bool
     """Print what each submit would do, and return the exit code that it would have."""
     files, refused = call_mesh(endpoint, lambda client: send_each_spec(specs, partial(client.plan_task, force=force)))
     plans = [plan for file in files for plan in file]
+
     if output != "table":
         print_items(plans, _build_plan_row, output)
     for plan in plans:
@@ -192,6 +217,7 @@ def _show_plans(specs: Specs, output: Output, endpoint: Endpoint, *, force: bool
             print_warning(f"{plan.name or 'the task'}: {warning}")
     for refusal in refused:
         print(refusal, file=sys.stderr)
+
     conflicts = [file for file in files if any(plan.does == "refuse" for plan in file)]
     return combine_exit_codes([*refused, *conflicts], len(specs))
 
@@ -200,7 +226,10 @@ def _describe_plan(plan: SubmitPlan) -> str:
     lines = [f"{plan.name or 'the task'} {OUTCOME_TEXTS[plan.does]}", *format_changes(plan.changes)]
     if plan.losses:
         lines += map(sanitize_text, describe_losses(plan.losses).split("\n"))
-    runs = plan.runs_at or "at once" if plan.does in ("create", "run") else None
+
+    runs = None
+    if plan.does in ("create", "run"):
+        runs = plan.runs_at or "at once"
     about = {
         "runs": runs,
         "collects": _describe_run_extent(plan),

@@ -27,7 +27,8 @@ def show_targets(ref: str, tenant: str | None, output: Output, endpoint: Endpoin
         page = call_mesh(endpoint, lambda client: _fetch_all_targets(client, ref, tenant))
     print_items(page.items, _build_short_row if output == "table" else _build_row, output)
     if output == "table":
-        print(f"\n{format_states(page.states)}" + "; to see all, add `| less` or `-o csv`" * bool(page.next))
+        hint = "; to see all, add `| less` or `-o csv`" if page.next else ""
+        print(f"\n{format_states(page.states)}{hint}")
 
 
 async def _fetch_all_targets(client: AsyncClient, ref: str, tenant: str | None) -> TargetPage:

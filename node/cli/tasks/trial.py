@@ -63,14 +63,17 @@ def try_task(
         raise UsageError(f"{file} holds {1 + len(more)} tasks; try one at a time")
     if target and "targets" not in spec:
         raise UsageError(f"--target: {label} has no [targets]; leave it out")
+
     settings = load_node_config(config)
     connections = export_connections(spec)
     tasks = check_local_task(label, spec, settings, connections)
     for hint in dict.fromkeys(hint for task in tasks for hint in task.hints):
         print_warning(f"{label}: {hint}")
+
     if settings.source is None:
         for source in list_sources(tasks[0].spec):
             settings = _allow_source_host(settings, source)
+
     result = run_standard_loop(
         _run_trial(tasks[0], settings, connections, max(1, records), stream=stream, target=target)
     )
@@ -79,6 +82,7 @@ def try_task(
     result.sinks = [
         line for task in tasks for line in describe_destinations(task.spec, folders, Registry.from_entry_points())
     ]
+
     if output == "table":
         _print_sample(result)
     else:
@@ -98,6 +102,7 @@ def _allow_source_host(config: "Config", source: dict[str, Any]) -> "Config":
             config.network, allow=("0.0.0.0/0", "::/0"), deny=(*config.network.deny, *METADATA_NETWORKS)
         )
         return msgspec.structs.replace(config, network=network)
+
     rules = NetworkRules(config.network.allow)
     host = None if source.get("connection") else find_host(source)  # a connection brings its own permission
     if not (private := list(filter(rules.find_block_reason, list_private_addresses(host)))):
@@ -222,6 +227,7 @@ def _print_sample(result: "Sample") -> None:
         print(f"\nthe target {sanitize_text(result.target)}, of {result.targets:,} (--target shows another)")
     if result.streams:
         print(f"\n{format_streams(result.streams)}")
+
     if result.stream and result.records:
         print(f"\nthe table {sanitize_text(result.stream)} (--stream shows another):")
     if result.fields:
@@ -232,6 +238,7 @@ def _print_sample(result: "Sample") -> None:
         print(f"\n{format_table(rows)}")
     if result.selectors:
         print(f"\n{format_table(list(map(_describe_selector, result.selectors)))}")
+
     if not result.records:
         print("\nthe source has no rows for this task")
     else:
@@ -240,6 +247,7 @@ def _print_sample(result: "Sample") -> None:
         print(f"\n{format_table(rows, headings={})}")
         if len(result.fields) > MAX_COLUMNS:
             print(f"{MAX_COLUMNS} of {len(result.fields)} fields are shown; --output json shows all")
+
     for reason, count in result.left_out.items():
         print(f"left out: {count:,} {sanitize_text(reason)}")
     if result.note:

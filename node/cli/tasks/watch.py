@@ -77,6 +77,7 @@ def wait_for_task(
     label = get_task_label(task)
     if task.state != until and not has_run_ended(task):
         raise CommandError(f"{label} is {task.state}, not {until}, after {limit:g} s")
+
     print(f"{label} {task.state}{f': {sanitize_text(task.reason)}' if task.reason else ''}")
     _print_held_names([task])
     if task.state == until:
@@ -85,7 +86,10 @@ def wait_for_task(
 
 
 async def _wait_for_state(client: AsyncClient, ref: str, until: str, limit: float, tenant: str | None) -> Task:
-    """Return the task when there is nothing more to wait for. Of several sinks, the one in the worst other state."""
+    """Return the task when there is nothing more to wait for.
+
+    For a task with several sinks, that is the one in the worst state other than `until`.
+    """
     if until in ("succeeded", "partial", "failed"):
         try:
             tasks = (await client.wait(ref, timeout=limit, check=False, tenant=tenant)).tasks
@@ -125,11 +129,13 @@ def follow_runs(endpoint: Endpoint, tasks: Sequence[Task], output: OutputFormat,
 
     with nullcontext() if output == "table" else redirect_stdout(sys.stderr):
         result, timed_out = call_mesh(endpoint, show_progress)
+
     if output != "table":
         print_tasks(result.tasks, output)
     elif len({stream.name for stream in result.streams}) > 1:
         print(format_table([_build_stream_row(stream, with_task=len(tasks) > 1) for stream in result.streams]))
     _print_held_names(result.tasks)
+
     if timed_out:
         raise CommandError(sanitize_text(timed_out))
     if result.code in ("dead-letters", "previous-list"):
@@ -159,7 +165,8 @@ async def follow_tasks(client: AsyncClient, refs: Sequence[str], *, tenant: str 
         async for tasks, trouble in _poll_tasks(client, refs, tenant):
             _require_local_runs(tasks)
             display.update(tasks, trouble)
-            if (states := {task.state for task in tasks}) <= TERMINAL:
+            states = {task.state for task in tasks}
+            if states <= TERMINAL:
                 break
     _print_held_names(tasks)
     return choose_exit_code(failed=bool(states & {"failed", "cancelled"}), partly="partial" in states)
@@ -191,26 +198,42 @@ def get_task_label(task: Task) -> str:
 def format_task_line(task: Task, trouble: str | None) -> str:
     """Format a task in one line: state, progress, records, rate, ETA, error, and why no node answers."""
     run = task.run
-    parts = [f"{get_task_label(task)}  {task.state}"]
-    if run is not None:
-        parts.append("" if run.progress is None else f"{run.progress:.0%}")
-        parts.append(format_count(run.records.written, "row"))
-        if run.rate is not None and task.state not in TERMINAL:
-            parts.append(f"{run.rate:,.0f}/s")
-        if run.eta_s is not None and task.state not in TERMINAL:
-            parts.append(f"eta {timedelta(seconds=round(run.eta_s))}")
-        if run.finished_at and task.state in TERMINAL:
-            parts.append(f"{summarize_runs([task]).seconds:,.1f} s")
-        parts.append(format_count(run.records.dead, "dead letter") if run.records.dead else "")
-        changed = sum(run.records.changed_values.values())
-        parts.append(format_count(changed, "changed value") if changed else "")
-        parts.append(format_count(len(run.schema_changes), "schema change") if run.schema_changes else "")
+    parts = [f"{get_task_label(task)}  {task.state}", *_describe_run(task)]
     if task.state == "scheduled" and run is None and task.next_run_at:
         parts.append(f"first run at {task.next_run_at}; `collect run {get_task_label(task)}` starts one now")
     parts.append(sanitize_text(task.reason or (run and run.error) or ""))
     if task.state == "paused":
         parts.append(f"`collect task resume {get_task_label(task)}` continues it")
-    return "  ".join(filter(None, [*parts, trouble and f"({trouble})"]))
+    if trouble:
+        parts.append(f"({trouble})")
+    return "  ".join(filter(None, parts))
+
+
+def _describe_run(task: Task) -> list[str]:
+    """List the figures of the task's run: its progress, its speed or duration, and its problems."""
+    run = task.run
+    if run is None:
+        return []
+
+    parts = []
+    if run.progress is not None:
+        parts.append(f"{run.progress:.0%}")
+    parts.append(format_count(run.records.written, "row"))
+
+    if task.state not in TERMINAL:
+        if run.rate is not None:
+            parts.append(f"{run.rate:,.0f}/s")
+        if run.eta_s is not None:
+            parts.append(f"eta {timedelta(seconds=round(run.eta_s))}")
+    elif run.finished_at:
+        parts.append(f"{summarize_runs([task]).seconds:,.1f} s")
+
+    counts = {
+        "dead letter": run.records.dead,
+        "changed value": sum(run.records.changed_values.values()),
+        "schema change": len(run.schema_changes),
+    }
+    return parts + [format_count(count, noun) for noun, count in counts.items() if count]
 
 
 def can_draw_bars() -> bool:
