@@ -77,7 +77,8 @@ async def run_live_view(meshes: Sequence[Mesh], console: Console, *, readonly: b
 
 
 def _print_watcher_error(watcher: MeshWatcher, *, with_name: bool) -> None:
-    sys.stderr.write(f"{f'{watcher.name}: ' if with_name else ''}{watcher.snapshot.trouble}\n")
+    prefix = f"{watcher.name}: " if with_name else ""
+    sys.stderr.write(f"{prefix}{watcher.snapshot.trouble}\n")
 
 
 def _render_screen(mesh_watchers: Sequence[MeshWatcher], ui: UiState, height: int) -> RenderableType:
@@ -117,6 +118,7 @@ class TopApp:
             self.done.wait(),
         ]
         background = [asyncio.create_task(coroutine) for coroutine in loops]
+
         try:
             ended, _ = await asyncio.wait(background, return_when=asyncio.FIRST_COMPLETED)
             for task in ended:
@@ -153,22 +155,27 @@ class TopApp:
 
     def handle_keys(self, read: Callable[[], list[str] | None]) -> None:
         names = read()
-        if names is None:
+        if names is None:  # the terminal is gone
             self.done.set()
-        for key in names or ():
-            before = self.ui
-            watcher = self.watcher
-            self.ui, command = handle_key(before, key, watcher.snapshot)
-            if _get_query_state(before) != _get_query_state(self.ui):
-                self.wake.set()
-            match command:
-                case Quit():
-                    self.done.set()
-                case ControlCommand():
-                    task = asyncio.create_task(self.send_control(watcher, command))
-                    self.controls.add(task)
-                    task.add_done_callback(self.controls.discard)
+        else:
+            for key in names:
+                self._apply_key(key)
         self.draw_screen()
+
+    def _apply_key(self, key: str) -> None:
+        before = self.ui
+        watcher = self.watcher
+        self.ui, command = handle_key(before, key, watcher.snapshot)
+        if _get_query_state(before) != _get_query_state(self.ui):
+            self.wake.set()
+
+        match command:
+            case Quit():
+                self.done.set()
+            case ControlCommand():
+                task = asyncio.create_task(self.send_control(watcher, command))
+                self.controls.add(task)
+                task.add_done_callback(self.controls.discard)
 
     async def send_control(self, watcher: MeshWatcher, command: ControlCommand) -> None:
         message, waiting = await watcher.send_command(command)
@@ -182,13 +189,19 @@ class TopApp:
 def parse_keys(data: bytes) -> list[str]:
     """Return the keys in one read. Unknown sequences are left out."""
     names = [KEY_NAMES.get(part, part) for part in _KEY.findall(data.decode(errors="ignore"))]
-    return [key for key in names if (len(key) > 1 and key.isalpha()) or (len(key) == 1 and key.isprintable())]
+    return list(filter(_is_known_key, names))
+
+
+def _is_known_key(key: str) -> bool:
+    """Check for a printable character, or a name from `KEY_NAMES`. An unknown sequence has other characters."""
+    return key.isprintable() if len(key) == 1 else key.isalpha()
 
 
 @contextmanager
 def open_keyboard() -> Iterator[Callable[[], list[str] | None]]:
-    """Inside the block, keys arrive immediately and without echo. Yields a function that returns the pressed keys, or
-    None once the terminal is gone.
+    """Let keys arrive immediately and without echo during the block.
+
+    Yields a function that returns the pressed keys, or None once the terminal is gone.
     """
     fd = sys.stdin.fileno()
     with read_single_keys(fd):

@@ -39,10 +39,12 @@ def render_frame(
     """Render the screen within `height` lines. `mesh_tabs`: the tabs, if several meshes are watched."""
     if mesh_tabs:
         return Group(render_tabs(mesh_tabs), render_frame(snapshot, ui, now, height - 1))
+
     top = view.build_header(snapshot, now)
     lines_left = height - 3 - min(3, len(top.warnings)) - len(top.hint_lines) - 1
     if ui.help:
         return Group(render_header(top), render_help(has_sites=snapshot.has_sites), render_status_line(ui, snapshot))
+
     renderers = {
         "cluster": _render_cluster,
         "nodes": _render_nodes,
@@ -50,7 +52,8 @@ def render_frame(
         "task": _render_task,
         "sites": _render_sites,
     }
-    body = (_render_page if ui.page else renderers[ui.screen])(snapshot, ui, lines_left)
+    render_body = _render_page if ui.page else renderers[ui.screen]
+    body = render_body(snapshot, ui, lines_left)
     if ui.unconfirmed is not None and ui.unconfirmed.losses:
         lines = [render_plain(line) for line in ui.unconfirmed.losses.split("\n")[: max(1, height // 4)]]
         body = [Panel(Group(*lines), title="this would destroy data", title_align="left", border_style="yellow")]
@@ -62,7 +65,8 @@ def _render_cluster(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterabl
     lines = max(1, min(len(member_rows), lines_left // 3 - BORDER_LINES))
     yield render_members(member_rows, ui, height=lines)
     lines_left -= lines + BORDER_LINES
-    below = min(6, lines_left // 3) + 2 if lines_left > SMALL_SCREEN_LINES else 0
+
+    below = min(6, lines_left // 3) + 2 if lines_left > SMALL_SCREEN_LINES else 0  # the lines of the events panel
     rows = view.build_task_rows(snapshot, ui)
     yield render_tasks(
         rows,
@@ -100,6 +104,7 @@ def _render_node(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
     if node is None:
         yield Text(f"node {ui.ref} is not in the mesh any more", style="yellow")
         return
+
     facts = {
         "id": node.id,
         "state": render_state(node.state),
@@ -110,6 +115,7 @@ def _render_node(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         "note": node.reason or "-",
     }
     yield _render_details(node.name, facts)
+
     yield render_tasks(
         view.build_task_rows(snapshot, ui),
         ui,
@@ -131,6 +137,7 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
     if task is None or task.id != ui.ref:
         yield Text(f"{ui.ref}: asking…", style="bright_black")
         return
+
     row = view.build_task_row(task, snapshot.node_names)
     lag = "" if task.lag_s is None or task.changes else f"   lag {view.format_duration(task.lag_s)}"
     note_height = max(1, min(len(row.note) // NOTE_WIDTH + 1, lines_left // 4))
@@ -144,6 +151,7 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         "kind": f"{row.mode}   priority {row.priority}   tenant {task.tenant}   scheduler {row.steward}",
         "note": WrappedText(render_plain(row.note or "-"), note_height),
     }
+
     if task.targets is not None:
         failed = f"; failed: {', '.join(task.targets.errors)}" if task.targets.errors else ""
         facts["targets"] = f"the key a lists them{failed}"
@@ -151,11 +159,13 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         del facts["progress"]
         facts["rows"] = f"{row.records} delivered   backlog {view.format_number(task.sites.backlog_records)}"
         facts["keys"] = "p r n act on all sites; after Tab, on the selected site"
+
     yield _render_details(f"{task.name or ''}  {task.id}".strip(), facts)
+    lines_left -= len(facts) + 2
     if task.sites is not None:
-        yield from _render_sites(snapshot, ui, lines_left - len(facts) - 2)
+        yield from _render_sites(snapshot, ui, lines_left)
     else:
-        yield from _render_task_lists(snapshot, ui, task.run.shards if task.run else {}, lines_left - len(facts) - 2)
+        yield from _render_task_lists(snapshot, ui, task.run.shards if task.run else {}, lines_left)
 
 
 def _render_task_lists(
@@ -167,6 +177,7 @@ def _render_task_lists(
     stream_lines = min(len(streams), (lines_left + 1) // 2 - BORDER_LINES)
     if lines_left < 2 * (BORDER_LINES + 1):
         stream_lines = max(1, lines_left - BORDER_LINES) if on_streams else 0
+
     if stream_lines > 0:
         yield render_streams(streams, height=stream_lines, cursor=ui.cursor if on_streams else None)
         lines_left -= stream_lines + BORDER_LINES

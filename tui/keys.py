@@ -50,10 +50,13 @@ def handle_key(ui: UiState, key: str, snapshot: Snapshot) -> tuple[UiState, Quit
         return _handle_command_key(ui, ui.command, key, snapshot), None
     if ui.help:
         return replace(ui, help=False), None
-    return (ui, Quit()) if key == "q" else (_handle_normal_key(ui, ALIASES.get(key, key), snapshot), None)
+    if key == "q":
+        return ui, Quit()
+    return _handle_normal_key(ui, ALIASES.get(key, key), snapshot), None
 
 
 def _handle_normal_key(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
+    """Handle a key while no question, text input or help is open."""
     if ui.focus == "sites" and key in (*ACTIONS, "r", "+", "-", "t"):
         return _request_site_action(ui, key, snapshot)
     if key in (*ACTIONS, "r", "+", "-"):
@@ -61,7 +64,8 @@ def _handle_normal_key(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
     if key in PAGES:
         ref = get_selected_task(ui, snapshot)
         return replace(ui, page=TextPage(PAGES[key], ref), scroll=0) if ref else replace(ui, message="no task selected")
-    if ui.page is not None and key not in (":", "t", "?"):
+
+    if ui.page is not None and key not in (":", "t", "?"):  # on a page of text, other keys only scroll or close it
         last = len(view.get_page_lines(snapshot, ui.page)) - 1
         return replace(
             ui,
@@ -96,8 +100,10 @@ def _request_site_action(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
         return replace(ui, message="read only: started with --readonly")
     if key not in "prn":
         return replace(ui, message="at one site: p pauses, r resumes or retries, n runs")
-    if (site := _get_selected_site(ui, snapshot)) is None or not site.tasks:
+    site = _get_selected_site(ui, snapshot)
+    if site is None or not site.tasks:
         return replace(ui, message="no site with a task selected")
+
     paused = [task for task in site.tasks if task.paused or task.state == "paused"]
     failed = [task for task in site.tasks if task.last_run == "failed"]
     action = ACTIONS.get(key, "retry" if failed and not paused else "resume")
@@ -108,7 +114,8 @@ def _request_site_action(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
 def _handle_confirmation(ui: UiState, command: ControlCommand, key: str) -> tuple[UiState, ControlCommand | None]:
     action = command.action
     if key not in ("y", "Y"):
-        return replace(ui, unconfirmed=None, message=f"did not {'set ' * ('=' in action)}{action}"), None
+        declined = f"set {action}" if "=" in action else action
+        return replace(ui, unconfirmed=None, message=f"did not {declined}"), None
     return replace(ui, unconfirmed=None, marks=frozenset(), message=f"{action}…"), command
 
 
@@ -127,14 +134,19 @@ def _handle_command_key(ui: UiState, typed: str, key: str, snapshot: Snapshot) -
     """Edit or run the command after `:`. A prefix of a view's name is enough."""
     if key != "enter":
         return replace(ui, command=None if key == "esc" else _edit_text(typed, key))
+
     ui = replace(ui, command=None)
     (word, _, value) = typed.strip().partition(" ")
     if word in SETTINGS and value:
         return _request_confirmation(ui, f"{word}={value.strip()}", snapshot)
+
+    # Any other command leaves the present screen.
     start = replace(ui, screen="cluster", ref="", focus="tasks", cursor=0, page=None, scroll=0)
-    start = replace(start, filter="") if ui.screen == "sites" else start
+    if ui.screen == "sites":
+        start = replace(start, filter="")
     if word == "tenant":
         return replace(start, tenant=value.strip() or None)
+
     views = (*VIEWS, "sites") if snapshot.has_sites else VIEWS
     name = next((name for name in views if name.startswith(word)), None)
     if name == "sites":
@@ -163,16 +175,17 @@ def _get_target_tasks(ui: UiState, snapshot: Snapshot) -> tuple[str, ...]:
 
 
 def _choose_action(ui: UiState, key: str, snapshot: Snapshot) -> str:
+    """Return the action of a key for the target tasks. `r` retries if one of them has failed, and otherwise resumes."""
     refs = _get_target_tasks(ui, snapshot)
     tasks = [task for task in (*snapshot.tasks, snapshot.task) if task and task.id in refs]
     if key in ("+", "-"):
         priority = max((task.priority for task in tasks), default=5) + int(f"{key}1")
         return f"priority={max(0, min(9, priority))}"
+
     at_sites = [task.sites.statuses for task in tasks if task.sites and task.state == "scheduled"]
-    has_failed = any(task.state in RETRYABLE_STATES for task in tasks) or any(
-        "failing" in status for status in at_sites
-    )
-    return ACTIONS.get(key, "retry" if has_failed else "resume")
+    has_failed = any(task.state in RETRYABLE_STATES for task in tasks)
+    fails_at_site = any("failing" in statuses for statuses in at_sites)
+    return ACTIONS.get(key, "retry" if has_failed or fails_at_site else "resume")
 
 
 def _request_confirmation(ui: UiState, action: str, snapshot: Snapshot) -> UiState:
@@ -188,15 +201,19 @@ def _handle_navigation(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
         return replace(ui, cursor=max(0, min(last, min(ui.cursor, last) + STEPS[key])))
     if key == "enter":
         return _open_selection(ui, snapshot)
+
+    # Tab moves the focus to the other list of the screen.
     if key == "tab" and ui.screen == "cluster":
         return replace(ui, focus="members" if ui.focus == "tasks" else "tasks", cursor=0)
     if key == "tab" and ui.screen == "task" and (snapshot.streams or snapshot.sites):
         other: Literal["sites", "streams"] = "sites" if snapshot.sites else "streams"
         return replace(ui, focus=other if ui.focus == "tasks" else "tasks", cursor=0)
+
     if key == "esc":
         return _go_back(ui)
     if key in "123456789"[: ui.meshes] and ui.meshes > 1:
         return replace(ui, mesh=int(key) - 1, marks=frozenset(), screen="cluster", ref="", focus="tasks", cursor=0)
+
     next_sort = view.SORTS[(view.SORTS.index(ui.sort) + 1) % len(view.SORTS)]
     changes: dict[str, dict[str, Any]] = {
         "/": {"typing": ui.filter},

@@ -34,7 +34,8 @@ async def _fetch_targets(client: AsyncClient, ref: str) -> list[str]:
         f"wrote {target.rows:<9,}  {target.error or format_cursors(target)}"
         for target in page.items
     ]
-    return [format_states(page.states) + "; `collect show --targets` has all" * bool(page.next), *lines]
+    hint = "; `collect show --targets` has all" if page.next else ""
+    return [format_states(page.states) + hint, *lines]
 
 
 async def _fetch_failures(client: AsyncClient, _: str) -> list[str]:

@@ -166,10 +166,13 @@ class Listing(Generic[Row]):
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         height = max(1, self.height)
         cursor = self.cursor and min(self.cursor, len(self.rows) - 1)
+
+        # The note of the marked row goes into the lower border, or takes lines from the rows if it is too long.
         note = Text.assemble(self.render_cells(self.rows[cursor])[-1] if self.rows and cursor is not None else "")
         is_long = note.cell_len > options.max_width - 6
         room = max(height // 2, height - len(self.rows))
         note_height = min(room, len(note.wrap(console, options.max_width - 4))) if is_long else 0
+
         indexes = find_visible_rows(len(self.rows), cursor or 0, height - note_height)
         rows = {index: self.render_cells(self.rows[index]) for index in indexes}
         widths = self._compute_widths(rows.values(), options.max_width)
@@ -180,6 +183,7 @@ class Listing(Generic[Row]):
         for index, cells in rows.items():
             visible = (cells[position] if position else _shorten_middle(cells[0], widths[0]) for position in widths)
             table.add_row(*visible, style="reverse" if index == cursor else "")
+
         body = Group(table)
         if note_height:
             body = Group(table, *[""] * (height - note_height - len(rows)), WrappedText(note, note_height))
@@ -192,16 +196,20 @@ class Listing(Generic[Row]):
 
     def _compute_widths(self, rows: Collection[Cells], screen: int) -> dict[int, int]:
         """Map each column to its width. Long names are shortened, so that states and numbers stay whole."""
+        shown = {
+            position: name for position, name in enumerate(self.columns) if name and _is_column_shown(name, screen)
+        }
         widths = {
-            position: max([len(name), *(len(cells[position]) for cells in rows)])
-            for position, name in enumerate(self.columns)
-            if name and _is_column_shown(name, screen)
+            position: max([len(name), *(len(cells[position]) for cells in rows)]) for position, name in shown.items()
         }
         if ROUTE_COLUMN in self.columns and screen < WIDE_SCREEN:
             self._make_room_for_route(widths, rows, screen)
+
         left = screen - 2 - sum(width + 2 for width in widths.values())
         widths[0] = min(widths[0], max(MIN_TEXT_WIDTH, widths[0] + left))
-        return widths | ({len(self.columns) - 1: left - 2} if left > MIN_TEXT_WIDTH else {})
+        if left > MIN_TEXT_WIDTH:  # the note gets the rest
+            widths[len(self.columns) - 1] = left - 2
+        return widths
 
     def _make_room_for_route(self, widths: dict[int, int], rows: Collection[Cells], screen: int) -> None:
         """Remove the columns without values. If the row is still too wide, remove the route."""
@@ -303,7 +311,8 @@ def render_events(lines: Sequence[str], *, height: int) -> Panel:
 
 def render_help(*, has_sites: bool = False) -> Panel:
     table = Table.grid(padding=(0, 3))
-    for key, text in HELP + SITES_HELP * has_sites:
+    keys = HELP + SITES_HELP if has_sites else HELP
+    for key, text in keys:
         table.add_row(Text(key, style="bold cyan"), text)
     return Panel(table, title="keys", title_align="left")
 
@@ -322,11 +331,13 @@ def _format_status_line(ui: UiState, snapshot: Snapshot) -> str:
     if ui.unconfirmed is not None:
         action, refs, site, _ = ui.unconfirmed
         what = f"set {action} for" if "=" in action else action
-        return f"{what} {describe_tasks(snapshot, refs)}{f' at {site}' if site else ''}?  y: yes, any other key: no"
+        place = f" at {site}" if site else ""
+        return f"{what} {describe_tasks(snapshot, refs)}{place}?  y: yes, any other key: no"
     if ui.typing is not None:
         return f"/{ui.typing}▏"
     if ui.command is not None:
         return f":{ui.command}▏"
+
     chosen = {"sort": ui.sort, "filter": ui.filter, "tenant": ui.tenant, "marked": len(ui.marks)}
     parts = ["Esc back"] if ui.page else [f"{name}: {value}" for name, value in chosen.items() if value]
     return ui.message or "   ".join([*parts, "? help", "q quit", "w why", "/ filter", ": views"])

@@ -206,37 +206,55 @@ class SiteRow(NamedTuple):
 def build_header(snapshot: Snapshot, now: float) -> Header:
     """Build the top lines. Before the first response, they say so."""
     cluster = snapshot.cluster
-    nodes = snapshot.nodes
     age = None if snapshot.fetched is None else max(0.0, now - snapshot.fetched)
-    alive = sum(node.state == "alive" for node in nodes)
-    unhealthy = cluster is None or any(
-        node.state != "left" and not (node.state == "alive" and node.ready) for node in nodes
-    )
-    verdict = f", {problem}" if cluster and (problem := _name_problem(cluster)) else ""
-    hints = cluster.hints if cluster else []
-    return Header(
-        health=f"{alive}/{len(nodes)} nodes{verdict}" if cluster else "no answer yet",
-        unhealthy=unhealthy or bool(verdict),
-        tasks_per_s=format_number(cluster.tasks_per_s if cluster else 0),
-        records_per_s=format_number(cluster.records_per_s if cluster else 0),
-        backlog=format_number(cluster.backlog if cluster else 0),
+    is_stale = age is None or age > 3 or snapshot.trouble is not None
+    header = Header(
+        health="no answer yet",
+        unhealthy=True,
+        tasks_per_s="0",
+        records_per_s="0",
+        backlog="0",
         eta=_format_backlog_eta(cluster),
         spark=format_sparkline(snapshot.history),
-        states=_format_states(cluster) if cluster else "",
+        states="",
         source=snapshot.url,
         age="" if age is None else f"{age:.0f} s ago",
-        stale=age is None or age > 3 or snapshot.trouble is not None,
-        warnings=tuple(filter(None, [snapshot.trouble, *(cluster.warnings if cluster else [])])),
-        hint_lines=tuple(line for hint in hints for line in (f"hint: {hint.what}", f"  {hint.remedy}")),
+        stale=is_stale,
+        warnings=(snapshot.trouble,) if snapshot.trouble else (),
+        hint_lines=(),
+    )
+    return header if cluster is None else _add_cluster(header, cluster)
+
+
+def _add_cluster(header: Header, cluster: Cluster) -> Header:
+    """Fill in the parts of the header that come from the mesh's answer."""
+    health = f"{sum(node.state == 'alive' for node in cluster.nodes)}/{len(cluster.nodes)} nodes"
+    problem = _name_problem(cluster)
+    if problem:
+        health += f", {problem}"
+    members = [node for node in cluster.nodes if node.state != "left"]
+    are_nodes_ready = all(node.state == "alive" and node.ready for node in members)
+
+    return header._replace(
+        health=health,
+        unhealthy=bool(problem) or not are_nodes_ready,
+        tasks_per_s=format_number(cluster.tasks_per_s),
+        records_per_s=format_number(cluster.records_per_s),
+        backlog=format_number(cluster.backlog),
+        states=_format_states(cluster),
+        warnings=(*header.warnings, *filter(None, cluster.warnings)),
+        hint_lines=tuple(line for hint in cluster.hints for line in (f"hint: {hint.what}", f"  {hint.remedy}")),
     )
 
 
 def _name_problem(cluster: Cluster) -> str:
     """Say what is unwell, so that the problem of a task is not taken for one of the nodes."""
-    if (health := cluster.health) is None or health.state == "good":
+    health = cluster.health
+    if health is None or health.state == "good":
         return ""
     if cluster.verdict is not None and cluster.verdict.tone == "failed":
         return cluster.verdict.label.lower()
+
     of_nodes = [concern for concern in health.concerns if not concern.id.startswith("alert ")]
     if health.concerns and not of_nodes:
         return format_count(len(health.concerns), "alert")
@@ -247,7 +265,9 @@ def _format_states(cluster: Cluster) -> str:
     counts = [f"{cluster.tasks[state]:,} {state}" for state in TASK_STATES if cluster.tasks.get(state)]
     if cluster.verdict is not None:
         counts.insert(0, f"{cluster.verdict.headline}.")
-    return "  ".join([*counts, f"{format_count(cluster.sites, 'site')} (:sites)"] if cluster.sites else counts)
+    if cluster.sites:
+        counts.append(f"{format_count(cluster.sites, 'site')} (:sites)")
+    return "  ".join(counts)
 
 
 def build_tab(number: int, name: str, snapshot: Snapshot, now: float, *, active: bool) -> Tab:
@@ -288,6 +308,7 @@ def _build_member_row(node: Node) -> MemberRow:
         None if node.ready else "not ready",
         node.reason,
     ]
+
     return MemberRow(
         id=node.id,
         name=node.name,
@@ -305,14 +326,12 @@ def _build_member_row(node: Node) -> MemberRow:
 
 def build_task_rows(snapshot: Snapshot, ui: UiState) -> list[TaskRow]:
     """Return the sorted rows of the tasks that match the filter in their id, name, tenant, state or steward."""
-    wanted = ui.filter.lower().split()
     names = snapshot.node_names
-    matching = [
-        task
-        for task in snapshot.tasks
-        if all(any(word in text for text in _list_searchable_texts(task, names)) for word in wanted)
-        and (ui.screen != "node" or task.steward == ui.ref)
-    ]
+    matching = list(snapshot.tasks)
+    if ui.screen == "node":
+        matching = [task for task in matching if task.steward == ui.ref]
+    for word in ui.filter.lower().split():
+        matching = [task for task in matching if any(word in text for text in _list_searchable_texts(task, names))]
     return [build_task_row(task, names) for task in sorted(matching, key=lambda task: _make_sort_key(task, ui.sort))]
 
 
@@ -327,7 +346,9 @@ def describe_tasks(snapshot: Snapshot, refs: Sequence[str]) -> str:
     """Return the name of one task, or the number of several."""
     names = {task.id: task.name for task in snapshot.tasks}
     names |= {task.task: task.name for site in snapshot.sites for task in site.tasks}
-    return names.get(refs[0]) or refs[0] if len(refs) == 1 else f"{len(refs):,} tasks"
+    if len(refs) != 1:
+        return f"{len(refs):,} tasks"
+    return names.get(refs[0]) or refs[0]
 
 
 def get_page_lines(snapshot: Snapshot, page: TextPage) -> tuple[str, ...]:
@@ -349,19 +370,29 @@ def _get_listed_state(task: Task) -> str:
 
 def _make_sort_key(task: Task, sort: str) -> Any:
     """Return the sort key. Equal tasks stay in the order of the nodes, so rows keep their places when more arrive."""
-    run = task.run
+    rate, progress = (task.run.rate, task.run.progress) if task.run else (0, 0)
     return {
         "state": [_get_listed_state(task) not in states for states in STATE_ORDER],
         "name": task.name or task.id,
-        "rate": -((run.rate if run else 0) or 0),
-        "progress": -((run.progress if run else 0) or 0),
+        "rate": -(rate or 0),
+        "progress": -(progress or 0),
         "priority": -task.priority,
     }[sort]
 
 
 def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
+    """Build the row of a task. `names`: node id -> name."""
     run = task.run
-    written = run.records.written if run else None
+    records = run.records.written if run else None
+    if task.sites:
+        records = task.sites.delivered_records
+    rate = f"{format_number(run.rate)}/s" if run and run.rate is not None and not run.finished_at else "-"
+    eta = format_duration(run.eta_s) if run and run.eta_s is not None else "-"
+
+    source = format_endpoint(task.source) if task.source else "-"
+    sinks = ", ".join(map(format_endpoint, task.sinks)) or "-"
+    route = f"{task.source.system} → {task.sinks[0].system}" if task.source and task.sinks else "-"
+
     return TaskRow(
         id=task.id,
         name=task.name or task.id,
@@ -369,27 +400,37 @@ def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
         mode=task.mode,
         priority=str(task.priority),
         progress=run.progress if run else None,
-        records=format_number(task.sites.delivered_records if task.sites else written),
-        rate=f"{format_number(run.rate)}/s" if run and run.rate is not None and not run.finished_at else "-",
-        eta=format_duration(run.eta_s) if run and run.eta_s is not None else "-",
-        steward=names.get(task.steward or "", task.steward or "-"),
-        note="; ".join(
-            filter(
-                None,
-                (
-                    format_summary(task.sites) if task.sites else "",
-                    format_states(task.targets.states) if task.targets else "",
-                    format_change_lag(task),
-                    _format_dead_letters(task.dead_letters),
-                    _format_task_remark(task) or task.reason or (run.error if run else None),
-                ),
-            )
-        ),
+        records=format_number(records),
+        rate=rate,
+        eta=eta,
+        steward=_name_node(task.steward, names),
+        note=_format_task_note(task),
         trouble=_classify_task_trouble(task),
-        source=format_endpoint(task.source) if task.source else "-",
-        sink=", ".join(map(format_endpoint, task.sinks)) or "-",
-        route=f"{task.source.system} → {task.sinks[0].system}" if task.source and task.sinks else "-",
+        source=source,
+        sink=sinks,
+        route=route,
     )
+
+
+def _name_node(node: str | None, names: dict[str, str]) -> str:
+    """Return the name of the node with this id, or else the id; "-" for no node."""
+    return names.get(node or "", node or "-")
+
+
+def _format_task_note(task: Task) -> str:
+    """Sum up the sites, targets, lag and dead letters of a task, and what is wrong with it."""
+    parts: list[str | None] = []
+    if task.sites:
+        parts.append(format_summary(task.sites))
+    if task.targets:
+        parts.append(format_states(task.targets.states))
+    error = task.run.error if task.run else None
+    parts += [
+        format_change_lag(task),
+        _format_dead_letters(task.dead_letters),
+        _format_task_remark(task) or task.reason or error,
+    ]
+    return "; ".join(filter(None, parts))
 
 
 def format_endpoint(endpoint: TaskEndpoint) -> str:
@@ -398,20 +439,23 @@ def format_endpoint(endpoint: TaskEndpoint) -> str:
 
 def build_stream_rows(snapshot: Snapshot) -> list[StreamRow]:
     """Return a row for each stream of the open task, those with a problem first."""
-    rows = [
-        StreamRow(
-            name=stream.name or "(all)",
-            state=stream.status or stream.state,
-            mode=stream.mode or "-",
-            key=", ".join(stream.key) or "-",
-            cursor=f"{stream.cursor_field} {format_position(stream.cursor)}" if stream.cursor_field else "-",
-            records=format_number(stream.rows),
-            lag=_format_stream_lag(stream, snapshot.task),
-            note="; ".join(filter(None, (stream.error, _format_dead_letters(stream.dead_letters), *stream.warnings))),
-        )
-        for stream in snapshot.streams
-    ]
+    rows = [_build_stream_row(stream, snapshot.task) for stream in snapshot.streams]
     return sorted(rows, key=lambda row: (not row.note, row.name))
+
+
+def _build_stream_row(stream: StreamDetail, task: Task | None) -> StreamRow:
+    cursor = f"{stream.cursor_field} {format_position(stream.cursor)}" if stream.cursor_field else "-"
+    key = ", ".join(stream.key) or "-"
+    return StreamRow(
+        name=stream.name or "(all)",
+        state=stream.status or stream.state,
+        mode=stream.mode or "-",
+        key=key,
+        cursor=cursor,
+        records=format_number(stream.rows),
+        lag=_format_stream_lag(stream, task),
+        note="; ".join(filter(None, (stream.error, _format_dead_letters(stream.dead_letters), *stream.warnings))),
+    )
 
 
 def _format_stream_lag(stream: StreamDetail, task: Task | None) -> str:
@@ -430,8 +474,10 @@ def _format_dead_letters(count: int) -> str:
 
 def format_change_lag(task: Task) -> str:
     """Say how far a task is behind the log of its source, and how many tables do not follow it."""
-    if (changes := task.changes) is None or changes.lag_s is None:
+    changes = task.changes
+    if changes is None or changes.lag_s is None:
         return ""
+
     seconds = f"{changes.lag_s:.1f} s" if changes.lag_s < 60 else format_duration(changes.lag_s)
     size = [] if changes.lag_bytes is None else [f"{format_number(changes.lag_bytes)} bytes"]
     tables = [format_counts(table.state for table in changes.tables)] if changes.tables else []
@@ -466,7 +512,9 @@ def describe_forecast(task: Task) -> dict[str, str]:
         "expected": f"{format_band(forecast.records, format_number)} rows "
         f"in {format_band(forecast.seconds, format_duration)}"
     }
-    return details | ({"ends in": format_band(forecast.ends_in, format_duration)} if forecast.ends_in else {})
+    if forecast.ends_in:
+        details["ends in"] = format_band(forecast.ends_in, format_duration)
+    return details
 
 
 def build_shard_rows(snapshot: Snapshot) -> list[ShardRow]:
@@ -478,7 +526,7 @@ def build_shard_rows(snapshot: Snapshot) -> list[ShardRow]:
         ShardRow(
             id=shard.id,
             state=shard.state,
-            node=names.get(shard.node or "", shard.node or "-"),
+            node=_name_node(shard.node, names),
             attempt=str(shard.attempt),
             span=format_span(shard.from_, shard.to),
             position=format_position(shard.position),
@@ -491,13 +539,11 @@ def build_shard_rows(snapshot: Snapshot) -> list[ShardRow]:
 
 def list_shown_sites(snapshot: Snapshot, ui: UiState) -> list[Site]:
     """Return the sites on the screen. In the list of all sites, the filter matches names, statuses and labels."""
-    words = ui.filter.lower().split() if ui.screen == "sites" else []
-    return [
-        site
-        for site in snapshot.sites
-        if all(word in f"{site.name} {site.status} {_format_labels(site)}".lower() for word in words)
-        and ui.tenant in (None, site.tenant)
-    ]
+    sites = [site for site in snapshot.sites if ui.tenant in (None, site.tenant)]
+    if ui.screen == "sites":
+        for word in ui.filter.lower().split():
+            sites = [site for site in sites if word in f"{site.name} {site.status} {_format_labels(site)}".lower()]
+    return sites
 
 
 def _format_labels(site: Site) -> str:
@@ -505,16 +551,19 @@ def _format_labels(site: Site) -> str:
 
 
 def build_site_row(site: Site, as_of: str) -> SiteRow:
-    """`as_of`: the time by the clock of the mesh."""
+    """Build the row of a site. `as_of`: the time by the clock of the mesh."""
     silence = datetime.fromisoformat(as_of) - datetime.fromisoformat(site.last_seen or as_of)
+    last_seen = format_duration(max(0, silence.total_seconds())) if site.last_seen else "never"
+    tasks = describe_task_state(site.tasks[0]) if len(site.tasks) == 1 else str(len(site.tasks))
+    buffer = f"{site.buffer_bytes / site.buffer_limit:.0%}" if site.buffer_limit else "-"
     return SiteRow(
         name=site.name,
         status=site.status,
-        last_seen=format_duration(max(0, silence.total_seconds())) if site.last_seen else "never",
-        tasks=describe_task_state(site.tasks[0]) if len(site.tasks) == 1 else str(len(site.tasks)),
+        last_seen=last_seen,
+        tasks=tasks,
         backlog=format_number(site.backlog_records),
         data_age="-" if site.data_age is None else format_duration(site.data_age),
-        buffer=f"{site.buffer_bytes / site.buffer_limit:.0%}" if site.buffer_limit else "-",
+        buffer=buffer,
         dead_letters=format_number(sum(task.dead_letters for task in site.tasks)),
         note=site.problems[0].text if site.problems else _format_labels(site),
     )
@@ -576,13 +625,16 @@ def format_span(start: Any, end: Any) -> str:
     """
     if isinstance(end, dict):
         end = end.get("to", end.get("until"))
-    elif (
-        start is None
-        and isinstance(end, list)
-        and len(end) > 1
-        and all(isinstance(part, list) and len(part) == 3 for part in end)
-    ):
+    elif start is None and _is_file_list(end):
         return format_count(len(end), "file")
+
     if start is None and end is None:
         return "all"
     return f"{format_position('start' if start is None else start)} .. {format_position('end' if end is None else end)}"
+
+
+def _is_file_list(end: Any) -> bool:
+    """Check whether the end of a shard lists several files."""
+    if not isinstance(end, list) or len(end) <= 1:
+        return False
+    return all(isinstance(part, list) and len(part) == 3 for part in end)

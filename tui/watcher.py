@@ -46,6 +46,7 @@ class MeshWatcher:
         except (Unreachable, ProblemError) as error:
             self.snapshot = msgspec.structs.replace(self.snapshot, trouble=str(error))
             return
+
         self.snapshot = msgspec.structs.replace(
             self.snapshot,
             cluster=cluster,
@@ -65,6 +66,7 @@ class MeshWatcher:
         states = [word for word in words if word in TASK_STATES]
         name = max((word for word in words if word not in states), key=len, default=None)
         wanted = (ui.cursor + rows) * (len(cluster.nodes) if ui.screen == "node" else 1)
+
         by_id, unsorted = await self._fetch_task_pages(ui, states, name and f"*{name}*", wanted)
         if name and (not by_id or any(name in node.name.lower() for node in cluster.nodes)):
             by_id |= (await self._fetch_task_pages(ui, states, None, max(wanted, PAGE_SIZE)))[0]
@@ -73,10 +75,14 @@ class MeshWatcher:
     async def _fetch_task_pages(
         self, ui: UiState, states: list[str], name: str | None, wanted: int
     ) -> tuple[dict[str, Task], bool]:
+        """Fetch up to `wanted` tasks by id, and whether the nodes had too many to sort."""
         sort = {"state": None, "name": "name"}.get(ui.sort, f"-{ui.sort}")
+        # To sort by state, each group of states is asked for in turn.
+        state_groups = [states] if states or sort else STATE_ORDER
+
         by_id = dict[str, Task]()
         unsorted = False
-        for state_group in [states] if states or sort else STATE_ORDER:
+        for state_group in state_groups:
             cursor = None
             while (limit := min(PAGE_SIZE, wanted - len(by_id))) > 0:
                 page = await self.client.list_tasks(
@@ -96,7 +102,8 @@ class MeshWatcher:
         if ui.screen == "sites":
             return {"task": None, "sites": tuple(sort_sites(await self.client.list_sites()))}
         if ui.screen == "task":
-            if (task := await self.client.get_task(ui.ref)).sites is not None:
+            task = await self.client.get_task(ui.ref)
+            if task.sites is not None:
                 sites = sort_sites(await self.client.list_sites(task=task.id)) if task.sites.count else []
                 return {"task": task, "sites": tuple(sites), "streams": (), "shards": ()}
             return {
@@ -145,6 +152,7 @@ class MeshWatcher:
             except Unreachable as error:
                 refused.append(str(error))
                 break
+
         if len(refs) == 1:
             return (done or refused)[0]
         return "; ".join([f"{action}: {len(done):,} of {format_count(len(refs), 'task')}", *refused[:1]])
@@ -157,6 +165,7 @@ class MeshWatcher:
                 return f"{task.name}: {action} requested at {site}"
             state = "deleted" if action == "delete" else task.state
             return "; ".join([f"{task.name or task.id}: {state}", *task.warnings])
+
         number_or_text = int(text) if text.isdecimal() else text
         value = None if text == "none" else number_or_text
         task = await self.client.update_task(ref, {"limits": {key: value}} if key == "rate" else {key: value})
