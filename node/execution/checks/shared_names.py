@@ -82,8 +82,13 @@ class _NameSearch:
         binder = self._binder
         _, excluded = streams.list_stream_filters(binder.spec.source, self._facts.source_class)
         unbound = [name for name in excluded if not (streams.is_stream_pattern(name) or binder.is_bound(_TABLES, name))]
-        if not unbound or (existing := await (await self._open_source()).list_all_streams()) is None:
+        if not unbound:
             return
+        source = await self._open_source()
+        existing = await source.list_all_streams()
+        if existing is None:
+            return
+
         for name in unbound:
             if name not in existing:
                 remedy = f'For a table that comes later, use a wildcard: "{name}*"'
@@ -100,8 +105,13 @@ class _NameSearch:
         wanted, _ = streams.list_stream_filters(binder.spec.source, source)
         wanted += [name for name, rule in binder.spec.streams.items() if rule.skip is False]
         unbound = [name for name in wanted if streams.is_stream_pattern(name) and not binder.is_bound(_TABLES, name)]
-        if not unbound or (existing := await (await self._open_source()).list_all_streams()) is None:
+        if not unbound:
             return
+        plugin = await self._open_source()
+        existing = await plugin.list_all_streams()
+        if existing is None:
+            return
+
         for pattern in unbound:
             if not any(matches_name(pattern, name) for name in existing):
                 raise Permanent(f"has no table {pattern!r}; {suggest_name(pattern, existing)}", code="options")
@@ -159,7 +169,8 @@ class _NameSearch:
             for table, use in places:
                 if table not in samples:
                     samples[table] = await self._list_step_fields(table)
-                seen.update(fields := samples[table].get(use.step, ()))
+                fields = samples[table].get(use.step, ())
+                seen.update(fields)
                 if has_match(use, fields):
                     self._binder.record_match(table, name)
                     break
@@ -214,7 +225,8 @@ async def read_first_records(plugins: JobPlugins, source: Source, table: str) ->
 async def _read_first_batch(source: Source, request: CollectRequest, shard: ShardPlan) -> Batch | None:
     context = CollectContext(request=request, shard=replace(shard, snapshot=None), is_preview=True)
     async with contextlib.AsyncExitStack() as stack:
-        stack.push_async_callback(close_stream, batches := source.collect(context))
+        batches = source.collect(context)
+        stack.push_async_callback(close_stream, batches)
         async for batch in batches:
             check_batch_type(batch)
             if batch.records:
@@ -234,6 +246,7 @@ async def bind_sampled_names(plugins: JobPlugins, shards: Sequence[ShardPlan], s
     missing = {use: set[str]() for use in binder.list_sampled_uses(stream, schema)}
     if not missing:
         return
+
     transforms = ShardTransforms(plugins)
     await transforms.open()
     has_records = False
@@ -247,6 +260,7 @@ async def bind_sampled_names(plugins: JobPlugins, shards: Sequence[ShardPlan], s
                     binder.bind_field(stream, use, missing.pop(use))
             if not missing:
                 return
+
     if has_records:
         for use, seen in missing.items():
             binder.bind_field(stream, use, seen)

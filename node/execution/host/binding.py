@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Dropped, Permanent, Schema, Transform
+from collect_node.plugin import Batch, Columns, Dropped, Permanent, Schema, Source, Transform
 from collect_node.plugin.changes import (
     CHANGE,
     CHANGE_FIELDS,
@@ -92,21 +92,29 @@ class StreamNames:
         self.hiding_steps: list[PluginTable] = []
         self.evolves = False
         for index, table in enumerate([*spec.transform, *rule.transform]):
-            self.steps.append(step := _describe_step(registry, table))
+            step = _describe_step(registry, table)
+            self.steps.append(step)
             if step.names.stream in ("", stream):
                 is_own = step.names.stream or (own is not None and table in own.transform)
                 self._add_step(index, step.names, is_shared=is_one_of_several and not is_own)
                 if step.names.hides:
                     self._add_hiding_step(table, step.names)
+
         needed = [(option, name) for sink in spec.sink for option, name in list_needed_fields(sink)]
         self.uses += [FieldUse(SINK, option, name, is_one_of_several) for option, name in needed]
         self.uses += [FieldUse(SINK, "key", name, own is None or not own.key) for name in rule.key or ()]
         self.named.update(use.name for use in self.uses if use.step == SINK)
-        source = registry.get_source(spec.source["plugin"])
-        is_declared = source.declares_fields
+
+        self.optional_masks: list[FieldUse] = []
+        self._drop_unchecked_uses(registry.get_source(spec.source["plugin"]), stream)
+
+    def _drop_unchecked_uses(self, source: type[Source], stream: str) -> None:
+        """Leave in `uses` only the names that must match. Optional ones that hide a field go to `optional_masks`."""
         if source.captures_changes or source.compares_runs:  # these fields are always kept
             self.uses = [use for use in self.uses if use.option != "keep" or use.name not in _MARKERS]
+        is_declared = source.declares_fields
         self.uses = [use for use in self.uses if use.step != SINK or _is_checked_for_sink(use, is_declared=is_declared)]
+
         optional = {name for step in self.steps if step.names.stream in ("", stream) for name in step.names.optional}
         self.optional_masks = [use for use in self.uses if use.name in optional and use.option in ("mask", "drop")]
         self.uses = [use for use in self.uses if use.name not in optional]
@@ -136,7 +144,10 @@ def _describe_step(registry: PluginRegistry, table: PluginTable) -> _Step:
 
 
 def _is_checked_for_sink(use: FieldUse, *, is_declared: bool) -> bool:
-    """Sinks add fields such as `_site` themselves. Without a schema, `columns` declares the rare fields."""
+    """Check whether a name in the options of a sink must match a field.
+
+    Sinks add fields such as `_site` themselves. Without a schema, `columns` declares the rare fields.
+    """
     return not use.name.startswith("_") and (is_declared or use.option != "columns")
 
 
@@ -169,6 +180,7 @@ def explain_missing_field(use: FieldUse, place: str, fields: Collection[str], st
         message = f"{use.option} of the sink names {use.name!r}, but {place} such field after the transforms"
     else:
         message = f"{use.option} names {use.name!r}, but {place} such field"
+
     if use.step != SINK and use.name in _MARKERS:
         hint += " The fields of a change are added after the transforms"
         return Permanent(message, code="field", remedy=hint, fault=Fault(column=use.name))
@@ -198,12 +210,14 @@ class NameBinder:
         self._warn = warn
         self._accept = accept
         self._source = registry.get_source(spec.source["plugin"])
+
         self._earlier = job.names or BoundNames()
         self._streams: dict[str, StreamNames] = {}
         self._sampled: set[tuple[str, FieldUse]] = set()
         self._first_loads: dict[str, str] = {}
         self._checked_orders: set[tuple[str, ...]] = set()
         self._alerts: list[str] = []
+
         self.transforms = [_describe_step(registry, table).names for table in streams.list_all_transforms(spec)]
         self.hides = bool(self.transforms) and any(names.hides for names in self.transforms)
         self.needs_sample = self.hides or any(names.uses for names in self.transforms)
@@ -288,11 +302,13 @@ class NameBinder:
         for use in self.describe_stream(stream).uses:
             if use.step != step:
                 continue
+
             is_closed = self.has_closed_schema(stream, use, source.schema)
             is_proof = use.name in declared or is_closed or self._is_sample(stream, use, source, batch)
             is_single_row = len(batch.records) == 1 and _has_rows(batch)
             if not (is_proof or (is_single_row and self._may_be_renamed(stream, use, source))):
                 continue
+
             if use.name not in declared and fields is None:
                 fields = list_batch_fields(batch) if transform is None else transform.list_received_fields(batch)
             if is_proof:
@@ -311,7 +327,8 @@ class NameBinder:
         if uses := {use.name.casefold(): use for use in names.optional_masks if use.step == step}:
             hidden = {use.name for use in (*names.optional_masks, *names.uses) if use.option in ("mask", "drop")}
             for field in list_batch_fields(batch):
-                if field not in hidden and (use := uses.get(field.casefold())):
+                use = None if field in hidden else uses.get(field.casefold())
+                if use:
                     raise Permanent(
                         f"{use.option} names {use.name!r}, but the field is spelt {field!r}; name both spellings",
                         code="field",
@@ -325,17 +342,24 @@ class NameBinder:
             if use.is_shared or use.step != SINK or not self._source.declares_fields:
                 self.record_match(stream, use.name)
             return
-        differs_in_case = use.option in ("mask", "drop") and use.name.casefold() in map(str.casefold, fields)
-        is_covered = differs_in_case and any(
-            other.name != use.name and other.name.casefold() == use.name.casefold() and other.name in fields
-            for other in self.describe_stream(stream).uses
-        )
+
         was_bound = self.is_bound(stream, use.name)
-        is_misspelt_key = use.option == "key" and use.name.casefold() in map(str.casefold, fields)
-        if was_bound or not use.is_shared or is_misspelt_key or (differs_in_case and not is_covered):
+        if was_bound or not use.is_shared or self._is_misspelt(stream, use, fields):
             subject = f"the table {stream!r}" if stream else "the source"
             place = f"{subject} {'no longer has any' if was_bound else 'has no'}"
             raise explain_missing_field(use, place, fields, stream if self._source.declares_fields else "")
+
+    def _is_misspelt(self, stream: str, use: FieldUse, fields: Collection[str]) -> bool:
+        """Check whether a key or a hidden field without a match differs only in case from one of these fields."""
+        folded = use.name.casefold()
+        if use.option not in ("key", "mask", "drop") or folded not in map(str.casefold, fields):
+            return False
+        if use.option == "key":
+            return True
+
+        # The task may name the field in both spellings.
+        spellings = [other.name for other in self.describe_stream(stream).uses if other.name.casefold() == folded]
+        return not any(name != use.name and name in fields for name in spellings)
 
     def _is_sample(self, stream: str, use: FieldUse, source: Batch, batch: Batch) -> bool:
         """Check whether records without a schema can show that a field is absent.
@@ -345,6 +369,7 @@ class NameBinder:
         """
         if not _has_rows(batch):
             return False
+
         is_planned = self._job.schema is not None and not self._source.declares_fields
         reads_all = self._job.mode == "full" and self._job.resume is None and not is_planned
         if not self.is_bound(stream, use.name) or (reads_all and (stream, use) not in self._sampled):
@@ -369,11 +394,14 @@ class NameBinder:
             return True
         if name in self._earlier.columns or name in self.found.columns:
             return True
+
         wanted, _ = streams.list_stream_filters(self.spec.source, self._source)
         is_named = name in self.spec.streams or name in wanted
-        if is_followed or is_named or (is_first_look and not self._earlier.columns) or not self._holds_columns(name):
+        is_first_run = is_first_look and not self._earlier.columns
+        if is_followed or is_named or is_first_run or not self._holds_columns(name):
             self.found = self.found.add(BoundNames(columns={name: []}))
             return True
+
         if name not in self.found.held_back:
             self._report_held({name: []}, f"the new table {name!r} is held back", "set skip = true for it in [streams]")
         return False
@@ -382,6 +410,7 @@ class NameBinder:
         """Say how a rename may let hidden values pass under a name that is admitted already; "" if it cannot."""
         if not self._holds_columns(stream):
             return ""
+
         names = self.describe_stream(stream)
         exposed = self._list_known_fields(stream) - _MARKERS - names.hidden
         if renames.former_name and self._hides_more(renames.former_name, stream, exposed):
@@ -390,6 +419,7 @@ class NameBinder:
             for other in sorted({*self._earlier.columns, *self.found.columns} - {stream}):
                 if self._hides_more(other, stream, exposed):
                     return f"it may have been replaced by the table {other}, which has other transforms"
+
         for old, new in renames.columns:
             was_held = old not in self._list_known_fields(stream)
             if new in exposed and (was_held or names.is_hidden(old)):
@@ -411,12 +441,14 @@ class NameBinder:
         is_combined = self._job.stream is None and not self._source.captures_changes and not self._job.letters
         if is_combined and stream and not self.admit_table(stream, is_first_look=True):
             return replace(result, records=[], schema=Schema())
+
         self._check_column_order(stream, source.schema)
         known = self._list_known_fields(stream)
         fields = [name for name in list_batch_fields(result) if name not in known]
         if self._is_learning(stream, source) or not self._holds_columns(stream):
             self._record_columns(stream, [*fields, *(name for name in list_batch_fields(source) if name not in known)])
             return result
+
         named = self.describe_stream(stream).named
         self._record_columns(stream, [name for name in fields if name in named])
         new = [name for name in fields if name not in named]
@@ -429,6 +461,7 @@ class NameBinder:
         columns = [field.name for field in schema.fields]
         if not (has_order and self._holds_columns(stream)) or (stream, *columns) in self._checked_orders:
             return
+
         known = self._list_known_fields(stream)
         hidden = set(filter(self.describe_stream(stream).is_hidden, columns))
         pairs = [pair for pair in itertools.combinations(columns, 2) if len(hidden.intersection(pair)) == 1]
@@ -437,6 +470,7 @@ class NameBinder:
             text = f"{table} now has {_format_names(moved)}, so a hidden and a copied column may have swapped names"
             self._report_held({stream: moved[:MAX_NEW_FIELDS]}, text, "check the source")
             raise Permanent(text, code="schema", remedy=("mask the right one, and ", self._accept))
+
         for first, second in itertools.pairwise(columns):
             is_recorded = _name_order(first, second) in known or _name_order(second, first) in known
             if (first in hidden) != (second in hidden) and not is_recorded:
@@ -447,7 +481,10 @@ class NameBinder:
         return self.hides and not self.describe_stream(stream).evolves
 
     def _list_known_fields(self, stream: str) -> frozenset[str]:
-        """A record that the main mesh has refused comes back to its site with the field `_site`."""
+        """Return the fields that are not new.
+
+        A record that the main mesh has refused comes back to its site with the field `_site`.
+        """
         is_returned = bool(self._job.letters) and any(table["plugin"] == BUFFER_SINK for table in self.spec.sink)
         markers = _MARKERS | {SITE, SOURCE_SITE} if is_returned else _MARKERS
         return markers.union(self._list_earlier_columns(stream), self.found.columns.get(stream, ()))
@@ -463,6 +500,7 @@ class NameBinder:
         if not self._source.captures_changes:
             is_endless = self.spec.source.get("idle_timeout") == "never"
             return not (is_endless and self.found.columns.get(stream))
+
         load = batch.change.load if batch.change else ""
         is_first_load = self._first_loads.setdefault(stream, load) == load and bool(load or _is_loaded(batch))
         return not self.found.columns.get(stream) or (is_first_load and not self._source.declares_fields)
@@ -474,12 +512,14 @@ class NameBinder:
     def _remove_new_fields(self, stream: str, batch: Batch, new: Sequence[str]) -> Batch:
         held = self.found.held_back.get(stream, ())
         subject = f"new columns of {stream!r}" if stream else "new columns"
-        if (unreported := [name for name in new if name not in held]) and len(held) < MAX_NEW_FIELDS:
+        unreported = [name for name in new if name not in held]
+        if unreported and len(held) < MAX_NEW_FIELDS:
             self._report_held(
                 {stream: unreported[:MAX_NEW_FIELDS]},
                 f"{subject} are held back: {_format_names(unreported)}",
                 "mask or drop them",
             )
+
         if not self._source.replayable or not set(new).isdisjoint(batch.schema.key):
             reason = "they are part of the key" if self._source.replayable else "the source gives each row only once"
             raise Permanent(
@@ -488,6 +528,7 @@ class NameBinder:
                 remedy=("mask them, or ", self._accept, " to copy them"),
                 code="schema",
             )
+
         batch = remove_fields(batch, new)
         if batch.change is not None and not isinstance(batch.records, Columns):
             for record in batch.records:
@@ -513,18 +554,26 @@ class NameBinder:
         """
         if not self.hides:
             return None
-        steps = [step for step in self.describe_stream(stream).steps[passed:] if step.names.stream in ("", stream)]
-        while steps and not steps[-1].names.hides:
-            steps.pop()
+        steps = self._list_remaining_steps(stream, passed)
         if not isinstance(record, Mapping):
             return [WHOLE_RECORD] if steps else []
+
         hidden = [name for name in record if name not in (CHANGE, TABLE) and not _stays_visible(name, steps)]
         # An earlier step may flatten an object, of which a later step hides a part.
         paths = [name for step in steps[1:] if step.names.hides for _, name in step.names.uses]
         objects = [name for name, value in record.items() if isinstance(value, dict | list)]
         hidden += [name for name in objects if any(_is_outer_name(name, path) for path in paths)]
         hidden += self._iter_unknown_fields(stream, record)
-        return list(dict.fromkeys([*hidden, *(name for name in record if hidden and name == PREVIOUS_KEY)]))
+        if hidden and PREVIOUS_KEY in record:
+            hidden.append(PREVIOUS_KEY)
+        return list(dict.fromkeys(hidden))
+
+    def _list_remaining_steps(self, stream: str, passed: int) -> list[_Step]:
+        """List the transforms of a stream after the first `passed` ones, up to the last that hides a field."""
+        steps = [step for step in self.describe_stream(stream).steps[passed:] if step.names.stream in ("", stream)]
+        while steps and not steps[-1].names.hides:
+            steps.pop()
+        return steps
 
     def _iter_unknown_fields(self, stream: str, record: Mapping[str, Any]) -> Iterator[str]:
         is_sealed = stream in self._earlier.columns or (self._source.captures_changes and stream in self.found.columns)
@@ -565,7 +614,7 @@ def _is_loaded(batch: Batch) -> bool:
 
 
 def _has_rows(batch: Batch) -> bool:
-    """A delete has only the key, and a marker in a history has no field of its table."""
+    """Check whether a batch has whole rows. A delete has only the key, and a marker has no field of its table."""
     if isinstance(batch.records, Columns | EncodedRows):
         return bool(batch.records)
     return any(record.get(CHANGE) not in ("delete", "truncate", "reload") for record in batch.records)

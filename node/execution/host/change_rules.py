@@ -3,7 +3,7 @@ key.
 """
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
@@ -76,14 +76,38 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
     sinks = [registry.get_sink_traits(table) for table in spec.sink]
     mirrors = holds_mirror(spec, registry)
     flushes = mirrors and all(sink.has(Flushable) for sink in sinks)
-    upserts = any(table.get("mode") == "upsert" for table in spec.sink)
-    has_key = any(table.get("key") for table in spec.sink)
+    publishes = publishes_changes(spec, registry)
+
     file_sinks = [table for table, sink in zip(spec.sink, sinks, strict=True) if sink.has(WritesFiles)]
     files = [locate_change_sink(spec, table, registry) for table in file_sinks]
     sends_files = any(table["plugin"] == BUFFER_SINK for table in file_sinks)  # they are written in the main mesh
     keeps_files = bool(files) and not spec.expect.consumed
-    publishes = publishes_changes(spec, registry)
     separates_tables = publishes or any(map(streams.has_placeholder, files))
+
+    created_ms = job.past.created_ms[0] if job.past else None
+    named_tables = frozenset(name for name in spec.streams if not streams.is_stream_pattern(name))
+    commit_seconds = FILE_COMMIT_SECONDS if keeps_files else ChangeContext().commit_seconds
+    return ChangeContext(
+        owner=format_owner(job.key.task, created_ms, spec.sink),
+        mirrors=mirrors,
+        whole_transactions=flushes,
+        exact_resume=all(sink.effect is Effect.EXACTLY_ONCE for sink in sinks),
+        starts_over=job.generation > 0,
+        named_tables=named_tables,
+        get_rules=_cache_table_rules(job, spec, registry, flushes=flushes),
+        commit_seconds=commit_seconds,
+        interleaves_tables=spec.combine_streams if sends_files else not separates_tables,
+        needs_old_rows=publishes or reshapes_rows(spec),
+        publishes=publishes,
+    )
+
+
+def _cache_table_rules(
+    job: Job, spec: TaskSpec, registry: PluginRegistry, *, flushes: bool
+) -> Callable[[str], TableRules]:
+    """Return the function that gives the rules of a table. `flushes`: all sinks are mirrors that are `Flushable`."""
+    upserts = any(table.get("mode") == "upsert" for table in spec.sink)
+    has_key = any(table.get("key") for table in spec.sink)
 
     @functools.cache
     def get_rules(name: str) -> TableRules:
@@ -96,16 +120,4 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
             needs_full_rows=bool(spec.transform or rule.transform or (upserts and not keeps_values)),
         )
 
-    return ChangeContext(
-        owner=format_owner(job.key.task, job.past.created_ms[0] if job.past else None, spec.sink),
-        mirrors=mirrors,
-        whole_transactions=flushes,
-        exact_resume=all(sink.effect is Effect.EXACTLY_ONCE for sink in sinks),
-        starts_over=job.generation > 0,
-        named_tables=frozenset(name for name in spec.streams if not streams.is_stream_pattern(name)),
-        get_rules=get_rules,
-        commit_seconds=FILE_COMMIT_SECONDS if keeps_files else ChangeContext().commit_seconds,
-        interleaves_tables=spec.combine_streams if sends_files else not separates_tables,
-        needs_old_rows=publishes or reshapes_rows(spec),
-        publishes=publishes,
-    )
+    return get_rules

@@ -88,6 +88,7 @@ class DeadLetters:
         reason = replace_surrogates(mask_secrets(mask_reason(reason, stored, hidden or ()), self._secrets))
         if not self._keep:
             raise TableError(batch.stream, f"row {index + 1} of a batch: {reason}", code=code)
+
         with contextlib.suppress(RecursionError):
             if isinstance(record, dict) and count_duplicate_keys(iter_json_texts([record])):
                 reason += f"; in this dead letter, {DUPLICATE_KEY}"
@@ -244,7 +245,7 @@ class ReplaySource(Source):
     inline = True
 
     def __init__(self, records: Sequence[Any], types: Sequence[str], stream: str, *, has_tables: bool = False) -> None:
-        """`has_tables`: the records are those of a history, which name their tables."""
+        """Take the records to replay. `has_tables`: they are those of a history, which name their tables."""
         self._has_tables = has_tables
         self._records = records
         self._types = types or [""] * len(records)

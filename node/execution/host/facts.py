@@ -236,6 +236,10 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         key = table.get("key", ())
         if job.target:
             key = add_scope_to_key(key, TARGET)
+        if key and self.writes_to_buffer:
+            key = self.name_site_key(key)
+
+        mode = table.get("mode") or self._choose_default_mode(index)
         return SinkContext(
             task=job.key.task,
             run=job.sink_run,
@@ -243,8 +247,8 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             token=job.token,
             stream=self.stream,
             generation=job.generation,
-            key=self.name_site_key(key) if key and self.writes_to_buffer else key,
-            mode=table.get("mode") or self._choose_default_mode(index),
+            key=key,
+            mode=mode,
             resume=self.checkpoints.encrypt(job.resume),
             replaces=self._should_replace(index),
             consumed=self.spec.expect.consumed,
@@ -275,7 +279,10 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         )
 
     def _should_replace(self, index: int) -> bool:
-        """A sink that appends keeps the earlier runs of a full task, but not the rows from before a full refresh."""
+        """Check whether the run replaces the rows of a sink.
+
+        A sink that appends keeps the earlier runs of a full task, but not the rows from before a full refresh.
+        """
         if self.captures_changes and holds_mirror(self.spec, self.registry):  # it replaces each table by itself
             return False
         return self.job.replaces and (self.job.mode != "full" or self.spec.sink[index].get("mode") != "append")

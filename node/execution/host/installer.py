@@ -92,10 +92,13 @@ class Installer:
 
         `allow_components`: the owner of the host lets manifests bring code. A local installation records it.
         """
-        for folder in self._list_environments():
-            with contextlib.suppress(OSError, ValueError):
-                if self._from_mesh and (built := read_installation(folder)).from_mesh and built.release == release:
-                    return folder
+        if self._from_mesh:
+            for folder in self._list_environments():
+                with contextlib.suppress(OSError, ValueError):
+                    built = read_installation(folder)
+                    if built.from_mesh and built.release == release:
+                        return folder
+
         await asyncio.to_thread(self._remove_unused)
         folder = Path(tempfile.mkdtemp(prefix=f".{self._link.name}.", dir=self._link.parent))
         try:
@@ -147,9 +150,11 @@ class Installer:
             packages = tuple("".join(split_requirement(package)) for package in packages)
             variables = _list_harmless_variables()
             cwd = folder
+
         (folder / "pins.txt").write_text("".join(f"{pin}\n" for pin in release.pins))
         _check_step("venv", await _run_program([self._python, "-m", "venv", folder], variables, cwd, INSTALL_TIMEOUT))
         before = await asyncio.to_thread(_list_pins, folder)
+
         pip = [
             folder / "bin" / "python",
             "-m",

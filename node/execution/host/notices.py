@@ -46,12 +46,14 @@ class JobNotices:
 
     def count_changed_values(self, field: str, reason: str, count: int) -> None:
         self.has_duplicate_keys |= reason == DUPLICATE_KEY
-        field = f"{self._facts.stream_name}.{field}" if self._facts.stream_name else field
+        if self._facts.stream_name:
+            field = f"{self._facts.stream_name}.{field}"
         changed = {self._mask_notice(f"{field}: {reason}"): (count, "", False)}
         self.pending.changed = merge_drop_counts(self.pending.changed, changed)
 
     def report_schema_change(self, text: str) -> None:
-        text = f"{self._facts.stream_name}: {text}" if self._facts.stream_name else text
+        if self._facts.stream_name:
+            text = f"{self._facts.stream_name}: {text}"
         self.pending.schema_changes = merge_schema_changes(self.pending.schema_changes, (self._mask_notice(text),))
 
     def report_columns(self, missing: Sequence[str], present: Sequence[str]) -> None:

@@ -132,7 +132,8 @@ class JobPlugins:
         plugins = JobPlugins(job, self.process_host, self.credentials.used)
         self.notices.hidden_cursors |= plugins.notices.hidden_cursors
         plugins.drain_job = self.drain_job
-        if is_same_target := job.target and job.target == self.facts.job.target:
+        is_same_target = job.target and job.target == self.facts.job.target
+        if is_same_target:
             plugins.notices.key = self.notices.key
             plugins.budget = self.budget
             plugins.is_run_reading = self.is_run_reading
@@ -193,9 +194,11 @@ class JobPlugins:
         context = self._build_context(plugin_class, self.facts.spec.source, _RESERVED_KEYS, self.budget)
         if "function" in self.facts.spec.source:
             context = msgspec.structs.replace(context, hides_values=hides_values(self.facts.task_spec))
+
         limits = self.facts.spec.limits
         if limits.concurrency or CONCURRENCY_HINT in self.facts.job.hints:
             context = self._add_concurrency(context)
+
         ask = self._host.ask
         if limits.rate_key and ask is not None:
             shared = SharedRate(ask, qualify_rate_key(self.facts.job.tenant, limits.rate_key), self.budget, limits.rate)
@@ -227,14 +230,17 @@ class JobPlugins:
                 functools.partial(self.notices.add_notices, index),
                 self.drain_job,
             )
+
         table = self.facts.spec.sink[index]
         if self.facts.writes_to_buffer:
             return cast("Sink", load_extension("buffer:sink")(self))
         plugin_class = self.facts.registry.get_sink(str(table["plugin"]))
-        if TRAITS[table["plugin"]].has_dialect and (
+        may_share_database = TRAITS[table["plugin"]].has_dialect and (
             TRAITS[self.facts.source].has_dialect or self.facts.captures_changes
-        ):
+        )
+        if may_share_database:
             await self._refuse_own_tables(table)
+
         if issubclass(plugin_class, RoutesChanges) and self.facts.follows_log:
             table = locate_change_sink(self.facts.spec, table, self.facts.registry)
             sink: Sink | None = await plugin_class.create_change_sink(
@@ -250,14 +256,16 @@ class JobPlugins:
             return await sink.read_content(self.facts.job.key.task) if isinstance(sink, Verifiable) else SinkContent()
 
     async def _refuse_own_tables(self, sink: dict[str, Any]) -> None:
-        """A connection may have changed since the task was checked."""
+        """Raise Permanent if the sink would write into the source. A connection may have changed since the check."""
         if self.facts.job.key.kind not in ("plan", "solo", "shard") or self.facts.job.site:
             return
+
         source = self.facts.spec.source
         remedy = explain_own_tables(source)
         if not would_read_copies(source, sink):
             schema = {"schema": ALL_SCHEMAS} if reads_all_schemas(source) else {}
             source = {"table": self.facts.stream_name} | schema | source
+
         if writes_into_source(
             source, sink, lambda name: used.info if (used := self.credentials.read_connection(name)) else None
         ):
@@ -272,18 +280,16 @@ class JobPlugins:
 
         if self._sink_facts.is_other_place:
             return False
+
+        is_shared_by_streams = self.facts.stream_name and len(self.facts.spec.sink) == 1
         for schema, read, written in list_namesakes(source, sink):
             _, source_context = self.prepare_source()
             _, sink_context = self._prepare_sink_table(sink)
-            is_sql = isinstance(source_context.options, SqlOptions)
-            if (
-                is_sql
-                and self.facts.stream_name
-                and len(self.facts.spec.sink) == 1
-                and self._sink_facts.is_other_place is None
-            ):
+            if not isinstance(source_context.options, SqlOptions):
+                continue
+            if is_shared_by_streams and self._sink_facts.is_other_place is None:
                 self._sink_facts.is_other_place = await is_other_place(source_context, sink_context)
-            if is_sql and await is_same_table(source_context, sink_context, (read, written), schema):
+            if await is_same_table(source_context, sink_context, (read, written), schema):
                 return True
         return False
 
@@ -302,7 +308,9 @@ class JobPlugins:
         if not self.facts.is_sink_remote(index):
             plugin_class, context = self.prepare_sink(index)
             return plugin_class, context.options
-        plugin_class = self.facts.registry.get_sink(str((table := self.facts.spec.sink[index])["plugin"]))
+
+        table = self.facts.spec.sink[index]
+        plugin_class = self.facts.registry.get_sink(str(table["plugin"]))
         given = {key: value for key, value in table.items() if key not in _RESERVED_SINK_KEYS}
         return plugin_class, decode_options(plugin_class.Options, given)
 
@@ -311,19 +319,21 @@ class JobPlugins:
         return plugin_class, self._build_context(plugin_class, table, _RESERVED_SINK_KEYS, _UNLIMITED)
 
     async def create_transform(self, index: int, stream: str = "") -> Transform:
-        """`stream`: the table of a change stream that the transform is for."""
+        """Create the transform with this index. `stream`: the table of a change stream that it is for."""
         table = self.facts.spec.transform[index]
         plugin_class = self.facts.registry.get_transform(str(table["plugin"]))
         transform = plugin_class()
         context = self._build_context(plugin_class, table, _RESERVED_KEYS, _UNLIMITED)
+
         job = self.facts.job
         began = datetime.fromtimestamp(self.facts.job.load_ms / 1000 or self._host.clock(), UTC)
         later = [bind_transform(self.facts.registry, step) for step in self.facts.spec.transform[index:]]
         task_key, needs_source_key = _find_upsert_key(self.facts, stream or self.facts.stream_name)
         named = [step.get("function") for step in self.facts.spec.transform]
+        functions = {name: folder for name, folder in context.functions.items() if name in named}
         context = msgspec.structs.replace(
             context,
-            functions={name: folder for name, folder in context.functions.items() if name in named},
+            functions=functions,
             known_fields=select_source_fields(job.known),
             run=self.notices.key.run if job.target else job.sink_run,
             load_time=began,
@@ -347,6 +357,9 @@ class JobPlugins:
         job = self.facts.job
         sinks = [self.facts.registry.get_sink_traits(table) for table in self.facts.spec.sink]
         upserts = [table.get("mode") == "upsert" for table in self.facts.spec.sink]
+        has_typed_sink = any(sink.typed for sink in sinks)
+        needs_schema = not sinks or has_typed_sink or self.binder.needs_sample or self.facts.runs_code
+
         return CollectRequest(
             task=job.key.task,
             run=job.key.run,
@@ -359,10 +372,7 @@ class JobPlugins:
             replaced_positions=job.replaced,
             schema=Schema() if job.schema is None else msgspec.convert(job.schema, Schema),
             stream=self.facts.stream_name,
-            needs_schema=not sinks
-            or any(sink.typed for sink in sinks)
-            or self.binder.needs_sample
-            or self.facts.runs_code,
+            needs_schema=needs_schema,
             generation=job.generation,
             needs_order=bool(self.facts.spec.limit) or any(upserts),
             all_sinks_upsert=all(upserts),
@@ -374,10 +384,17 @@ class JobPlugins:
         runs_code = self.facts.runs_code
         typed = self.facts.has_typed_sinks or (runs_code and not source.columnar)
         records, size = _choose_batch_size(self.facts, source, columnar=typed and source.columnar and not runs_code)
+
         request = self.build_request()
         if request.schema.fields and self.facts.spec.transform:
             steps = self.facts.bind_transforms()
             request = msgspec.structs.replace(request, schema=protect_verbatim_fields(request.schema, steps))
+
+        accepts_structs = (
+            structs
+            and not (self.facts.spec.transform or self.facts.captures_changes or self.binder.is_needed)
+            and self.facts.job.since is None
+        )
         return CollectContext(
             request=request,
             shard=self.facts.job.plan or _SINGLE_SHARD,
@@ -385,9 +402,7 @@ class JobPlugins:
             token=self.facts.job.token,
             batch_records=records,
             batch_bytes=size,
-            accepts_structs=structs
-            and not (self.facts.spec.transform or self.facts.captures_changes or self.binder.is_needed)
-            and self.facts.job.since is None,
+            accepts_structs=accepts_structs,
             accepts_columns=typed,
             changes=self._build_change_context() if self.facts.captures_changes else _NO_CHANGES,
         )
@@ -418,11 +433,13 @@ class JobPlugins:
                 remedy = explain_grant(UPSTREAM, "programs", program)
                 raise Retryable(f"the site does not allow the program {program!r}; {remedy}", code="permission")
             return replace(host, programs=self.process_host.programs), False
+
         if (function := get_function_name(dict(table))) is not None:
             if not may_run_program(policy, function):
                 remedy = explain_grant(UPSTREAM, "programs", function)
                 raise Retryable(f"the site does not allow the function {function!r}; {remedy}", code="permission")
             return replace(host, functions=self.process_host.functions), False
+
         if connection is None:
             return host, True
         if connection.info.url.startswith(("duckdb:", "sqlite:")) and get_traits(table).has_dialect:
@@ -443,7 +460,24 @@ class JobPlugins:
         if connection is not None and grant.password is not None:
             connection = self.credentials.fill_password(connection, grant.password)
         options, secrets = self.credentials.resolve_options(plugin_class, table, reserved_keys, connection)
+
+        job = self.facts.job
         max_download: int = getattr(host.network, "max_download", MAX_DOWNLOAD)
+        quota = self.facts.byte_quota
+        if quota is not None:
+            max_download = min(max_download, quota)
+        scope = self.facts.scope if job.site or job.target else NO_SCOPE
+
+        # These services call the node.
+        ask = host.ask
+        locks = None if ask is None else TaskLocks(ask, job.tenant, self.notices.describe_holder)
+        settings = None if ask is None else PluginSettings(ask, plugin)
+        resources = None if ask is None else TenantResources(ask, job.tenant)
+        cache = NO_CACHE if ask is None else TenantCache(ask, job.tenant, table.get("connection", ""))
+        is_run_reading = None
+        if ask is not None and self.notices.key.kind in _PLANNED:
+            is_run_reading = self.is_run_reading or functools.partial(_check_run_reading, ask, self.notices.key)
+
         return PluginContext(
             options=options,
             roots=host.roots,
@@ -454,9 +488,7 @@ class JobPlugins:
             alert=self.notices.raise_alert,
             http=host.http,
             network=host.network,
-            locks=None
-            if host.ask is None
-            else TaskLocks(host.ask, self.facts.job.tenant, self.notices.describe_holder),
+            locks=locks,
             isolated=isolated,
             connection_url="" if connection is None else connection.info.url,
             password=grant.password,
@@ -466,16 +498,14 @@ class JobPlugins:
             has_sibling_streams=bool(self.facts.stream_name) or self.facts.captures_changes,
             named_streams=self.facts.spec.streams,
             secrets=secrets,
-            max_download=max_download if self.facts.byte_quota is None else min(max_download, self.facts.byte_quota),
-            settings=None if host.ask is None else PluginSettings(host.ask, plugin),
-            resources=None if host.ask is None else TenantResources(host.ask, self.facts.job.tenant),
-            cache=NO_CACHE
-            if host.ask is None
-            else TenantCache(host.ask, self.facts.job.tenant, table.get("connection", "")),
+            max_download=max_download,
+            settings=settings,
+            resources=resources,
+            cache=cache,
             programs=host.programs,
             functions=host.functions,
             shared=host.shared,
-            scope=self.facts.scope if self.facts.job.site or self.facts.job.target else NO_SCOPE,
+            scope=scope,
             site=self.facts.job.site,
             count_changed_values=self.notices.count_changed_values,
             report_schema_change=self.notices.report_schema_change,
@@ -486,9 +516,7 @@ class JobPlugins:
             replace_secret=lambda path, value: self.credentials.replace_secret(
                 table, path, value, self.notices.key.task
             ),
-            is_run_reading=(self.is_run_reading or functools.partial(_check_run_reading, host.ask, self.notices.key))
-            if host.ask is not None and self.notices.key.kind in _PLANNED
-            else None,
+            is_run_reading=is_run_reading,
         )
 
 

@@ -36,7 +36,10 @@ class BacklogJob(JobCall[dict[str, int]]):
 
 
 async def measure_backlog(plugins: JobPlugins, call: BacklogJob) -> dict[str, int]:
-    """Raises the errors of the source. One of several streams that cannot be read counts as 1, so a run reports it."""
+    """Count the unread records of each stream. Raises the errors of the source.
+
+    One of several streams that cannot be read counts as 1, so a run reports it.
+    """
     async with plugins.open_source() as source:
         log = require_capability(source, ReadsOffsets)
         names = [""]
@@ -45,6 +48,7 @@ async def measure_backlog(plugins: JobPlugins, call: BacklogJob) -> dict[str, in
             names = [name for name in admitted if not merge_stream_rules(plugins.facts.spec, name).skip]
         questions = (log.measure_backlog(name, call.states.get(name, {})) for name in names)
         answers = await asyncio.gather(*questions, return_exceptions=True)
+
     counts = {}
     for name, answer in zip(names, answers, strict=True):
         if name and isinstance(answer, Permanent):

@@ -81,6 +81,7 @@ class BundleRun:
         self.waiting = dict(bundle.specs)
         self.current: JobKey | None = None
         self.control = JobControl()
+
         self.plugins = plugins = JobPlugins(bundle.first, host)
         self._source_class = plugins.facts.source_class
         self._shape = SpecShape(bundle.first.spec, self._source_class)
@@ -89,6 +90,7 @@ class BundleRun:
         self._sink_context = plugins.facts.build_sink_context(0)
         self._collect_context = plugins.build_collect_context(self._source_class, None)
         self._run_summary = plugins.facts.build_summary(0, ("0",), 0)
+
         self._committed = _EMPTY_BATCH
         self._turn_started = self._host.monotonic()
         self._is_verifiable = issubclass(self._sink_class, Verifiable)
@@ -135,6 +137,7 @@ class BundleRun:
         self.current = self.plugins.notices.key = key
         self._committed = _EMPTY_BATCH
         control = self.control
+
         try:
             if not await self._collect_member(key.task, stream, options):
                 return None
@@ -151,6 +154,7 @@ class BundleRun:
         except BaseException as error:  # noqa: BLE001 -- a plugin may raise anything, even SystemExit
             step = f"sink {self.plugins.facts.spec.sink[0]['plugin']}"
             return self._build_final_report(key, **build_failure_fields(error, step, self.plugins))
+
         if control.stop_reason is not None:
             return self._build_final_report(key, state="done")
         self._done[records, self._committed.bytes].append(key)
@@ -165,13 +169,16 @@ class BundleRun:
         try:
             if self._is_verifiable:
                 await verify_sink(self.plugins, 0, require_capability(sink, Verifiable), task=task)
-            if (await sink.open(replace(self._sink_context, task=task, stream=stream))).position is not None:
+            opened = await sink.open(replace(self._sink_context, task=task, stream=stream))
+            if opened.position is not None:  # an earlier attempt has committed
                 return False
+
             batch = await self._read_source(task, options)
             if batch is None or self.control.stop_reason is not None:
                 return False
             if self._replaces_rows and len(batch.records) <= 1:  # it may be an empty input or an error document
                 return False
+
             if batch is not _EMPTY_BATCH:
                 is_ready = sink.typed or not batch.schema.fields  # each call here counts, for empty tasks
                 await sink.write(batch if is_ready else to_json_batch(batch, self.plugins.notices.count_changed_values))
@@ -282,6 +289,7 @@ class BundleQueue:
             watch = asyncio.get_running_loop().call_soon(lambda: self._dissolve_bundle(run, slow=True))
             final_report = await run.run_turn()
             watch.cancel()
+
             if run.current is not None:
                 self._dissolve_bundle(run)
                 self._dissolved.remove(run)

@@ -83,6 +83,7 @@ class DiffJob:
             return {"state": "planned", "plans": await self._plan_shards()}
         if self._job.plan is None:
             return {"state": "done"}
+
         name, part = split_shard_key(self._job.key.shard)
         index, site = parse_part(part)
         result = StreamDiff(name=name, sink=index, site=site)
@@ -95,6 +96,7 @@ class DiffJob:
                 await self._compare_shard(subject, rows, self._job.plan, result)
         except Permanent as error:
             result.error = self._describe_error(error, self.step)
+
         findings = {DIFFERENT: result.remaining, REPAIRED: result.repaired, NOT_COMPARED: int(bool(result.error))}
         label = " at ".join(filter(None, (name, site)))
         changed = {f"{label}: {cause}": (count, "", False) for cause, count in findings.items() if count}
@@ -107,7 +109,8 @@ class DiffJob:
         return subject(self._plugins, stream)
 
     def _count_rows(self, count: int) -> None:
-        self._read += count * self._is_counting
+        if self._is_counting:
+            self._read += count
         if self._job.plan is not None and time.monotonic() - self._reported_at >= 1:
             job = self._job
             self._reported_at = time.monotonic()
@@ -140,13 +143,17 @@ class DiffJob:
     # ---- the plan
 
     async def _plan_shards(self) -> tuple[ShardPlan, ...]:
-        """The `end` of a shard has its range of the key, and the bytes that its keys may take in its result."""
+        """Plan the shards. The `end` of each has its range of the key, and the bytes for the keys in its result."""
         subject = self._create_subject(None)
         await subject.refresh()
         plugins = subject.build_plugins()
         if reason := explain_incomparable(plugins.facts.source_class):
             raise Permanent(f"the task cannot be compared: {reason}", code="not-comparable")
-        parts = await (self._plan_streams(subject) if plugins.facts.spec.sites is None else self._plan_sites(subject))
+
+        if plugins.facts.spec.sites is None:
+            parts = await self._plan_streams(subject)
+        else:
+            parts = await self._plan_sites(subject)
         size = max(MIN_SHARD_BYTES, min(MAX_SHARD_BYTES, RESULT_BYTES // max(1, len(parts))))
         return tuple(ShardPlan(key=key, end={**end, "bytes": size}) for key, end in parts.items())
 
@@ -190,11 +197,15 @@ class DiffJob:
             if result.rows == result.sink_rows and not rows.rejected[0]:
                 return
             self._is_counting = not self._read
+
         checker = RowChecker(subject, rows, part)
         passes = 0
         while (progress := await self._run_pass(subject, rows, checker, result, size)) is not None:
-            if (passes := passes + (not progress)) >= MAX_PASSES:
+            if not progress:
+                passes += 1
+            if passes >= MAX_PASSES:
                 raise Permanent("too many rows kept changing; try again when the source is less busy", code="busy")
+
         result.rejected = checker.rejected[0]
         result.newer = checker.newer
         result.notes += _explain_result(subject, rows, result, checker.rejected[1])
@@ -206,52 +217,73 @@ class DiffJob:
         first = await checker.compare_shard()
         self._is_counting = False
         confirmed, unsettled = await checker.confirm_differences(first.differences)
-        remaining = confirmed
-        wants_repair = subject.comparison.repair and bool(confirmed)
         if confirmed and not (rows.copy.repair_obstacle or subject.comparison.confirmed):
             result.losses = await _list_repair_losses(subject, rows, result.name, result.sink, first)
-        if wants_repair and result.losses:
-            result.notes.append("not repaired, because that would destroy data and was not confirmed")
-        elif wants_repair and not rows.copy.repair_obstacle:
-            try:
-                await require_current_state(rows.plugins, result.sink)
-                remaining = await checker.repair_differences(confirmed)
-            except Permanent as error:
-                result.notes.append(f"not repaired: {self._describe_error(error, self.step)}")
-        elif wants_repair:
-            result.notes.append(f"not repaired: {rows.copy.repair_obstacle}")
+
+        remaining = confirmed
+        if subject.comparison.repair and confirmed:
+            remaining = await self._repair_rows(rows, checker, result, confirmed)
         left = {identify_row(difference) for difference in remaining}
         repaired = [difference for difference in confirmed if identify_row(difference) not in left]
         _add_differences(result, repaired, size, repaired=True)
         if not subject.task.is_command and any(difference.kind == "missing" for difference in repaired):
             result.notes.append(RESTORED_ROWS)
+
+        # A reading lists only some of its differences. If those are repaired or were mostly on their way, look again.
         unlisted = Counter[str](first.counts) - count_kinds(first.differences)
         if unlisted and (repaired or len(confirmed) < len(first.differences) / 2):
             return len(repaired)
-        _add_differences(
-            result, [difference for difference in confirmed if identify_row(difference) in left], size, repaired=False
-        )
+
+        unrepaired = [difference for difference in confirmed if identify_row(difference) in left]
+        _add_differences(result, unrepaired, size, repaired=False)
         _add_counts(result, unlisted)
         _add_uncounted_rows(result, first, unsettled, size)
-        result.notes += [f"{substitute}; that is not counted as a difference" for substitute in first.substitutes]
-        if first.duplicate_key_columns:
-            columns = ", ".join(name or "a field" for name in first.duplicate_key_columns)
-            result.error = (
-                f"a JSON object in {columns} repeats a key, and the sink shows only its last value; correct the rows "
-                "in the source, or give the sink a column that keeps the text"
-            )
-        elif rows.has_duplicate_keys:
-            result.error = (
-                "a JSON object in the source repeats a key, and only its last value is copied and compared; correct "
-                "it in the source, or read it as text"
-            )
-        uncompared = await rows.explain_uncompared_columns(first.foreign_columns)
-        result.notes += [f"column {name} was not compared: {reason}" for name, reason in uncompared.items()]
-        if first.missing_columns and await checker.lacks_columns():
-            result.changed = max(result.changed, result.repaired + 1, first.source_rows - result.missing)
-            result.columns |= dict.fromkeys(first.missing_columns, result.changed)
-            result.notes.append(f"the sink has no column {', '.join(first.missing_columns)}")
+        await _add_column_findings(result, first, rows, checker)
         return None
+
+    async def _repair_rows(
+        self, rows: StreamRows, checker: RowChecker, result: StreamDiff, confirmed: list[results.RowDifference]
+    ) -> list[results.RowDifference]:
+        """Repair the differences, or note in the result why not. Returns those that remain."""
+        if result.losses:
+            result.notes.append("not repaired, because that would destroy data and was not confirmed")
+            return confirmed
+        if rows.copy.repair_obstacle:
+            result.notes.append(f"not repaired: {rows.copy.repair_obstacle}")
+            return confirmed
+
+        try:
+            await require_current_state(rows.plugins, result.sink)
+            return await checker.repair_differences(confirmed)
+        except Permanent as error:
+            result.notes.append(f"not repaired: {self._describe_error(error, self.step)}")
+            return confirmed
+
+
+async def _add_column_findings(
+    result: StreamDiff, first: results.ComparisonResult, rows: StreamRows, checker: RowChecker
+) -> None:
+    """Note the values and columns that could not be compared, and the columns that the sink lacks."""
+    result.notes += [f"{substitute}; that is not counted as a difference" for substitute in first.substitutes]
+    if first.duplicate_key_columns:
+        columns = ", ".join(name or "a field" for name in first.duplicate_key_columns)
+        result.error = (
+            f"a JSON object in {columns} repeats a key, and the sink shows only its last value; correct the rows "
+            "in the source, or give the sink a column that keeps the text"
+        )
+    elif rows.has_duplicate_keys:
+        result.error = (
+            "a JSON object in the source repeats a key, and only its last value is copied and compared; correct "
+            "it in the source, or read it as text"
+        )
+
+    uncompared = await rows.explain_uncompared_columns(first.foreign_columns)
+    result.notes += [f"column {name} was not compared: {reason}" for name, reason in uncompared.items()]
+
+    if first.missing_columns and await checker.lacks_columns():
+        result.changed = max(result.changed, result.repaired + 1, first.source_rows - result.missing)
+        result.columns |= dict.fromkeys(first.missing_columns, result.changed)
+        result.notes.append(f"the sink has no column {', '.join(first.missing_columns)}")
 
 
 async def _select_streams(subject: Subject) -> list[str]:
@@ -262,13 +294,18 @@ async def _select_streams(subject: Subject) -> list[str]:
     names = [
         name for name in await subject.list_streams() if not streams.merge_stream_rules(plugins.facts.spec, name).skip
     ]
+
     for pattern in patterns:
         if not any(matches_name(pattern, name or label) for name in names):
             known = ", ".join(name or label for name in names[:50]) or "only one, so leave out --stream"
             raise Permanent(f"the task has no table {pattern!r}; it has {known}", code="no-stream")
     if not names:
         raise Permanent("the source has no table to compare", code="no-stream")
-    return [name for name in names if any(matches_name(pattern, name or label) for pattern in patterns or "*")]
+
+    def is_wanted(name: str) -> bool:
+        return any(matches_name(pattern, name or label) for pattern in patterns or ["*"])
+
+    return list(filter(is_wanted, names))
 
 
 async def _list_repair_losses(
@@ -315,24 +352,32 @@ def _add_differences(
         row = RowDifference(
             kind=difference.kind, key=difference.key, columns=list(difference.columns), repaired=repaired
         )
-        if (size := size - len(msgspec.json.encode(row))) < 0:
+        size -= len(msgspec.json.encode(row))
+        if size < 0:
             break
         result.differences.append(row)
+
     result.columns = dict(
         Counter(result.columns) + Counter(name for difference in differences for name in difference.columns)
     )
-    result.repaired += len(differences) * repaired
+    if repaired:
+        result.repaired += len(differences)
     _add_counts(result, count_kinds(differences))
 
 
 def _explain_result(subject: Subject, rows: StreamRows, result: StreamDiff, rejection: str) -> Iterator[str]:
+    """Yield the notes that may explain the result of a shard. `rejection`: why the first rejected row was rejected."""
     task = subject.task
     spec = rows.plugins.facts.spec
     if result.rejected:
         yield f"a run rejects some rows of the source, for example because: {rejection:.200}"
-    names = {"", result.name, rows.context.stream} if result.name else task.dead_letters
-    if result.remaining and (letters := sum(task.dead_letters.get(name, 0) for name in names)):
-        yield f"it has {format_count(letters, 'dead letter')}, which may explain differences; see `collect task errors`"
+
+    if result.remaining:
+        names = {"", result.name, rows.context.stream} if result.name else task.dead_letters
+        if letters := sum(task.dead_letters.get(name, 0) for name in names):
+            count = format_count(letters, "dead letter")
+            yield f"it has {count}, which may explain differences; see `collect task errors`"
+
     if result.remaining > result.rejected and spec.incremental is None:
         if not rows.plugins.facts.captures_changes:
             when = f" ({task.copied_at[:19]}Z)" if task.copied_at else ""
@@ -340,6 +385,7 @@ def _explain_result(subject: Subject, rows: StreamRows, result: StreamDiff, reje
         elif not subject.can_catch_up:
             state = "failing" if task.state == "scheduled" else task.state
             yield f"the task is {state}, so changes that it has not applied yet count as differences"
+
     if result.remaining and rows.filters_by_time and not task.load_ms:
         yield "the time of the copy is unknown, so now() in its filter means the start of this comparison"
     if result.newer and spec.incremental is not None and spec.incremental.start is not None:

@@ -108,12 +108,16 @@ class RowChecker:
         """Compare the selected rows, and count the differences that are left out because they are beyond the cursor."""
         await self._subject.refresh()  # first, so that the copy has at least what the cursor says
         result = await self._compare_sides(selection, self._rows.read_source(selection))
+        if selection is self._part:
+            self.rejected = self._rows.rejected
+
+        # Compare again without the rows beyond the cursor. If there were any, also without those that may be late.
         newer = 0
-        self.rejected = self._rows.rejected if selection is self._part else self.rejected
         for is_wide in (False, True):
             pending = result.counts.get("missing", 0) + result.counts.get("changed", 0)
             if not pending or (is_wide and not newer) or not self._rows.has_cursor_filter(is_wide=is_wide):
                 break
+
             narrowed = self._narrow_selection(result.differences)
             old = await self._compare_sides(narrowed, self._rows.read_source(narrowed, is_wide=is_wide))
             counts = {
@@ -123,6 +127,7 @@ class RowChecker:
             differences += [
                 difference for difference in result.differences if difference.kind not in ("missing", "changed")
             ]
+
             newer += max(0, pending - counts.get("missing", 0) - counts.get("changed", 0))
             result = replace(result, counts=counts, differences=differences, columns=old.columns)
         return result, newer
@@ -138,13 +143,16 @@ class RowChecker:
             await self._watch_candidates(pending)
             for row in [row for row, candidate in pending.items() if not candidate.has_changed]:
                 confirmed += pending.pop(row).differences
+
         for candidate in pending.values():
             stale = tuple(sorted({name for name, _, _ in candidate.stale}))
             for difference in candidate.differences:
                 if difference.kind == "changed" and stale:
                     confirmed.append(replace(difference, columns=stale, hashes=()))
-                else:  # no change of the source explains a duplicate
-                    (confirmed if difference.kind == "duplicate" else unsettled).append(difference)
+                elif difference.kind == "duplicate":  # no change of the source explains a duplicate
+                    confirmed.append(difference)
+                else:
+                    unsettled.append(difference)
         return confirmed, unsettled
 
     async def _watch_candidates(self, pending: dict[bytes, _Candidate]) -> None:
@@ -155,14 +163,21 @@ class RowChecker:
         is_busy = False
         for candidate in pending.values():
             candidate.has_changed = False
+
         while pending:
             is_cheap = rows.seeks and rows.copy.seeks and len(pending) <= MAX_SAMPLED_KEYS
             repeats = rows.plugins.facts.captures_changes and not all(
                 candidate.has_changed for candidate in pending.values()
             )
-            cheap_samples = SAMPLES * (CATCH_UPS if repeats else 1)
-            if samples >= (cheap_samples if is_cheap else 1 + 3 * is_busy):
+            if is_cheap:
+                max_samples = SAMPLES * (CATCH_UPS if repeats else 1)
+            elif is_busy:
+                max_samples = 4
+            else:
+                max_samples = 1
+            if samples >= max_samples:
                 return
+
             if rows.plugins.facts.captures_changes and (samples % SAMPLES == SAMPLES // 2 or not is_cheap):
                 is_live = is_busy or self._subject.task.state == "running"  # an idle task would need a further run
                 await self._subject.catch_up(time.time() if is_live else began)
@@ -179,9 +194,11 @@ class RowChecker:
         if selection is self._part:
             is_busy = result.source_rows != self._source_rows
             self._source_rows = result.source_rows
+
         is_complete = len(result.differences) >= sum(result.counts.values())
         for row, candidate in list(pending.items()):
-            if (differences := current.get(row)) is None and is_complete:
+            differences = current.get(row)
+            if differences is None and is_complete:  # it is equal now
                 is_busy = True
                 del pending[row]
             elif differences is not None:
@@ -202,13 +219,13 @@ class RowChecker:
     async def repair_differences(self, confirmed: Sequence[RowDifference]) -> list[RowDifference]:
         """Rewrite the rows, and return the differences that remain. The task's own writes take precedence."""
         rows = self._rows
+        spared = list[RowDifference]()
+        if self.rejected[0]:  # an extra row may be a rejected one
+            spared = [difference for difference in confirmed if difference.kind == "extra"]
+        repairable = [difference for difference in confirmed if difference.kind != "extra" or not spared]
+        keys = _select_keys(repairable).keys or ()
+
         remaining = list[RowDifference]()
-        spared = [
-            difference for difference in confirmed if difference.kind == "extra" and self.rejected[0]
-        ]  # it may be a rejected row
-        keys = (
-            _select_keys(difference for difference in confirmed if difference.kind != "extra" or not spared).keys or ()
-        )
         for part in chunk_by_count(keys, REPAIRED_KEYS):
             await repair_rows(rows.sink, rows.context, part, rows.read_source, ignored=rows.ignored)
             remaining += (await self._compare_rows(RowSelection(keys=part)))[0].differences

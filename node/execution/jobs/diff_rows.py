@@ -81,11 +81,13 @@ class StreamRows:
         if streams.has_placeholder(table) and not plugins.facts.captures_changes:
             self.step = ""
             raise Permanent("the task collects its tables as one, and its sink separates them", code="not-comparable")
+
         self.step = self._sink_step
         if obstacle := explain_incomparable_sink(table, plugins.facts.registry, changes=plugins.facts.captures_changes):
             raise Permanent(obstacle, code="not-comparable")
         sink = await stack.enter_async_context(plugins.open_sink(self._index))
         self.sink = require_capability(sink, Comparable)
+
         self.context = CopyContext(
             task=plugins.facts.job.key.task, stream=plugins.facts.stream or self._name, key=self.key, mode=self.mode,
             changes=plugins.facts.captures_changes,
@@ -109,6 +111,7 @@ class StreamRows:
         self._steps = plugins.facts.bind_transforms(self._name)
         load_ms = task.load_ms or plugins.facts.job.load_ms  # now() means what it meant in the last run
         self._transforms = create_transforms(plugins.derive_plugins(replace(plugins.facts.job, load_ms=load_ms)))
+
         stream = plugins.facts.stream or self._name
         is_full = plugins.facts.job.mode == "full"
         self.mode = plugins.facts.spec.sink[self._index].get("mode") or ("replace" if is_full else "append")
@@ -118,6 +121,7 @@ class StreamRows:
             knows_start=is_full and self.mode == "replace" and bool(task.load_ms),
         )
         self.filters_by_time = streams.find_time_filter(stream, self._steps) is not None
+
         self.source = await stack.enter_async_context(plugins.open_source())
         self.step = self._source_step
         await self._transforms.open()
@@ -134,8 +138,10 @@ class StreamRows:
         else:
             described = await self.source.describe_stream(self._name)
             own = plugins.facts.spec.sink[self._index].get("key", ())
+
         traced, _ = streams.trace_source_key(described, self._steps)
         self.key = traced if set(own) in (set(traced), set()) else own
+
         # A function keeps the key only if the task upserts by it, so its rows cannot be looked up in the source.
         is_certain = all(plugin.typed for plugin, _ in self._steps)
         self.seeks = bool(traced) and self.key == traced and is_certain and isinstance(self._reader, ReadsByKey)
@@ -216,13 +222,16 @@ class StreamRows:
         state = task.streams.get(self._subject.stream or "") if self._subject.stream else None
         if section is None:
             return None
+
         cursor = state.cursor if state else task.cursor
         if is_wide:
             key = ordering.to_sort_key(cursor)
             is_coarse = key is not None and key[0] == ordering.INSTANT and key[1] % 10**9 == 0
             if key is None or not (section.lag or is_coarse):
                 return None
-            cursor = ordering.move_back(cursor, float(section.lag)) if section.lag else cursor
+            if section.lag:
+                cursor = ordering.move_back(cursor, float(section.lag))
+
         is_newer = ordering.build_cursor_filter(cursor, inclusive=is_wide)
         is_wanted = ordering.build_cursor_filter(section.start, inclusive=True)
 
@@ -241,6 +250,7 @@ class StreamRows:
         letters = DeadLetters(
             "", secrets=self.plugins.credentials.secret_values, list_hidden=self.plugins.list_hidden_fields
         )
+
         reason = ""
         async with contextlib.aclosing(self._read_source_batches(selection if self.seeks else ALL_ROWS)) as batches:
             async for batch in batches:
@@ -269,8 +279,10 @@ class StreamRows:
         request = replace(context.request, mode="full", hints={"shards": 1})
         if self.source.columnar and not (context.accepts_columns or self._transforms.needed):
             context = replace(context, accepts_columns=True)  # the values are the same, and are compared faster
-            context = context if self.plugins.facts.needs_rate_limit else replace(context, batch_records=BATCH_RECORDS)
+            if not self.plugins.facts.needs_rate_limit:
+                context = replace(context, batch_records=BATCH_RECORDS)
         context = replace(context, request=request, batch_records=records or context.batch_records)
+
         reader = self._reader.read_rows(self._name, selection, context) if self._reader else self._collect(context)
         try:
             async with contextlib.aclosing(reader) as batches:

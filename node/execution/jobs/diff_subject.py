@@ -53,7 +53,8 @@ class Subject:
         self._note_checkpoint()
 
     def _note_checkpoint(self) -> None:
-        if (position := self.task.changes) is not None and position.step != self._step:
+        position = self.task.changes
+        if position is not None and position.step != self._step:
             ahead = max(0, position.at - time.time())
             self._step = position.step
             self.synced_at = position.synced_at - ahead - CLOCK_MARGIN
@@ -61,7 +62,8 @@ class Subject:
     def build_plugins(self, stream: str | None = None) -> JobPlugins:
         """Return the plugins as a run of the task has them, narrowed to a stream if one is given."""
         job = self.build_task_job()
-        if stream is not None and (state := self.task.streams.get(stream)) is not None:
+        state = None if stream is None else self.task.streams.get(stream)
+        if state is not None:
             job = narrow_job(job, state.plan, state) if stream else replace(job, stream=state.plan)
         return self.derive_plugins(replace(job, since=None, schema=None))
 
@@ -93,11 +95,17 @@ class Subject:
                 "it is new and held back, because the task hides fields; copy it with --accept-new, or skip it",
                 code="not-comparable",
             )
+
         if self.build_plugins().facts.captures_changes:
             await self.require_live_table()
             return
-        state = self.task.streams.get(self.stream or "")
-        if not (state and state.published if self.stream else self.task.copied_at is not None):
+
+        if self.stream:
+            state = self.task.streams.get(self.stream)
+            is_copied = bool(state and state.published)
+        else:
+            is_copied = self.task.copied_at is not None
+        if not is_copied:
             raise Permanent("no run has copied it yet", code="not-comparable")
 
     @property
@@ -143,5 +151,6 @@ class Subject:
                 return
             step = self._step
             await self.refresh(catch_up=self.task.state not in ("running", "pending"))
-            moved = moved if step == self._step else time.monotonic()
+            if step != self._step:
+                moved = time.monotonic()
             await asyncio.sleep(0 if is_done() else POLL_SECONDS)

@@ -180,28 +180,25 @@ class TaskInspector:
             return await self._inspect_copies(self._call.streams)
         if self._facts.captures_changes:
             return await self._inspect_changes()
+
         sizes = {}
         drafts = {}
         call = self._call
         async with self._plugins.open_source() as source:
-            if not str(self._facts.spec.source.get("path")).startswith(("http://", "https://")):  # a whole download
-                try:
-                    await source.check_connection()
-                except NoMatchingFile:
-                    if self._facts.spec.mode != "incremental":
-                        raise
-                    if collects_several_streams(self._facts, source):
-                        return Inspection([], awaits_files=True)
+            if await self._awaits_files(source):
+                return Inspection([], awaits_files=True)
             streams = await self._list_streams(source)
             for stream in streams:
                 if stream.facts.stream_name in call.needs_rows:
                     await refuse_empty_files(stream, source)
+
             if call.bookmarks and can_keep_bookmarks(self._facts.spec, self._facts.registry):
                 drafts = await draft_bookmarks(
                     self._plugins, source, streams, is_named=call.is_named, is_piped=call.is_piped
                 )
             if len(streams) > 1 and self._call.estimate:
                 sizes = {stream.name: stream.records for stream in await source.discover()}
+
         known = await self._inspect_together(streams)
         inspected = []
         for stream in streams:
@@ -212,9 +209,24 @@ class TaskInspector:
                 ]
                 described = InspectedStream(name=name, sinks=sinks, records=sizes.get(name))
                 inspected.append(await _add_bookmark(stream, described, drafts[name]) if drafts else described)
+
         if self._faults and not inspected:
             raise self._faults[0]
         return Inspection(inspected, list(self._plugins.notices.pending.warnings))
+
+    async def _awaits_files(self, source: Source) -> bool:
+        """Check the connection. Returns True if the streams are the sheets of files that have not arrived yet."""
+        is_download = str(self._facts.spec.source.get("path")).startswith(("http://", "https://"))
+        if is_download:  # the check would be a whole download
+            return False
+
+        try:
+            await source.check_connection()
+        except NoMatchingFile:
+            if self._facts.spec.mode != "incremental":
+                raise
+            return collects_several_streams(self._facts, source)
+        return False
 
     @contextlib.contextmanager
     def _skip_faulty_table(self, name: str) -> Iterator[None]:
@@ -230,6 +242,7 @@ class TaskInspector:
         sink_class = find_group_sink(self._plugins.facts)
         if sink_class is None or self._call.count or not all(stream.facts.stream_name for stream in streams):
             return {}
+
         self.step = f"sink {self._facts.spec.sink[0]['plugin']}"
         async with contextlib.AsyncExitStack() as stack:
             sinks = {}
@@ -240,6 +253,7 @@ class TaskInspector:
             tables = await sink_class.inspect_sinks(
                 self._facts.job.key.task, list(sinks.values()), lambda content: bool(self._get_fingerprint(content))
             )
+
         inspected = {}
         for stream, table in zip(sinks, tables, strict=True):
             if table is not None:
@@ -259,6 +273,7 @@ class TaskInspector:
                 return Inspection([], grown=grown)
             shared = await self._inspect_sink(self._plugins, 0)
             return Inspection([_narrow_to_table(shared, plan.name) for plan in plans], grown=grown)
+
         inspected = []
         for plan in plans:
             stream = narrow_to_stream(self._plugins, plan) if plan.name else self._plugins
@@ -267,7 +282,10 @@ class TaskInspector:
         return Inspection(inspected)
 
     async def _inspect_changes(self) -> Inspection:
-        """The tables of a mirror, or the folders of a history, have their own rows, but share one identity."""
+        """Inspect the destinations of a change stream.
+
+        The tables of a mirror, or the folders of a history, have their own rows, but share one identity.
+        """
         plugins = self._plugins
         changes = build_change_context(plugins.facts.job, plugins.facts.spec, plugins.facts.registry)
         shared = await self._inspect_sink(plugins, 0)
@@ -276,18 +294,24 @@ class TaskInspector:
         changes = replace(
             changes, refuses_tables=not (self._call.has_begun or (shared.log and shared.log.can_continue))
         )
+
         self.step = f"source {plugins.facts.source}"
         async with plugins.open_source() as source:
             preview = await require_capability(source, FollowsLog).preview_changes(changes)
             warnings = [*preview.warnings, *await list_omission_warnings(plugins.facts, source)]
         grown = await count_grown_mirrors(plugins, self._call.mirrored_rows)
-        streams: list[InspectedStream] = []
+
         table = locate_change_sink(plugins.facts.spec, shared.table, plugins.facts.registry)
         is_folder = not (changes.interleaves_tables or changes.publishes)
-        if not (is_folder or (changes.mirrors and has_placeholder(table))):
+        has_place_for_each_table = is_folder or (changes.mirrors and has_placeholder(table))
+        if not has_place_for_each_table:
             shared.is_edited |= bool(grown)
             return Inspection([InspectedStream(name="", sinks=[shared])], warnings)
-        for name in (name for name in preview.keys if not changes.get_rules(name).skip):
+
+        streams: list[InspectedStream] = []
+        for name in preview.keys:
+            if changes.get_rules(name).skip:
+                continue
             spec = replace(plugins.facts.spec, sink=[fill_stream_name(table, name)], combine_streams=is_folder)
             narrowed = plugins.derive_for_spec(spec)
             with self._skip_faulty_table(name):
@@ -298,6 +322,7 @@ class TaskInspector:
                 sink.is_edited |= name in grown
                 sink.log = None if streams else shared.log
                 streams.append(InspectedStream(name=name, sinks=[sink]))
+
         if self._faults and not streams:
             raise self._faults[0]
         return Inspection(streams, warnings)
@@ -306,6 +331,7 @@ class TaskInspector:
         plugins = self._plugins
         if not collects_several_streams(plugins.facts, source):
             return [await narrow_to_only_stream(plugins, source)]
+
         planner = RunPlanner(
             plugins, JobControl(), lambda error, _: {"error": str(error), "fault": getattr(error, "fault", None)}
         )
@@ -318,7 +344,10 @@ class TaskInspector:
         return [narrow_to_stream(plugins, stream) for stream in chosen if not stream.status]
 
     async def _inspect_sink(self, plugins: JobPlugins, index: int, *, is_foreign: bool | None = None) -> InspectedSink:
-        """`is_foreign`: the answer of the sink that holds the state of this table, if that is another one."""
+        """Describe what one sink holds, and take it over or clean it up if the call says so.
+
+        `is_foreign`: the answer of the sink that holds the state of this table, if that is another one.
+        """
         table = plugins.facts.spec.sink[index]
         task = plugins.facts.job.key.task
         self.step = f"sink {table['plugin']}"
@@ -326,6 +355,7 @@ class TaskInspector:
             content = await sink.read_content(task) if isinstance(sink, Verifiable) else SinkContent()
             if is_foreign is not None:
                 content = replace(content, is_foreign=is_foreign)
+
             identity = decode_identity(content.history.identity)
             is_edited = self._call.compare and await is_copy_edited(
                 self._facts, self._plugins.notices, sink, content, identity
@@ -337,6 +367,7 @@ class TaskInspector:
                 with contextlib.suppress(Permanent):  # the user may lack the right to read
                     content = replace(content, records=await sink.count_copy(CopyContext(task=task)))
             inspected = describe_sink_content(plugins.facts, index, content, is_edited=is_edited)
+
             is_emptied = content.history.run and not content.has_records
             takes_over = self._call.take_over and (
                 inspected.is_always_replaced or is_emptied or not self._call.keeps_rows
@@ -357,6 +388,7 @@ async def _add_bookmark(plugins: JobPlugins, stream: InspectedStream, draft: Boo
         draft = replace(draft, lost_runs=tuple(bookmark.run for bookmark in bookmarks.values()))
     else:
         draft = replace(draft, empty_fields=read_empty_fields(sink.content.history))
+
     continues_rows = sink.content.has_records and (sink.identity or sink.keeps_rows)
     needs_columns = continues_rows and plugins.binder.hides and not (saved and saved.names.columns)
     columns = await _read_columns(plugins) if needs_columns else []

@@ -122,6 +122,7 @@ class JobRun:
         self.control.attach_task(task)
         waited: list[bool] = []
         asyncio.get_running_loop().call_soon(waited.append, True)
+
         try:
             try:
                 fields = await self._dispatch_job()
@@ -139,6 +140,7 @@ class JobRun:
         finally:
             self.control.close()
             await self._close_plugins()
+
         if self._pipeline is not None:
             fields = {**self._pipeline.progress.build_final_fields(), **fields}
         seconds = self._host.monotonic() - self._started
@@ -147,6 +149,7 @@ class JobRun:
         self.ran_without_waiting = (
             from_start and fields["state"] == "done" and not waited and not self._host.turn.is_over()
         )
+
         report = JobReport(key=job.key, token=job.token, attempt=job.attempt, seconds=seconds, **fields)
         try:
             self._emit(report)
@@ -166,13 +169,16 @@ class JobRun:
             self._pipeline.on_tick(now)
 
     async def _dispatch_job(self) -> dict[str, Any]:
+        """Do the work of the job's kind, and return the fields of its last report."""
         if is_companion(self.plugins.facts.spec) and f"job:{self.job.key.kind}" not in list_extensions():
             return await self._compare_task()
         if self.plugins.facts.spec.targets and self.job.key.kind in ("plan", "shard", "publish", "warm"):
             return {**await load_extension("targets:job")(self.plugins, self.control, self._emit)}
+
         if self.job.key.kind in ("solo", "shard", "publish") and self.job.stream is None:
             await self._adopt_source_key()
         self._warn_of_plain_checkpoints()
+
         match self.job.key.kind:
             case "plan":
                 return await self._plan_shards()
@@ -189,6 +195,12 @@ class JobRun:
             case "warm":
                 await self.control.wait_interruptibly(self._warm_plugins)
                 return {"state": "done"}
+            case _:
+                return await self._dispatch_call()
+
+    async def _dispatch_call(self) -> dict[str, Any]:
+        """Do the work of a job that belongs to no run, or whose kind a feature has added."""
+        match self.job.key.kind:
             case "try" if self.job.key.shard in (probe.TEST, probe.LIST):
                 self._step = f"connection {probe.get_probed_table(self.plugins.facts.spec)['connection']}"
                 return _describe_result(await probe.probe_connection(self.plugins))
@@ -223,7 +235,10 @@ class JobRun:
                 raise Permanent(f"this node cannot run jobs of kind {kind!r}; upgrade collect-node on it", code="kind")
 
     async def _take_over_copy(self, codes: Sequence[str]) -> None:
-        """`codes`: the errors of the job, which stand unless the node replaces its run."""
+        """If a sink is foreign, try to continue the `collect copy` that has written it.
+
+        `codes`: the errors of the job, which stand unless the node replaces its run.
+        """
         if "sink-foreign" in codes:
             with contextlib.suppress(Permanent, Refused):
                 await take_over_copy(self.plugins)
@@ -315,6 +330,7 @@ class JobRun:
             return self._describe_early_stop()
         finally:
             self._step = planner.step
+
         await self._take_over_copy([stream.fault.code for stream in plan.streams if stream.fault])
         counts = planner.published.get("counts", JobCounts())
         warnings = merge_schema_changes(self.plugins.notices.pending.warnings, counts.warnings)
@@ -335,11 +351,13 @@ class JobRun:
             await self._agree_on_cursor()
         if self.job.sink_nodes:
             self.plugins.drain_job = lambda: self.control.request_stop(StopReason.DRAIN)
+
         sinks = self._defer_sinks() if publish else None
         self._pipeline = pipeline = build_pipeline(self.plugins, self.control, self._emit, sinks)
         await pipeline.run()
         if not pipeline.done:
             return self._describe_early_stop()
+
         if publish and not pipeline.published:
             await pipeline.close()
             progress = pipeline.progress
@@ -368,6 +386,7 @@ class JobRun:
         progress = self._pipeline.progress if self._pipeline else None
         await check_finished_run(FinishedRun(self.plugins, counts, progress))
         await self._create_verified_sinks()
+
         end = Checkpoint(progress.position, counts.written, progress.max_cursor) if progress else None
         is_related = self.job.related or (self.job.stream and self.job.stream.has_triggers)
         for index, sink in enumerate(self._sinks):
@@ -389,18 +408,15 @@ class JobRun:
                 job, policy=self.job.policy, sink_nodes=self.job.sink_nodes, checkpoint_key=self.job.checkpoint_key
             )
             plugins = self.plugins.derive_plugins(routed)
+
             counts = _add_job_counts(job, JobCounts(written=job.records))
             with contextlib.suppress(Permanent, ShardsLost):
                 await check_finished_run(FinishedRun(plugins, counts))
                 async with plugins.open_sink(index) as sink:
-                    await verify_sink(plugins, index, verifiable := require_capability(sink, Verifiable))
-                    await require_shards(
-                        plugins.facts,
-                        plugins.notices,
-                        index,
-                        verifiable,
-                        dict(zip(job.shards, job.positions, strict=True)),
-                    )
+                    verifiable = require_capability(sink, Verifiable)
+                    await verify_sink(plugins, index, verifiable)
+                    reported = dict(zip(job.shards, job.positions, strict=True))
+                    await require_shards(plugins.facts, plugins.notices, index, verifiable, reported)
                 runs[plugins.facts.spec.sink[index]["table"]] = _summarize_run(plugins, index, job.shards, counts)
         return runs
 
@@ -436,19 +452,25 @@ class JobRun:
     def _describe_error(self, error: BaseException) -> dict[str, Any]:
         step = self._step or (self._pipeline.step if self._pipeline is not None else "")
         fields = build_failure_fields(error, step, self.plugins)
-        if self._pipeline is not None and fields["code"] == "dead-letters":
-            self._pipeline.progress.keep_uncommitted_letters()
-        if self._pipeline is not None and fields["code"] == "credentials" and self.plugins.facts.captures_changes:
+        if self._pipeline is None:
+            return fields
+
+        progress = self._pipeline.progress
+        if fields["code"] == "dead-letters":
+            progress.keep_uncommitted_letters()
+        if fields["code"] == "credentials" and self.plugins.facts.captures_changes:
             # A password is changed in the database first, and in the connection a moment later.
-            fields["retryable"] |= self._pipeline.progress.has_read_records or self.job.attempt > 1
-        has_position = self._pipeline is not None and self._pipeline.progress.position is not None
+            fields["retryable"] |= progress.has_read_records or self.job.attempt > 1
+        has_position = progress.position is not None
         if has_position and fields["retryable"] and self.plugins.facts.spec.source.get("temporary_slot"):
             fields["error"] += f"; {_SLOT_LOST}; to avoid that, {KEEP_SLOT}"
         return fields
 
     async def _close_plugins(self) -> None:
-        if (writes := self.plugins.notices.sum_writes()) and writes.waits_since_ms:
+        writes = self.plugins.notices.sum_writes()
+        if writes and writes.waits_since_ms:
             self.control.shielded = True  # the sink now commits what has waited
+
         closers = [sink.shutdown for sink in self._sinks]
         if self._pipeline is not None:
             closers += [self._pipeline.close]
@@ -492,10 +514,12 @@ def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins) -
         plugins.process_host.log(
             "a job failed unexpectedly", task=key.task, shard=key.shard, error=message, where=where
         )
+
     is_renewed = failure.code in _LOGIN_CODES and plugins.credentials.discard_command_passwords()
     # A plugin that connects again has the password from the start of its job. The next attempt has the new one.
     is_outdated = failure.code == "credentials" and plugins.credentials.has_outdated_credentials()
     code = "secret-command" if is_renewed else failure.code
+
     fault = error.to_fault() if isinstance(error, CollectError) else NO_FAULT
     remedy = plugins.notices.mask_text(getattr(error, "remedy", "")) if isinstance(error, CollectError) else ""
     side, plugin = _split_step(step)
@@ -507,12 +531,14 @@ def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins) -
         table=fault.table or plugins.facts.stream_name,
         remedy_length=len(remedy),
     )
+
+    retryable = failure.retryable or is_renewed or is_outdated
     return {
         "state": "failed",
         "code": code,
         "error": message,
         "fault": fault.mask(plugins.notices.mask_text),
-        "retryable": failure.retryable or is_renewed or is_outdated,
+        "retryable": retryable,
         "after": failure.after,
         "give_up_after": failure.give_up_after,
         "lost_shards": tuple(error.shards) if isinstance(error, ShardsLost) else (),
@@ -557,11 +583,13 @@ def classify_error(error: BaseException, step: str, secrets: Iterable[str]) -> J
     An exception that is not a CollectError may be temporary, so it is retryable.
     """
     reason = str(error) if isinstance(error, CollectError) else format_plugin_error(error)
-    step = "buffer" if step.startswith(f"sink {BUFFER_SINK}") else step
+    if step.startswith(f"sink {BUFFER_SINK}"):
+        step = "buffer"
     if side := _split_step(step)[0]:
         step = str(Phrase("step", step, {"side": side}))
     text = f"{step}: {reason}" if step else reason
     message = replace_surrogates(mask_secrets(text, secrets))[:MAX_MESSAGE_LENGTH]
+
     match error:
         case Retryable(after=after, give_up_after=give_up_after):
             return JobFailure(error.code, message, retryable=True, after=after, give_up_after=give_up_after)

@@ -92,7 +92,7 @@ class RunPlanner:
         """(index of a sink, stream) -> how its table is connected to others."""
 
     async def plan_run(self) -> FixedPlan:
-        """Raises PlanInterrupted, and the errors of plugins."""
+        """Return the plan of the run. Raises PlanInterrupted, and the errors of plugins."""
         async with self._plugins.open_source() as source:
             if collects_several_streams(self._facts, source):
                 plan = await self._plan_streams(source)
@@ -120,12 +120,14 @@ class RunPlanner:
         chosen = await self._control.wait_interruptibly(lambda: self.choose_streams(source))
         if chosen is None:
             raise PlanInterrupted
+
         await self._report_mixed_folders()
         self._hints = {
             **self._hints,
             "full_streams": sum(choice.mode == "full" and not choice.status for choice in chosen),
         }
         copied = await self._copy_small_streams(source, [stream for stream in chosen if not stream.status])
+
         shards = list[ShardPlan]()
         planned = list[StreamPlan]()
         for stream in chosen:
@@ -139,6 +141,7 @@ class RunPlanner:
                 self._warnings = []
             planned.append(agreed)
             shards += [replace(shard, key=make_shard_key(stream.name, shard.key)) for shard in plan.shards]
+
         shards += [ShardPlan(key=make_publish_key(stream.name), weight=0) for stream in planned if not stream.status]
         if self._temporary and not shards:
             raise self._temporary[0]
@@ -175,10 +178,12 @@ class RunPlanner:
             if job.mode != "incremental" or job.replaces:
                 raise
             return _plan_empty_inbox(job.stream_states)
+
         unmatched = find_unmatched_patterns(self._facts, names)
         await bind_shared_names(self._plugins, names)
         labels = assign_stream_labels(self._plugins, names)
         await self._describe_ahead(source, names)
+
         for name in names:
             state = job.stream_states.get(name)
             stream = replace(_recall_stream(name, state), label=labels[name], status="skipped")
@@ -190,18 +195,28 @@ class RunPlanner:
             except Exception as error:  # noqa: BLE001 -- the other streams continue
                 stream = self._mark_stream_failed(stream, error)
             chosen.append(stream)
+
         await check_cursor_field(self._facts, source, chosen)
         await self._plugins.raise_held_alerts()
-        for name in sorted({*job.stream_states, *unmatched} - {"", *names}):
-            state = job.stream_states.get(name)
+        return chosen + await self._plan_absent_streams(names, unmatched)
+
+    async def _plan_absent_streams(self, names: Sequence[str], unmatched: Collection[str]) -> list[StreamPlan]:
+        """Plan the streams that earlier runs or `[streams]` name, but that are not among the `names` of the source.
+
+        `unmatched`: the tables of `[streams]` that match no stream.
+        """
+        states = self._facts.job.stream_states
+        absent = []
+        for name in sorted({*states, *unmatched} - {"", *names}):
+            state = states.get(name)
             if name in unmatched and _is_required_stream(self._facts, name):
                 reason = (
                     f"the source no longer has it, but [streams] names it; {suggest_name(name, names)} {GONE_REMEDY}"
                 )
-                chosen.append(replace(_recall_stream(name, state), status="failed", error=reason))
+                absent.append(replace(_recall_stream(name, state), status="failed", error=reason))
             else:
-                chosen += await self._report_missing_stream(name, state, configured=name in unmatched)
-        return chosen
+                absent += await self._report_missing_stream(name, state, configured=name in unmatched)
+        return absent
 
     async def _report_missing_stream(
         self, name: str, state: StreamState | None, *, configured: bool
@@ -213,10 +228,12 @@ class RunPlanner:
             warning = "no table matches this section of [streams]"
         else:
             return []
-        skipped = bool(state and state.plan.sinks and streams.merge_stream_rules(self._facts.spec, name).skip)
-        if not skipped and (state is None or state.plan.status != "missing"):
+
+        if state and state.plan.sinks and streams.merge_stream_rules(self._facts.spec, name).skip:
+            return []
+        if state is None or state.plan.status != "missing":
             await self._plugins.notices.raise_alert(f"table {name}: {warning}")
-        return [] if skipped else [replace(_recall_stream(name, state), status="missing", warnings=[warning])]
+        return [replace(_recall_stream(name, state), status="missing", warnings=[warning])]
 
     async def _report_mixed_folders(self) -> None:
         """Alert about the files that the task wrote before it started over with a folder for each stream."""
@@ -259,14 +276,19 @@ class RunPlanner:
         plan = await self._ask_source(source, plugins)
         if not source.declares_fields:
             await self._control.wait_interruptibly(lambda: bind_sampled_names(plugins, plan.shards, source.schema))
+
         self.step = "transform fields"
         bind_run_keys(plugins)
+
         if is_small_source(plugins.facts, source):
             single = plugins.derive_plugins(replace(facts.job, hints={**facts.job.hints, "shards": 1}))
             whole = plan if len(plan.shards) == 1 else await self._ask_source(source, single)
-            if len(whole.shards) == 1 and (published := await publish_plan(plugins, whole, self._control)):
-                self.published = published
-                return whole
+            if len(whole.shards) == 1:
+                published = await publish_plan(plugins, whole, self._control)
+                if published:
+                    self.published = published
+                    return whole
+
         async with contextlib.AsyncExitStack() as stack:
             sinks = [
                 await stack.enter_async_context(self._verify_sink(plugins, sink_index))
@@ -369,11 +391,14 @@ async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugi
     may_name_site_column = facts.names_site_in_key() and not source.captures_changes
     if not (streams.needs_source_key(spec, facts.registry) or may_name_site_column):
         return plugins
+
     stream = streams.choose_stream_settings(spec, "", await source.describe_stream(""), facts.registry, has_cursor=True)
     stream = replace(stream, generation=job.generation, task_generation=job.generation)
-    if (state := job.stream_states.get("")) and state.published and state.plan.generation == job.generation:
+    state = job.stream_states.get("")
+    if state and state.published and state.plan.generation == job.generation:
         stream = _keep_published_settings(facts, stream, state.plan)
     narrowed = plugins.derive_plugins(replace(job, stream=stream))
+
     since = job.since
     if since is not None and narrowed.facts.spec.incremental is not None:
         if narrowed.facts.spec.incremental.lag and not (
@@ -398,20 +423,26 @@ async def choose_stream(facts: JobFacts, source: Source, name: str, label: str, 
     field = streams.choose_cursor_field(spec, streams.merge_stream_rules(spec, name))
     has_cursor = bool(field or source.resumes_last_run) and await source.has_field(described, field)
     has_cursor |= source.compares_runs or isinstance(source, ReadsOffsets)
+
     reset = streams.find_last_reset(job.stream_resets, name)
     identity = streams.hash_stream_rules(spec, name, facts.registry)
     if state and state.plan.identity == identity and (job.is_command or state.plan.task_generation == job.generation):
         was_replaced = streams.replaces_copy(state.plan)  # a command with other options has another state
+
     stream = streams.choose_stream_settings(
         spec, name, described, facts.registry, has_cursor=has_cursor, was_replaced=was_replaced
     )
     stream = replace(stream, label=label, task_generation=job.generation, identity=identity, reset=reset)
     stream = replace(stream, reload=max(job.reload, state.plan.reload if state else 0))
     stream = choose_generation(facts, replace(stream, serial=source.resumes_last_run), state)
+
     narrowed = streams.narrow_spec(spec, stream, facts.registry)
-    warnings = [*stream.warnings, *[f"written as {label!r}, because another name differs only in case"] * bool(label)]
+    warnings = list(stream.warnings)
+    if label:
+        warnings.append(f"written as {label!r}, because another name differs only in case")
     if stream.mode != "incremental":
         return replace(stream, warnings=warnings)
+
     cursor = state.cursor if state and continues_stream(stream, state) else None
     if narrowed.incremental is None:
         return replace(stream, cursor=cursor, since=(cursor, False), warnings=warnings)
@@ -426,6 +457,7 @@ def choose_generation(facts: JobFacts, stream: StreamPlan, state: StreamState | 
     refreshes = job.replaces and job.mode != "full"
     if state is None:
         return replace(stream, generation=job.generation, refreshes=refreshes or bool(stream.reset))
+
     before = state.plan
     unchanged = (before.task_generation, before.identity) == (stream.task_generation, stream.identity)
     pending = before.refreshes and not state.published
@@ -435,6 +467,7 @@ def choose_generation(facts: JobFacts, stream: StreamPlan, state: StreamState | 
             stream = _keep_published_settings(facts, stream, before)
         if (stream.mode, stream.cursor_field, stream.sinks) == (before.mode, before.cursor_field, before.sinks):
             return replace(stream, generation=before.generation, refreshes=pending)
+
     refreshes = pending or stream.reset > before.reset or (refreshes and before.task_generation != job.generation)
     newest = max(before.generation, before.sink_generation if refreshes else 0)
     return replace(stream, generation=max(newest + 1, job.generation), refreshes=refreshes)
@@ -462,14 +495,14 @@ def _keep_published_settings(facts: JobFacts, stream: StreamPlan, before: Stream
 
 
 def _is_required_stream(facts: JobFacts, name: str) -> bool:
-    """Only a table that is skipped, or that a pattern selects, may disappear."""
+    """Check whether the source must have this table. One that is skipped, or that a pattern selects, may disappear."""
     return not (streams.is_stream_pattern(name) or streams.merge_stream_rules(facts.spec, name).skip)
 
 
 def _plan_empty_inbox(states: Mapping[str, StreamState]) -> list[StreamPlan]:
     """Skip the sheets of earlier files. A plan must name a stream, or it would count as that of a single one."""
-    names = [name for name, state in states.items() if name and state.plan.sinks] or ["*"]
-    return [replace(_recall_stream(name, states.get(name)), status="skipped") for name in names]
+    names = [name for name, state in states.items() if name and state.plan.sinks]
+    return [replace(_recall_stream(name, states.get(name)), status="skipped") for name in names or ["*"]]
 
 
 def _recall_stream(name: str, state: StreamState | None) -> StreamPlan:
@@ -517,12 +550,14 @@ async def check_cursor_field(facts: JobFacts, source: Source, chosen: Sequence[S
     section = facts.spec.incremental
     if section is None or any(state.published for state in facts.job.stream_states.values()):
         return
+
     rules = [(stream, streams.merge_stream_rules(spec, stream.name)) for stream in chosen]
     wanting = [stream for stream, rule in rules if streams.choose_cursor_field(spec, rule) and not rule.skip]
     warning = streams.describe_missing_field(section.field)
-    if wanting and all(
+    all_lack_field = all(
         warning in stream.warnings or (stream.fault and stream.fault.column == section.field) for stream in wanting
-    ):
+    )
+    if wanting and all_lack_field:
         described = [await source.describe_stream(stream.name) for stream in wanting[:MAX_LISTED_NAMES]]
         fields = {field.name for stream in described for field in stream.schema.fields}
         hint = f"; {suggest_name(section.field, fields)}" if fields else ""

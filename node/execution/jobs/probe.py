@@ -71,6 +71,7 @@ async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
         raise Permanent("cannot list its tables, because its system has no source", code="options")
     if lists and (traits.is_api or traits.needs_queue):
         raise Permanent("cannot list its tables; name one in a task, and run `collect try`", code="options")
+
     async with limit_probe():
         if facts.spec.sink:
             return ConnectionTest(note=await _probe_sink(plugins))
@@ -80,6 +81,7 @@ async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
             listing = ConnectionTest(streams=await _list_objects(plugins.prepare_source()[1]))
         else:
             listing, _ = await list_streams(plugins, in_detail=lists)
+
     note = f"only the first {MAX_STREAMS:,} are listed" if len(listing.streams) > MAX_STREAMS else ""
     if lists:
         return replace(listing, streams=listing.streams[:MAX_STREAMS], note=note)
@@ -109,7 +111,8 @@ async def _describe_change_capture(plugins: JobPlugins) -> str:
     """Say that the changes of a database can be followed; "" if they cannot, or if that is not quickly known."""
     facts = plugins.facts
     connection = plugins.credentials.read_connection(facts.spec.source)
-    if connection and (plugin := choose_change_source({"plugin": facts.source, "url": connection.info.url})):
+    plugin = connection and choose_change_source({"plugin": facts.source, "url": connection.info.url})
+    if plugin:
         table = {option: value for option, value in facts.spec.source.items() if option != "table"}
         spec = replace(facts.spec, source=table | {"plugin": plugin})
         with contextlib.suppress(CollectError, TimeoutError):
@@ -129,9 +132,11 @@ async def list_streams(plugins: JobPlugins, *, in_detail: bool) -> tuple[Connect
             if not traits.needs_queue or source.options.queue not in str(error):
                 raise
             return ConnectionTest(), {}  # the server has let us look for the queue
+
         listing = ConnectionTest(streams=list(map(_describe_stream, discovered)))
         if not source.discovers:  # the default has not connected
             await source.check_connection()
+
         if in_detail and traits.has_dialect:
             await _add_sql_details(listing, cast("SqlSource", source))
         elif traits.has_dialect:
@@ -198,7 +203,9 @@ async def _request_base_url(context: PluginContext) -> str:
     response = await HttpClient(context, options.auth).send_request(build_request)
     if response.status in (401, 403) or response.status >= 500:
         raise Permanent(response.summary, code="http")
-    return f"the base URL answers {response.status}, which does not prove the credentials" * (response.status >= 400)
+    if response.status >= 400:
+        return f"the base URL answers {response.status}, which does not prove the credentials"
+    return ""
 
 
 async def _list_objects(context: PluginContext) -> list[ConnectionStream]:

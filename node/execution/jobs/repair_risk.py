@@ -27,12 +27,12 @@ async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences:
     """
     facts = plugins.facts
     table = facts.spec.sink[differences.sink]
-    place = differences.name or str(
-        table.get("table") or table.get("collection") or table.get("path") or table["plugin"]
-    )
+    location = table.get("table") or table.get("collection") or table.get("path") or table["plugin"]
+    place = differences.name or str(location)
     if facts.job.site:
         effect = f"the repair would delete rows of the site {facts.job.site} that its source does not have"
         return Loss(effect=effect, tables=(place,), rows=differences.extra) if differences.extra else None
+
     identity = None
     if facts.get_sink_traits(differences.sink).has(Verifiable):
         identity = decode_identity((await plugins.read_sink_content(differences.sink)).history.identity)
@@ -40,7 +40,10 @@ async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences:
             return Loss(
                 effect=effect, tables=(place,), rows=differences.missing + differences.extra + differences.changed
             )
-    if differences.extra and task.is_command and identity is not None and identity.keeps_rows:
+
+    if not differences.extra:  # the repair deletes nothing
+        return None
+    if task.is_command and identity is not None and identity.keeps_rows:
         effect = "the repair would delete rows that the copy keeps although the source no longer has them"
         return Loss(
             effect=effect,
@@ -48,11 +51,10 @@ async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences:
             rows=differences.extra,
             alternative="to repair only the other rows, name the key, as in --set 'sink.key=[\"id\"]'",
         )
-    if differences.extra and not differences.rows and not trusts_empty_input(facts.spec, facts.registry):
+    if not differences.rows and not trusts_empty_input(facts.spec, facts.registry):
         effect = "the repair would delete all rows, because the input is empty"
         return Loss(effect=effect, tables=(place,), rows=differences.extra)
-    copied_rows = task.copied_rows.get(differences.name)
-    if differences.extra and await _may_have_foreign_rows(plugins, differences.sink, copied_rows):
+    if await _may_have_foreign_rows(plugins, differences.sink, task.copied_rows.get(differences.name)):
         effect = "the repair would delete rows that are not in the source, and that somebody else may have added"
         return Loss(effect=effect, tables=(place,), rows=differences.extra)
     return None

@@ -85,12 +85,15 @@ async def take_over_copy(plugins: JobPlugins) -> None:
     """
     job = plugins.facts.job
     ask = plugins.process_host.ask
-    if ask is None or job.is_command or job.generation or job.past is None or job.past.last_run:
+    is_new_task = not job.generation and job.past is not None and not job.past.last_run
+    if ask is None or job.is_command or not is_new_task:
         return
+
     if plugins.facts.follows_log:
         if request := await _plan_log_takeover(plugins):
             await ask(request)
         return
+
     for is_named in (True, False):  # the command may have had the name by default
         if streams := list(filter(_can_continue, await _inspect_streams(plugins, is_named=is_named))):
             sinks = [stream.sinks[0] for stream in streams]
@@ -113,11 +116,14 @@ async def _plan_log_takeover(plugins: JobPlugins) -> TakeOverCopy | None:
     async def read_log() -> SavedLog | None:
         return next((stream.sinks[0].log for stream in await _inspect_streams(plugins)), None)
 
-    if (saved := await read_log()) is None or not (saved.has_same_options and saved.position):
+    saved = await read_log()
+    if saved is None or not (saved.has_same_options and saved.position):
         return None
+
     await asyncio.sleep(FILE_COMMIT_SECONDS + 1)
     if await read_log() != saved:
         raise Retryable("the `collect copy` that this task continues is still running; stop it", code="conflict")
+
     identity = saved.identity
     state = summarize_log(saved)
     if not saved.can_continue:

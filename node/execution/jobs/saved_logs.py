@@ -49,10 +49,15 @@ class SavedLog(msgspec.Struct, kw_only=True):
 
 
 async def read_saved_log(plugins: JobPlugins, history: SinkHistory, request: str) -> SavedLog | None:
-    """`request`: that of `TaskIdentity`, by which a command of version 3.0.0 is recognised."""
+    """Return what the sink knows of a command that has followed this source; None if there was none.
+
+    `request`: that of `TaskIdentity`, by which a command of version 3.0.0 is recognised.
+    """
     facts = plugins.facts
-    if (identity := decode_identity(history.identity)) is None or len(facts.spec.sink) > 1:
+    identity = decode_identity(history.identity)
+    if identity is None or len(facts.spec.sink) > 1:
         return None
+
     own = build_log_identity(plugins)
     if identity.log and identity.log.route == own.route:
         is_same = identity.log.options == own.options
@@ -63,14 +68,17 @@ async def read_saved_log(plugins: JobPlugins, history: SinkHistory, request: str
         )
     else:
         return None
+
     published = history.run if history.generation == identity.generation else ""
     saved = SavedLog(identity=identity, published=published, has_same_options=is_same)
+
     context = replace(facts.build_sink_context(0), generation=identity.generation, shard="0")
     stored = None
     async with plugins.open_sink(0) as sink:
         verify_shards = require_capability(sink, Verifiable).verify_shards
         for run in filter(None, (identity.run, identity.after)):
             stored = stored or (await verify_shards(replace(context, run=run), ["0"], discard=False)).get("0")
+
     with contextlib.suppress(CollectError):
         saved.key = create_mask_cipher(plugins).decrypt(identity.log and identity.log.key) or ""
     with contextlib.suppress(CollectError, msgspec.ValidationError):

@@ -97,6 +97,7 @@ class SinkServer:
                     {**self._describe_error(self._narrow_remedy(error)), "table": table}, SinkFailure
                 )
             )
+
         reply.needs_commit = self._sink is not None and self._is_open and bool(self._sink.needs_commit)
         reply.notices = self._plugins.notices.take_notices()
         if writes := self._plugins.notices.sum_writes():
@@ -132,12 +133,14 @@ class SinkServer:
             assert isinstance(sink, Comparable)
             self._readings[request.number] = sink.read_copy(arguments["copy"], arguments["selection"])
             return request.number
+
         if method == "repair_copy":
             arguments["repair"] = replace(arguments["repair"], rows=batch)
         elif batch is not None:
             arguments["batch"] = batch
         bound = inspect.signature(sink_calls.FORWARDED_METHODS[method]).bind(sink, **arguments)
         result = await operator.methodcaller(method, *bound.args[1:], **bound.kwargs)(sink)
+
         self._is_open |= method == "open"
         if method == "write" and batch is not None and sink.refuses_at_commit:
             self._received[request.number] = batch.records

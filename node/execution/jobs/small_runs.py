@@ -121,6 +121,7 @@ def may_commit_at_once(facts: JobFacts) -> bool:
     has_sink = find_group_sink(facts) or (job.key.kind == "plan" and stages_files(facts))
     if not has_sink or job.past is None or job.resume is not None or job.letters:
         return False
+
     source = facts.registry.get_source(facts.source)
     is_repeatable = source.replayable and not ((source.acknowledges and not job.target) or facts.captures_changes)
     needs_key_table = deletes_rows(facts.spec.sink[0]) and not job.past.last_run
@@ -128,10 +129,14 @@ def may_commit_at_once(facts: JobFacts) -> bool:
 
 
 def may_run_in_plan(facts: JobFacts) -> bool:
-    """Only a shard's job has a share of the rate. The user's code may be slow, and should not run twice."""
+    """Check whether the job that plans a small run may also read and commit it.
+
+    Only a shard's job has a share of the rate. The user's code may be slow, and should not run twice.
+    """
     limits = facts.spec.limits
+    has_limits = limits.rate or limits.rate_key or limits.timeout
     is_typed = all(facts.registry.get_transform(str(table["plugin"])).typed for table in facts.spec.transform)
-    return is_typed and not (limits.rate or limits.rate_key or limits.timeout) and may_commit_at_once(facts)
+    return is_typed and not has_limits and may_commit_at_once(facts)
 
 
 def is_small_source(facts: JobFacts, source: Source) -> bool:
@@ -190,8 +195,11 @@ async def commit_in_steps(plugins: JobPlugins, commit: RunCommit) -> bool:
     """
     with fall_back_on_error(plugins):
         async with contextlib.AsyncExitStack() as stack:
-            stack.push_async_callback((sink := await plugins.create_sink(0)).shutdown)
-            stack.push_async_callback((shard := await plugins.create_sink(0)).shutdown)
+            sink = await plugins.create_sink(0)
+            stack.push_async_callback(sink.shutdown)
+            shard = await plugins.create_sink(0)
+            stack.push_async_callback(shard.shutdown)
+
             await verify_sink(plugins, 0, require_capability(sink, Verifiable))
             opened = [await sink.open(replace(commit.shard, shard="plan")), await shard.open(commit.shard)]
             if all(checkpoint.position is None for checkpoint in opened):
@@ -265,7 +273,8 @@ class CommitQueue:
 
     def _answer_commits(self, group: Sequence[RunCommit], stored: Collection[RunCommit]) -> None:
         for commit in group:
-            if not (result := self.waiting.pop(commit)).cancelled():
+            result = self.waiting.pop(commit)
+            if not result.cancelled():
                 result.set_result(commit in stored)
 
 
@@ -345,6 +354,7 @@ class DeferredSinks(ShardSinks):
             await self._open_late()
 
     async def _offer_run(self, to: Checkpoint, records: int) -> bool:
+        """Offer the held batches as one commit that also publishes the run. Returns whether it was stored."""
         plugins = self._plugins
         sink = self._sinks[0]
         self.step = sink.step
@@ -352,10 +362,14 @@ class DeferredSinks(ShardSinks):
             await check_finished_run(FinishedRun(plugins, JobCounts(written=records)))
         except CollectError:
             return False
+
         self._remember_empty_fields()
         shard = plugins.facts.build_sink_context(0)
         end = Checkpoint(to.position, records, to.max_cursor)
-        return (sink.plugin.typed or stages_files(plugins.facts)) and await self._offer(
+        if not (sink.plugin.typed or stages_files(plugins.facts)):
+            return False
+
+        return await self._offer(
             RunCommit(
                 plugin=sink.plugin.context,
                 shard=shard,
@@ -384,13 +398,16 @@ class DeferredSinks(ShardSinks):
             return
         if self._plugins.facts.job.key.kind != "solo":
             raise _Declined
+
         self._held = None
         await self._open_sink(0)
         if self.opened_at.position is not None:
             raise PositionMoved(self.opened_at.position)
+
         sink = self._sinks[0]
         versions = sink.versions
         sink.versions = None  # the batches have passed it
         for batch, letters in held:
-            self._refused += (0 if batch.removes else len(batch.records)) - await super().write(batch, letters)
+            counted = 0 if batch.removes else len(batch.records)
+            self._refused += counted - await super().write(batch, letters)
         sink.versions = versions

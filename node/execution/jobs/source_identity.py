@@ -34,9 +34,14 @@ _ITERATIONS = 20_000
 
 
 def can_keep_bookmarks(spec: TaskSpec, registry: PluginRegistry) -> bool:
-    """A change stream has its position in its checkpoints, and a crawl keeps its pages in the cache of the node."""
+    """Check whether the state of a task can be stored as bookmarks in its sink.
+
+    A change stream has its position in its checkpoints, and a crawl keeps its pages in the cache of the node.
+    """
     source = registry.get_source(spec.source["plugin"])
-    if len(spec.sink) != 1 or spec.limit or spec.mode == "range" or source.captures_changes or source.compares_runs:
+    if len(spec.sink) != 1 or spec.limit or spec.mode == "range":
+        return False
+    if source.captures_changes or source.compares_runs:
         return False
     return registry.get_sink(spec.sink[0]["plugin"]).keeps_bookmarks
 
@@ -52,14 +57,17 @@ async def draft_bookmarks(
         options |= {"path": "", "folder": ""}
     elif function := get_function_name(table):
         options["function"] = locate_function(function, source.context.functions)
-    elif "://" not in (path := str(options.get("path", "://"))):
-        root, relative = split_path(path)  # a link keeps its name, because it may lead to another file each day
+    elif "path" in options and "://" not in str(options["path"]):
+        # A link keeps its name, because it may lead to another file each day.
+        root, relative = split_path(str(options["path"]))
         options["path"] = ascii((plugins.process_host.roots.folders[root] / relative).as_posix())
+
     connection = plugins.credentials.read_connection(table)
     tunnel = (connection and connection.info.ssh) or ""
     address = hash_parts(options.pop("url", ""), tunnel.rpartition("@")[2])
     server = await source.identify_server() if isinstance(source, IdentifiesServer) else ServerIdentity()
     common = [server.database or address, "" if is_named else _hash_account(table, source, address)]
+
     drafts = {}
     for stream in streams:
         place, steps, *reading = _describe_stream(stream, options, server.schema)
@@ -84,6 +92,7 @@ def _describe_stream(stream: JobPlugins, options: dict[str, Any], default_schema
         place = (options.get("schema") or default_schema, options.get("table", ""))
         schema, table = split_name(place[1], default_schema) if place[0] == ALL_SCHEMAS else place
         options = options | {"schema": schema, "table": table}
+
     spec = facts.task_spec
     field = choose_cursor_field(spec, merge_stream_rules(spec, facts.stream_name))
     find = facts.registry.get_transform
@@ -111,6 +120,7 @@ async def may_reveal_values(stream: JobPlugins, source: Source) -> bool:
         return True
     if not source.deduplicates_overlap or (has_keys_in_all_sinks(facts.spec) and not facts.get_sink_traits(0).is_log):
         return False
+
     key = spec.source.get("key") or (await source.describe_stream(facts.stream_name)).schema.key  # see `BoundaryState`
     is_hidden = functools.partial(hides_field, spec, facts.stream_name)
     return not key or any(map(is_hidden, [key] if isinstance(key, str) else key))

@@ -38,12 +38,14 @@ async def list_source_tables(plugins: JobPlugins) -> list[SourceTable]:
     lister = plugins.derive_for_spec(listing_spec)
     async with limit_probe():
         listing, discovered = await list_streams(lister, in_detail=True)
+
     plugin = facts.source_class
     only_table = spec.source.get(table_option)
     wanted, excluded = streams.list_stream_filters(spec.source, plugin)
     patterns = [pattern for pattern in excluded if streams.is_stream_pattern(pattern)]
     named = {only_table or "", *wanted, *spec.streams} - {"", *discovered}
     missing = [ConnectionStream(name=name) for name in sorted(named) if not streams.is_stream_pattern(name)]
+
     tables = []
     for stream in [*missing, *listing.streams]:
         name = stream.name

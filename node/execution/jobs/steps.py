@@ -42,7 +42,10 @@ class StepRunner:
                 JobReport(key=job.key, state="progress", token=job.token, attempt=job.attempt, position=self.done)
             )
             try:
-                await (self._run_sql(step) if step.program is None else self._run_program(step))
+                if step.program is None:
+                    await self._run_sql(step)
+                else:
+                    await self._run_program(step)
             except TimeoutError:
                 raise Retryable(_describe_timeout(step), code="timeout") from None
             self.done += 1
@@ -51,10 +54,12 @@ class StepRunner:
     async def _run_sql(self, step: StepSpec) -> None:
         plugins = self._plugins
         (index,) = list_sql_sinks(plugins.facts.spec, plugins.facts.registry)
-        connection = plugins.credentials.read_connection(table := plugins.facts.spec.sink[index])
+        table = plugins.facts.spec.sink[index]
+        connection = plugins.credentials.read_connection(table)
         allowed = plugins.facts.job.as_caller or (connection is not None and connection.spec.allow_sql)
         if reason := explain_forbidden_sql(table, isolated=plugins.facts.spec.isolated, allowed=allowed):
             raise Permanent(reason, code="permission")
+
         async with plugins.open_sink(index) as sink, asyncio.timeout(step.timeout):
             try:
                 await require_capability(sink, RunsSql).execute_sql(step.sql or "", step.timeout)
@@ -67,6 +72,7 @@ class StepRunner:
         plugins = self._plugins
         program = ProgramStep()
         await plugins.initialize_plugin(program, build_program_table(step))
+
         variables = {
             "COLLECT_TASK": plugins.facts.spec.name or plugins.facts.job.key.task,
             "COLLECT_TENANT": plugins.facts.job.tenant,
@@ -76,6 +82,7 @@ class StepRunner:
         if plugins.facts.job.as_caller:
             own = {name: value for name, value in read_original_variables().items() if name not in step.env}
             variables = {name: value for name, value in own.items() if not name.startswith(VARIABLE_PREFIX)} | variables
+
         try:
             async with asyncio.timeout(step.timeout):
                 await program.run_program(variables)
@@ -89,7 +96,11 @@ class StepRunner:
         """Return the end of the output on one line. Mask secrets first, because the cut may go through one."""
         text = mask_secrets(_COLOUR.sub("", output.decode(errors="replace")), self._plugins.credentials.secret_values)
         line = " | ".join(filter(None, (" ".join(part.split()) for part in text.splitlines())))
-        return f"; output: {'…' * (len(line) > MAX_SHOWN_OUTPUT)}{line[-MAX_SHOWN_OUTPUT:]}" if line else ""
+        if not line:
+            return ""
+        if len(line) > MAX_SHOWN_OUTPUT:
+            line = f"…{line[-MAX_SHOWN_OUTPUT:]}"
+        return f"; output: {line}"
 
 
 def _describe_timeout(step: StepSpec) -> str:

@@ -20,14 +20,18 @@ def order_by_references(
     parents: dict[str, set[str]] = {stream.name: set() for stream in planned if not (stream.status or stream.copied)}
     tables = {(index, name): table for (index, name), table in references.items() if name in parents}
     by_place = {(index, table.place): name for (index, name), table in tables.items()}
+
     writers: dict[tuple[int, str], set[str]] = {}
     for (index, name), table in tables.items():
         for written in table.written:
             writers.setdefault((index, written), set()).add(name)
+
     for (index, name), table in tables.items():
         parents[name] |= {by_place[index, place] for place in table.parents if (index, place) in by_place}
         parents[name] |= writers.get((index, table.short_name), set())
         parents[name].discard(name)
+
+    # A stream whose triggers write the table of another is published together with it.
     together = {
         writer
         for (index, name), table in tables.items()
@@ -42,6 +46,7 @@ def order_by_references(
             parent, child = error.args[1][:2]
             parents[child].remove(parent)
     together -= _find_upserted_parents(planned, parents)
+
     triggers = {name for (_, name), table in tables.items() if table.has_triggers}
     for stream in planned:
         after = sorted(parents.get(stream.name, ()))

@@ -24,6 +24,7 @@ async def read_targets(plugins: JobPlugins) -> list[Target]:
     assert spec.targets is not None
     if spec.targets.values is not None:
         return build_targets(spec, spec.targets.values)
+
     reader = _derive_list_plugins(plugins)
     builder = ListBuilder(spec)
     async with reader.open_source() as source:
@@ -79,9 +80,10 @@ def render_spec(plugins: JobPlugins, target: Target) -> TaskSpec:
     spec = render_task(
         facts.task_spec, target, facts.source_class, find_connection=find_connection, find_hosts=find_hosts
     )
+
     host = plugins.process_host
-    if is_command(host.network) and (
-        name := next(filter(host.secrets.read_value, list_login_secrets(spec.source)), "")
-    ):
-        spec.source["password"] = {"secret": name}
+    if is_command(host.network):
+        name = next(filter(host.secrets.read_value, list_login_secrets(spec.source)), "")
+        if name:
+            spec.source["password"] = {"secret": name}
     return spec

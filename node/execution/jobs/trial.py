@@ -130,6 +130,7 @@ async def read_sample(
         if not (result.records or result.left_out or any(each.tried for each in result.selectors)):
             raise Permanent(f"it has sent nothing within {timeout:g} seconds", code="timeout") from None
         result.note = f"No more rows came within {timeout:g} seconds."
+
     del result.records[max_records:]
     result.warnings += [
         f"{each.name}: the selector {each.selector!r} finds nothing"
@@ -180,6 +181,7 @@ async def _sample_tables(result: Sample, source: Source, plugins: JobPlugins, wa
     modes = ["upsert" if changes.mirrors else "append"]
     find_unmatched_patterns(plugins.facts, list(preview.keys))
     await bind_shared_names(plugins, list(preview.keys))
+
     result.shards = 1
     result.warnings += preview.warnings
     result.streams = [
@@ -188,6 +190,7 @@ async def _sample_tables(result: Sample, source: Source, plugins: JobPlugins, wa
         else StreamStatus(name=name, state="pending", mode="incremental", write_modes=modes, key=key)
         for name, key in preview.keys.items()
     ]
+
     tables = [stream.name for stream in result.streams if stream.state == "pending" and wanted in ("", stream.name)]
     if wanted and not tables:
         raise Permanent(f"would not collect a table {wanted!r}; leave out --stream to list them", code="options")
@@ -207,10 +210,12 @@ async def _narrow_to_streams(result: Sample, source: Source, plugins: JobPlugins
         narrowed = await narrow_to_only_stream(plugins, source)
         result.streams = [describe_stream_plan(narrowed.facts.job.stream)] if narrowed.facts.job.stream else []
         return [narrowed]
+
     chosen = await RunPlanner(
         plugins, JobControl(), lambda error, _: {"error": mask_secrets(str(error), plugins.credentials.secret_values)}
     ).choose_streams(source)
     result.streams = list(map(describe_stream_plan, chosen))
+
     readable = [stream for stream in chosen if not stream.status and wanted in ("", stream.name)]
     errors = [
         f"table {stream.name}: {stream.error}" for stream in chosen if stream.error and wanted in ("", stream.name)
@@ -235,6 +240,7 @@ async def read_short_sample(plugins: JobPlugins) -> Sample:
         if plugins.facts.spec.targets is not None:
             plugins = await _narrow_to_target(Sample(source=""), plugins, "")
         return Sample(source=plugins.facts.source, tables=await list_source_tables(plugins))
+
     result = await read_sample(
         plugins,
         MAX_RECORDS,
@@ -242,6 +248,7 @@ async def read_short_sample(plugins: JobPlugins) -> Sample:
         queues=False,
         stream=str(plugins.facts.job.hints.get(STREAM_HINT, "")),
     )
+
     names = {name: format_value(name)[: MAX_VALUE_LENGTH // 2] for name in list(result.fields)[:MAX_FIELDS]}
     result.fields = {short: format_value(result.fields[name]) for name, short in names.items()}
     result.columns = {
@@ -277,6 +284,7 @@ async def _fill_sample(
     left_out = Counter[str]()
     await transforms.open()
     request = msgspec.structs.replace(plugins.build_request(), schema=source.schema)
+
     for plan in plans:
         context = CollectContext(
             request=request,
@@ -300,6 +308,7 @@ async def _fill_sample(
                     transformed = await transforms.transform_batch(batch, letters)
                 else:
                     transformed = await transforms.run_steps(functools.partial(transforms.apply, batch, letters))
+
                 left_out["by a transform"] += len(batch.records) - len(transformed.records) - letters.count
                 letters.add_rejected_records(batch, "")
                 left_out.update(letter.reason for letter in letters.uncommitted)
@@ -307,6 +316,7 @@ async def _fill_sample(
                     left_out[drop.reason] += drop.count
                 result.left_out = dict((+left_out).most_common(MAX_REASONS))
                 left_out = Counter(result.left_out)
+
                 if transformed.records or not result.records:
                     result.records += to_json_batch(transformed, None).records
                     _describe_types(result, transformed.schema, plugins)
@@ -325,8 +335,12 @@ def _describe_types(result: Sample, schema: Schema, plugins: JobPlugins) -> None
         field = fields.get(name)
         if field is None or field.type.kind == "null":  # a transform may name a field without knowing its type
             field = fields[name] = Field(name, infer_type(values), inferred=True)
-        is_text = field.inferred and field.type.kind == "text" and values and all(type(v) is str for v in values)
-        result.fields[name] = _describe_texts(values) if is_text else str(field.type)
+        is_inferred_text = field.inferred and field.type.kind == "text"
+        if is_inferred_text and values and all(type(value) is str for value in values):
+            result.fields[name] = _describe_texts(values)
+        else:
+            result.fields[name] = str(field.type)
+
     result.columns = {}
     for index, table in enumerate(plugins.facts.spec.sink):
         sink, options = plugins.read_sink_options(index)

@@ -74,18 +74,23 @@ class ComparedTransforms(TracedTransforms):
         kinds = [record.get(CHANGE) for record in batch.records]
         if not any(kinds):
             return self.apply(batch, letters)
+
         rows = remove_fields(batch, [CHANGE])
         is_replay = bool(self._plugins.facts.job.letters)
         deletes = [number for number, kind in enumerate(kinds) if kind == "delete" and not is_replay]
         others = sorted(set(range(len(kinds))).difference(deletes))
+
         given = replace(rows, records=take_records(rows.records, others))
         traced = self.apply_traced(given, letters, lambda origin: {CHANGE: kinds[others[origin]]})
         traced = traced._replace(batch=rename_reserved_fields(traced.batch, [CHANGE], self._plugins))
         results = _renumber_groups(traced, others)
+
+        # A delete may have only the key, so it cannot go through the transforms as a whole row.
         if deletes:
             keys = replace(rows, records=take_records(rows.records, deletes))
             key = next((table["key"] for table in self._plugins.facts.spec.sink if table.get("key")), ())
             results |= _renumber_groups(self.find_keys(narrow_batch(keys, list(keys.records[0])), key), deletes)
+
         records = [record | {CHANGE: kinds[number]} for number in sorted(results) for record in results[number]]
         declared = [field for field in batch.schema.fields if field.name == CHANGE and traced.batch.schema.fields]
         schema = replace(traced.batch.schema, fields=(*traced.batch.schema.fields, *declared))
@@ -166,15 +171,17 @@ class TableTransforms(TracedTransforms):
 
     async def transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
         result = await super().transform_batch(batch, letters)
-        if self._steps and batch.change and not batch.change.is_page and batch.records and self._has_rows(batch):
+        has_changes = batch.change and not batch.change.is_page and batch.records
+        if self._steps and has_changes and self._has_rows(batch):
             await self._warn_of_unknown_rows(result)
         return result
 
     def _transform_records(self, batch: Batch, letters: DeadLetters) -> Batch:
         step = batch.change or ChangeStep(is_page=True)
         declared = tuple(field for field in batch.schema.fields if field.name not in self._reserved)
-        if not (declared or self._has_rows(batch)):
+        if not (declared or self._has_rows(batch)):  # it only has an action, such as a TRUNCATE
             return batch
+
         self._source_key = step.key or batch.schema.key
         rows = replace(batch, records=[], schema=Schema(declared, batch.schema.key))
         self._key = self._choose_key(rows)
@@ -184,6 +191,7 @@ class TableTransforms(TracedTransforms):
             result = self._transform_page(batch, letters)
         else:
             result = self._transform_changes(rows, list(map(self._split_record, batch.records)), letters)
+
         key = self._key if self._mirrors else ()
         fields = [field for field in result.schema.fields if field.name not in self._reserved]
         fields += [field for field in batch.schema.fields if field.name in self._reserved]
@@ -212,6 +220,7 @@ class TableTransforms(TracedTransforms):
         traced, obstacle = streams.trace_source_key(stream, self._steps)
         if not self._needs_key:
             return tuple(traced)
+
         rule = streams.merge_stream_rules(self._plugins.facts.spec, rows.stream)
         several = self._plugins.binder.has_several_streams
         table = self._keyed_sinks[0]
@@ -221,6 +230,7 @@ class TableTransforms(TracedTransforms):
                 f"table {rows.stream}: {obstacle}; {SET_KEY} to the fields that identify a row after the transforms",
                 code="key",
             )
+
         spellings = {name.casefold(): name for name in traced}  # many sinks ignore the case of a key
         return tuple(
             spellings.get(name.casefold(), name) for name in self._plugins.facts.drop_site_field(key, rows.stream)
@@ -250,20 +260,26 @@ class TableTransforms(TracedTransforms):
         rows = remove_fields(batch, self._reserved)
         result = self.apply_marked(rows, letters, lambda _: take_records(marks, [0])[0])
         result = rename_reserved_fields(result, self._reserved, self._task)
+
         count = len(result.records)
         if count > len(rows.records):
             self._require_distinct_keys(rows, result.records)
-        elif (
-            batch.change and (self._mirrors or self._publishes) and self._key and set(self._source_key) - set(self._key)
-        ):
+        elif batch.change and self._may_merge_rows():
             self._warn_of_repeated_keys(rows.stream, result.records)
         if batch.change is not None and batch.change.old_rows_remedy:
             self._require_known_keys(rows, result.records)
+
         if not names:  # as in a comparison
             return result
         if count != len(marks):
             marks = take_records(marks, [index * len(marks) // count for index in range(count)])
         return replace(result, records=_add_marks(result.records, marks))
+
+    def _may_merge_rows(self) -> bool:
+        """Check whether rows are stored or published by a key that lacks a part of the primary key."""
+        if not (self._mirrors or self._publishes):
+            return False
+        return bool(self._key and set(self._source_key) - set(self._key))
 
     # ---- the changes
 
@@ -280,18 +296,24 @@ class TableTransforms(TracedTransforms):
         return _Change(marks, row, old)
 
     def _transform_changes(self, rows: Batch, changes: Sequence[_Change], letters: DeadLetters) -> Batch:
-        """`rows`: the batch without its records and without the fields that describe a change."""
+        """Transform the new and the old rows of changes, and return the deletes, inserts and updates that follow.
+
+        `rows`: the batch without its records and without the fields that describe a change.
+        """
         numbers = [number for number, change in enumerate(changes) if change.kind != "delete"]
         given = replace(rows, records=[changes[number].row for number in numbers])
         traced = self.apply_traced(given, letters, lambda origin: changes[numbers[origin]].marks)
         traced = traced._replace(batch=rename_reserved_fields(traced.batch, self._reserved, self._task))
         new = _renumber_groups(traced, numbers)
+
         for results in new.values():
             if len(results) > 1:
                 self._require_distinct_keys(rows, results)
         lacks_old_rows = any(change.old is None and change.kind != "insert" for change in changes)
         if lacks_old_rows or (rows.change and rows.change.old_rows_remedy):
             self._require_known_keys(given, traced.batch.records)
+
+        # A change whose new row is rejected deletes nothing: the earlier results stay.
         rejected = {numbers[origin] for origin in traced.rejected}
         ending = {
             number: change
@@ -299,6 +321,7 @@ class TableTransforms(TracedTransforms):
             if number not in rejected and self._may_delete(change, has_results=number in new)
         }
         old, old_schema = self._transform_old_rows(rows, ending)
+
         records = list(self._build_records(rows.stream, changes, old, new))
         has_schema = traced.batch.records or traced.batch.schema.fields
         return replace(traced.batch, records=records, schema=traced.batch.schema if has_schema else old_schema)
@@ -322,6 +345,7 @@ class TableTransforms(TracedTransforms):
             schemas.append(traced.batch.schema)
             if self._source_key:  # the version before a rejected one may be stored
                 partial += [number for origin, number in enumerate(whole) if origin in traced.rejected]
+
         if partial:
             keys = narrow_batch(replace(rows, records=[changes[number].row for number in partial]), self._source_key)
             traced = self.find_keys(keys, self._key)
@@ -339,9 +363,10 @@ class TableTransforms(TracedTransforms):
         self, stream: str, changes: Sequence[_Change], old: dict[int, list[Record]], new: dict[int, list[Record]]
     ) -> Iterator[Record]:
         """Yield the deletes and the rows of each change. `old`, `new`: the results by the number of the change."""
-        holders: dict[Identity, Identity] = {}
+        holders: dict[Identity, Identity] = {}  # the key of a result -> the row of the source that has made it last
         run_fields = () if self._key or not self._mirrors else streams.list_run_fields(stream, self._steps)
         has_unique_key = self._needs_key and bool(self._key)
+
         for number, change in enumerate(changes):
             after = new.get(number, [])
             before = old.get(number, [])
@@ -350,10 +375,13 @@ class TableTransforms(TracedTransforms):
                 holder = identify_record(change.row, self._source_key or list(change.row))
                 gone = [record for record in gone if holders.get(identify_record(record, self._key), holder) == holder]
                 holders |= dict.fromkeys(collect_identities(after, self._key), holder)
+
             marks = {name: value for name, value in change.marks.items() if name != UNCHANGED}
             for record in gone:
                 yield {name: record[name] for name in record if name not in run_fields} | marks | {CHANGE: "delete"}
-            if change.kind == "update" and change.old is not None and len(gone) == len(before) and number in old:
+
+            updates_known_row = change.kind == "update" and change.old is not None
+            if updates_known_row and len(gone) == len(before) and number in old:  # no earlier result is left to update
                 marks[CHANGE] = "insert"
             records = [self._omit_unknown_values(stream, record, change) | marks for record in after]
             if self._publishes and marks[CHANGE] == "update" and change.old is not None:

@@ -99,20 +99,24 @@ def bind_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], batch: 
     job = facts.job
     table = batch.stream if facts.follows_log else facts.stream_name  # a replay cannot name a single stream
     letter_run = job.letter_runs[batch.end - 1] if job.letter_runs else ""
+
     for step, secret, key in _iter_mask_keys(plugins, transforms, table):
         known = _list_known(plugins, table, secret)
         reset = find_last_reset(job.stream_resets, table) if facts.captures_changes else 0
         of_table = _select_of_table(known, job.generation, reset) if _keeps_rows(facts) else []
         if facts.follows_log:
             inherited = _select_of_table(_list_known(plugins, "", secret), job.generation, reset)
+        elif published is None:
+            inherited = _select_of_run(known, job.sink_run)
         else:
-            inherited = _select_of_run(known, job.sink_run if published is None else published or letter_run)
+            inherited = _select_of_run(known, published or letter_run)
         buffered = _select_of_buffer(plugins, table, secret, reset)
+
         expected = buffered or _select_before_reload(plugins, known, reset) or of_table or inherited
-        if not all(binding.has_key(key) for binding in expected):
-            raise _explain_changed_key(plugins, table, secret)
-        if job.letter_runs and job.passed[batch.end - 1] > step:
+        _require_same_key(plugins, table, secret, key, expected)
+        if job.letter_runs and job.passed[batch.end - 1] > step:  # the dead letter has passed this mask already
             _check_masked_letter(facts, known, letter_run, key)
+
         if facts.writes_to_buffer and not buffered:
             check_value = _compute_check_value(key, _derive_salt(facts))
             plugins.buffer_facts.mask_keys[table, secret] = UsedKey(table, secret, reset, check_value)
@@ -120,6 +124,11 @@ def bind_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], batch: 
             _bind_table_key(plugins, table, secret, key, reset)
         if job.letters and not facts.follows_log:  # the sink then names the replay as its published run
             _bind_run_key(plugins, secret, key)
+
+
+def _require_same_key(plugins: JobPlugins, table: str, secret: str, key: str, expected: Sequence[KeyBinding]) -> None:
+    if not all(binding.has_key(key) for binding in expected):
+        raise _explain_changed_key(plugins, table, secret)
 
 
 def recover_bindings(plugins: JobPlugins, stored: Sequence[KeyBinding], history: SinkHistory, *, is_own: bool) -> None:
@@ -271,7 +280,8 @@ def _create_binding(facts: JobFacts, secret: str, key: str, run: str) -> KeyBind
 def _derive_salt(facts: JobFacts) -> str:
     """All sites of a task use its id in the main mesh, which can then compare their keys."""
     task = facts.spec.sink[0]["task"] if facts.writes_to_buffer else facts.job.key.task
-    task = name_main_task(task) if facts.job.target else task
+    if facts.job.target:
+        task = name_main_task(task)
     return hashlib.blake2b(task.encode(), digest_size=8).hexdigest()
 
 

@@ -175,6 +175,7 @@ class Pipeline:
         self._sinks.activate_at_position(resume, self.progress.letters)
         if self.progress.is_first_pass:
             self.progress.position = resume
+
         self._step = self._source.step
         source, context = await self._source.open(resume, self._sinks)
         for stage in self._stages:
@@ -184,12 +185,14 @@ class Pipeline:
         read_next = functools.partial(read_batch, stream)
         for stage in self._stages:
             read_next = functools.partial(stage.read, read_next)
+
         try:
             while (batch := await self._fetch_batch(read_next)) is not None:
                 await self._process_batch(batch)
                 del batch  # free it before the next one is read
         finally:
             await close_stream(stream)
+
         if self._exhausted:
             for stage in self._stages:
                 stage.on_source_end()
@@ -231,10 +234,12 @@ class Pipeline:
         self._dirty |= self._source.advance(batch)
         self._bytes += batch.bytes
         self._sinks.activate_at_position(batch.start, self.progress.letters)
+
         if self.progress.is_first_pass:
             self.progress.count_read_records(batch, self._step)
         if self._sinks.last_sink_active or (self.progress.is_first_pass and self._sinks.opened_at.max_cursor is None):
             self.progress.advance_cursor(batch)
+
         self._continues = batch.change is not None and batch.change.continues
         self._step = ""
         for stage in self._stages:
@@ -246,24 +251,30 @@ class Pipeline:
 
     async def _commit_if_due(self) -> None:
         now = self._host.monotonic()
-        cadence = self.progress.cadence
         if self._continues and self._may_flush and self._sinks.needs_commit:
+            # A sink is full in the middle of a transaction, where no checkpoint is allowed.
             await self._commit_writes(last=False, flush=True)
             for stage in self._stages:
                 stage.on_commit(None)
-        elif not self._continues and (
-            now - self.progress.committed_at >= cadence.commit_seconds
-            or self._bytes >= cadence.commit_bytes
-            or len(self.progress.letters.uncommitted) >= cadence.commit_letters
-            or self._sinks.needs_commit
-            or (self._source.plugin is not None and self._source.plugin.needs_commit)
-        ):
+        elif not self._continues and self._is_commit_due(now):
             await self._commit_writes(last=False)
         else:
             self.progress.report_if_due(now)
+
         self.progress.record_stage_time("sinks")
         if self._host.turn.is_over():
             await self._host.turn.yield_turn()
+
+    def _is_commit_due(self, now: float) -> bool:
+        cadence = self.progress.cadence
+        has_reached_limit = (
+            now - self.progress.committed_at >= cadence.commit_seconds
+            or self._bytes >= cadence.commit_bytes
+            or len(self.progress.letters.uncommitted) >= cadence.commit_letters
+        )
+        if has_reached_limit or self._sinks.needs_commit:
+            return True
+        return self._source.plugin is not None and self._source.plugin.needs_commit
 
     async def _commit_last_writes(self) -> None:
         """Commit what was written, unless the job must stop at once."""
@@ -278,10 +289,12 @@ class Pipeline:
             self._step = self._source.step
 
     async def _commit_writes(self, *, last: bool, flush: bool = False) -> None:
-        if (self._dirty or self.progress.letters.uncommitted) and (flush or not self._continues):
-            await self._shield_commit(
-                self._sinks.commit(None, self._count_refusals) if flush else self._write_checkpoint(last=last)
-            )
+        if not (self._dirty or self.progress.letters.uncommitted):
+            return
+        if flush:
+            await self._shield_commit(self._sinks.commit(None, self._count_refusals))
+        elif not self._continues:
+            await self._shield_commit(self._write_checkpoint(last=last))
 
     async def _shield_commit(self, commit: Awaitable[None]) -> None:
         self._step = ""
@@ -315,6 +328,7 @@ class Pipeline:
         if self._source.plugin is not None:
             self._step = self._source.step
             await self._source.plugin.acknowledge(to.position)
+
         for stage in self._stages:
             stage.on_commit(to)
         self.progress.mark_committed(to.position, moved=self._sinks.all_aligned, stored=stored)

@@ -54,19 +54,23 @@ class ShardProgress:
         self.cadence = cadence
         self._emit = emit
         self._field = (job.since.field or None) if job.since else None
+
         self._now = plugins.process_host.monotonic
         self._reported_at = self._lap_at = self.committed_at = self._now()
         self.is_first_pass = True
         """Records count only in the first pass over the source; see `sinks`."""
         self._spent = dict.fromkeys(STAGES, 0.0)
+
         self._live = JobCounts()
         self._recurring = bool(plugins.facts.spec.name or plugins.facts.spec.schedule)
         self._streams: dict[str, StreamProfile] = {}
         self.first_fields: list[str] = []
         """The fields of the first batch that had no value for the cursor."""
+
         self._pending_cursor = self._max_cursor = resume_maximum(job.max_cursor)
         self._cursor_is_text = is_text_cursor(job.since.value) if job.since else False
         self._initial_records: int | None = None
+
         self._unsent_letters: list[DeadLetter] = []
         self.letters = DeadLetters(
             job.key.shard,
@@ -75,6 +79,7 @@ class ShardProgress:
             secrets=plugins.credentials.secret_values,
             list_hidden=plugins.list_hidden_fields,
         )
+
         self.counts = JobCounts()
         self.position: Position = job.resume
         self._reached: Position = None
@@ -123,9 +128,11 @@ class ShardProgress:
         if stored.committed_records is not None:
             has_lost_records = stored.committed_records < max(self._job.records, self.records)
             self._initial_records = stored.committed_records - self.counts.written
+
         if self._field is not None:
             self._max_cursor = self._max_cursor.include_cursor(stored.max_cursor)
             self._pending_cursor = self._pending_cursor.include_cursor(stored.max_cursor)
+
         if has_lost_records and not (
             self._plugins.facts.replayable or is_same_position(stored.position, self.position)
         ):
@@ -140,6 +147,7 @@ class ShardProgress:
         if batch.rejected:
             self.letters.add_rejected_records(batch, step)
         self.count_dropped_records(batch.dropped and self._plugins.binder.hide_examples(batch.dropped))
+
         if self._recurring and (batch.records or batch.rejected):
             profile = self._streams.get(batch.stream)
             if profile or (len(self._streams) < MAX_STREAMS and is_storable_name(batch.stream)):
@@ -221,6 +229,7 @@ class ShardProgress:
             self._live.schema_changes = merge_schema_changes(self._live.schema_changes, notices.schema_changes)
             self._live.warnings = merge_schema_changes(self._live.warnings, notices.warnings)
             self.add_new_fields(notices.fields)
+
         self.counts = msgspec.structs.replace(self._live)
         self._max_cursor = self._pending_cursor
         if not stored:

@@ -173,6 +173,7 @@ def find_sink_conflict(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
 
 
 def _is_exclusive(facts: JobFacts, index: int) -> bool:
+    """Check whether the task replaces the rows of this sink or follows a log."""
     if facts.spec.mode == "full":
         return facts.spec.sink[index].get("mode") not in ("append", "upsert")
     return facts.follows_log
@@ -185,6 +186,7 @@ def _explain_taken_sink(facts: JobFacts, index: int, history: SinkHistory) -> st
     """
     if _is_exclusive(facts, index):
         return ""
+
     job = facts.job
     upserts = facts.spec.sink[index].get("mode") == "upsert"
     is_accepted = job.past is not None and job.past.accept_sink and not job.is_command
@@ -203,32 +205,24 @@ def _explain_taken_sink(facts: JobFacts, index: int, history: SinkHistory) -> st
 
 def _joins_mirror(history: SinkHistory) -> bool:
     """Check whether another task applies the deletes of a log to the table."""
-    others = map(decode_identity, history.others.values())
-    return any(other and other.is_exclusive and other.run and not other.keeps_rows for other in others)
+    others = filter(None, map(decode_identity, history.others.values()))
+    return any(other.is_exclusive and other.run and not other.keeps_rows for other in others)
 
 
 def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> ConflictReason | None:
+    """Return the first way in which the sink contradicts the task's past; None if there is none."""
     history = sink.history
-    identity = sink.identity
     superseded = _find_newest_generation(sink) > job.generation
     if not superseded and _continues_bookmark(job, past, sink):
-        loss = "" if job.mode == "full" else _describe_sink_loss(job, spec, past, sink)
-        return ConflictReason("sink-behind", loss, "accept the gap") if loss else None
+        return None if job.mode == "full" else _find_gap(job, spec, past, sink)
     if job.mode != "full" and _find_bookmarked_run(job, history) not in ("", past.last_run, job.sink_run):
         return ConflictReason(CURSOR_MOVED, "another call of this job has moved the cursor")
+
+    identity = sink.identity
     unknown = _has_unknown_run(job, past, sink)
-    # A sink may have no identity. The id of a task without a name is random, so such a sink is its own.
-    suspicious = spec.name is not None and (unknown or sink.has_leftovers)
-    foreign = suspicious if identity is None else not identity.belongs_to_task(past)
-    is_task = identity is not None and not identity.is_command and identity.row_filter is not None
-    if foreign or (is_task and job.is_command):  # a task that takes over a change stream adopts its identity
-        submitted = f", submitted at {_format_time(identity.created_ms)}" if identity else ""
-        reason = (
-            f"{_OTHER_TASK}{submitted}: `collect copy`, a task of another mesh, "
-            "or one that was deleted. If that task is still in use, choose another sink"
-        )
-        acceptance = "keep its rows and add all rows of the source to them, which doubles rows that have no key"
-        return ConflictReason("sink-foreign", reason, "" if superseded else acceptance, OTHER_WRITER)
+    if _is_foreign(job, spec, past, sink, has_unknown_run=unknown):
+        return _explain_foreign_sink(identity, superseded=superseded)
+
     went_back = "the mesh was probably restored from an older backup, or has lost data"
     if superseded:
         undone = "perhaps a run was cancelled after it had copied this table with other settings; if not, "
@@ -237,14 +231,43 @@ def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     if unknown and identity and _has_missed_edit(job, spec, past, identity):
         reason = f"it has rows with other transforms from run {history.run}, which ended before the mesh recorded them"
         return ConflictReason("sink-ahead", reason, "" if job.stream and job.stream.refreshes else "keep these rows")
-    if job.mode == "full":
+
+    if job.mode == "full":  # it has no cursor that could be behind or ahead of the sink
         return None
     if unknown and not sink.deduplicates:
         reason = f"it has run {history.run}, which this mesh does not know, so rows would be stored twice"
         return ConflictReason("sink-ahead", f"{reason}; {went_back}", "accept duplicates")
-    if loss := _describe_sink_loss(job, spec, past, sink):
-        return ConflictReason("sink-behind", loss, "accept the gap")
-    return None
+    return _find_gap(job, spec, past, sink)
+
+
+def _is_foreign(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts, *, has_unknown_run: bool) -> bool:
+    """Check whether the sink was written by another task with the same id."""
+    identity = sink.identity
+    if identity is None:
+        # A sink may have no identity. The id of a task without a name is random, so such a sink is its own.
+        return spec.name is not None and (has_unknown_run or sink.has_leftovers)
+    if not identity.belongs_to_task(past):
+        return True
+
+    # A task that takes over a change stream adopts its identity.
+    is_task = not identity.is_command and identity.row_filter is not None
+    return is_task and job.is_command
+
+
+def _explain_foreign_sink(identity: TaskIdentity | None, *, superseded: bool) -> ConflictReason:
+    submitted = f", submitted at {_format_time(identity.created_ms)}" if identity else ""
+    reason = (
+        f"{_OTHER_TASK}{submitted}: `collect copy`, a task of another mesh, "
+        "or one that was deleted. If that task is still in use, choose another sink"
+    )
+    acceptance = "keep its rows and add all rows of the source to them, which doubles rows that have no key"
+    return ConflictReason("sink-foreign", reason, "" if superseded else acceptance, OTHER_WRITER)
+
+
+def _find_gap(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> ConflictReason | None:
+    """Return the conflict of a sink that lacks published records; None if it has them all."""
+    loss = _describe_sink_loss(job, spec, past, sink)
+    return ConflictReason("sink-behind", loss, "accept the gap") if loss else None
 
 
 def _continues_bookmark(job: Job, past: TaskPast, sink: SinkFacts) -> bool:
@@ -274,7 +297,10 @@ def _find_newest_generation(sink: SinkFacts) -> int:
 
 
 def _has_later_run(job: Job, past: TaskPast, history: SinkHistory) -> bool:
-    """The runs of a command with the same name and another source do not count."""
+    """Check whether the sink has published a run after the last one that the task knows.
+
+    The runs of a command with the same name and another source do not count.
+    """
     is_later = history.generation == job.generation and history.run > past.last_run
     return is_later and not (get_draft(job) and _find_bookmarked_run(job, history) == past.last_run)
 
@@ -304,11 +330,13 @@ def _has_job_begun(job: Job) -> bool:
 
 
 def _describe_sink_loss(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> str:
+    """Describe the published records that the sink lacks; "" if there are none."""
     history = sink.history
     expected = past.last_run_with_records
     if not expected or (history.generation, history.run) >= (job.generation, expected):
         hint = "If another program removes them on purpose, set expect.consumed = true"
         return sink.missing and f"published rows are missing: {sink.missing}. {hint}"
+
     if history.run:
         return (
             f"its last run is {history.run}, but run {expected} was published later; it was probably restored from a "
@@ -333,11 +361,13 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
     task = task or facts.job.key.task
     if past is None:
         return
+
     state = await _read_sink_facts(facts, plugins.notices, index, sink, task, past)
     if state.history.others and (reason := _explain_taken_sink(facts, index, state.history)):
         raise SinkConflict(reason, code="table-taken", generation=job.generation)
     if conflict := find_sink_conflict(job, facts.spec, past, state):
         raise _build_conflict_error(facts, conflict, _find_newest_generation(state))
+
     if has_mask_keys(facts):
         await _bind_mask_keys(plugins, index, sink, state, past)
     identity = build_identity(plugins, index, past)
@@ -347,18 +377,29 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
     if job.replaces and job.mode == "incremental" and await _has_stale_rows(facts, sink, state):
         identity = msgspec.structs.replace(identity, has_stale_rows=True)
         plugins.notices.warn(describe_stale_rows(facts))
+
     if identity == state.identity:
         return
     await sink.write_identity(task, encode_identity(identity))
+    await _alert_of_other_rows(plugins, index, past, state, identity)
+
+
+async def _alert_of_other_rows(
+    plugins: JobPlugins, index: int, past: TaskPast, state: SinkFacts, identity: TaskIdentity
+) -> None:
+    """Raise alerts if the sink has rows of other jobs or runs that may be deleted or stored twice."""
+    facts = plugins.facts
+    job = facts.job
     history = state.history
-    if _joins_mirror(history) or (history.others and facts.follows_log and not identity.keeps_rows):
+    is_mirror = facts.follows_log and not identity.keeps_rows
+    if _joins_mirror(history) or (history.others and is_mirror):
         await plugins.notices.raise_alert(
             "a mirror shares this table with another job. A delete in the mirror's source removes the row with that "
             "key, whoever wrote it last; if their keys can be equal, give each job its own table"
         )
+
     repeats = job.mode != "full" and not state.deduplicates and history.run != job.sink_run
-    others = map(decode_identity, history.others.values())
-    if repeats and not job.is_command and any(other and other.is_command and other.run for other in others):
+    if repeats and not job.is_command and _has_incremental_command(history):
         await plugins.notices.raise_alert(
             "the sink has rows from an incremental `collect copy` with another name or region, whose cursor this task "
             "does not continue; if both read the same source, these rows are stored twice"
@@ -370,6 +411,12 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
         )
 
 
+def _has_incremental_command(history: SinkHistory) -> bool:
+    """Check whether an incremental `collect copy` is among the other writers of the sink."""
+    others = map(decode_identity, history.others.values())
+    return any(other and other.is_command and other.run for other in others)
+
+
 def describe_stale_rows(facts: JobFacts) -> str:
     refresh = facts.suggest_rerun().narrow(facts.stream_name, at_site=bool(facts.job.site))
     return (
@@ -379,12 +426,18 @@ def describe_stale_rows(facts: JobFacts) -> str:
 
 
 async def _has_stale_rows(facts: JobFacts, sink: Verifiable, state: SinkFacts) -> bool:
-    """A refresh replaces only a published result, but the rows of an upsert are visible before they are published."""
+    """Check whether this refresh upserts among the rows of a run that was never published.
+
+    A refresh replaces only a published result, but the rows of an upsert are visible before they are published.
+    """
     job = facts.job
     known = state.identity
-    if known is None or state.history.run or facts.captures_changes or not (state.deduplicates and state.replayable):
+    if known is None or state.history.run:
         return False
-    if (known.generation, known.run) == (job.generation, job.sink_run):
+    if facts.captures_changes or not (state.deduplicates and state.replayable):
+        return False
+
+    if (known.generation, known.run) == (job.generation, job.sink_run):  # an earlier job of this run has looked
         return known.has_stale_rows
     return (await sink.read_content(job.key.task)).has_records
 
@@ -412,16 +465,18 @@ async def _read_sink_facts(
     identity = decode_identity(history.identity)
     if identity and _is_unused_claim(job, past, history, identity) and not (await sink.read_content(task)).has_records:
         identity = None
+
     missing = ""
-    has_leftovers = False
-    own = identity is None or identity.belongs_to_task(past) or past.accept_sink or history.bookmarks or job.bookmarks
-    accepts = past.accept_sink or spec.expect.consumed or bool(job.bookmarks and not past.last_run)
-    if job.mode != "full" and own and history.run and history.generation == job.generation:
+    if _continues_published_rows(job, past, history, identity):
+        accepts = past.accept_sink or spec.expect.consumed or bool(job.bookmarks and not past.last_run)
         missing = await _find_missing_records(facts, notices, sink, task, accept=accepts)
+
+    has_leftovers = False
     is_new = job.sink_run == FIRST_RUN and not (_has_job_begun(job) or past.later_runs)
     if identity is None and spec.name and is_new:
         positions = await sink.verify_shards(facts.build_sink_context(index), ("plan", "0"), discard=False)
         has_leftovers = any(position is not None for position in positions.values())
+
     merges_keys = spec.sink[index].get("mode") == "upsert" and not facts.get_sink_traits(index).is_log
     return SinkFacts(
         history=history,
@@ -431,6 +486,15 @@ async def _read_sink_facts(
         deduplicates=merges_keys or not facts.replayable,
         replayable=facts.replayable,
     )
+
+
+def _continues_published_rows(job: Job, past: TaskPast, history: SinkHistory, identity: TaskIdentity | None) -> bool:
+    """Check whether the run adds to rows that the sink has published, and that are the task's own or are adopted."""
+    if job.mode == "full" or not history.run or history.generation != job.generation:
+        return False
+    if identity is None or identity.belongs_to_task(past):
+        return True
+    return bool(past.accept_sink or history.bookmarks or job.bookmarks)
 
 
 def _is_unused_claim(job: Job, past: TaskPast, history: SinkHistory, identity: TaskIdentity) -> bool:
@@ -450,12 +514,14 @@ async def _find_missing_records(
     spec = facts.spec
     if not (facts.follows_log and holds_mirror(spec, facts.registry) and has_several_streams(spec, facts.source_class)):
         return await sink.verify_published(task, accept=accept)
+
     try:
         missing = await sink.verify_published(task, accept=accept)
     except Permanent as error:
         if error.code != "permission":  # that table stops with its next change
             raise
         return ""
+
     if missing:
         text = describe_missing_rows(facts, missing)
         notices.warn(text)
@@ -497,17 +563,15 @@ def hash_transforms(spec: TaskSpec) -> str:
 
 
 def needs_fingerprint(facts: JobFacts, index: int) -> bool:
-    """A copy that keeps rows needs none, because starting it over is always confirmed.
+    """Check whether the run stores a fingerprint of its rows, so that the next copy notices the changes of others.
 
-    Neither does a stated replacement, which is never confirmed. Steps may change the rows.
+    A copy that keeps rows needs none, because starting it over is always confirmed. Neither does a stated
+    replacement, which is never confirmed. Steps may change the rows.
     """
     is_replaced = facts.job.is_command and facts.spec.mode == "full" and not facts.keeps_deleted_rows(index)
-    return (
-        is_replaced
-        and facts.spec.sink[index].get("mode") != "replace"
-        and facts.job.past is not None
-        and not (facts.spec.steps or facts.job.target)
-    )
+    if not is_replaced or facts.spec.sink[index].get("mode") == "replace":
+        return False
+    return facts.job.past is not None and not (facts.spec.steps or facts.job.target)
 
 
 async def store_fingerprint(plugins: JobPlugins, index: int, sink: Sink) -> None:
@@ -535,15 +599,19 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
     facts = plugins.facts
     job = facts.job
     assert job.past is not None
-    if job.mode != "full" and job.replaces and history.run and facts.stream_name and facts.spec.transform:
+
+    is_refresh = job.mode != "full" and job.replaces and history.run
+    if is_refresh and facts.stream_name and facts.spec.transform:
         return False
     if history.others and (_explain_taken_sink(facts, 0, history) or _joins_mirror(history)):
         return False
+
     identity = decode_identity(history.identity)
     if job.mode != "full" and history.generation == job.generation:
         is_loss = has_lost_rows and not facts.spec.expect.consumed
         if is_loss or _has_later_run(job, job.past, history):
             return False
+
     stored = identity.mask_keys if identity and identity.generation == job.generation else ()
     knows_keys = not stored or set(stored) <= set(list_bindings(plugins, facts.stream_name))
     state = SinkFacts(history=history, identity=identity)
@@ -599,6 +667,9 @@ async def read_fingerprint(facts: JobFacts, notices: JobNotices, sink: Sink, pre
 def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdentity:
     facts = plugins.facts
     job = facts.job
+    mask_keys = tuple(list_bindings(plugins, facts.stream_name)) if has_mask_keys(facts) else ()
+    log = build_log_identity(plugins) if job.is_command and facts.follows_log else None
+
     identity = TaskIdentity(
         created_ms=past.created_ms[0],
         request=past.request,
@@ -606,12 +677,12 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         keeps_rows=facts.keeps_deleted_rows(index),
         transforms=hash_transforms(facts.spec),
         row_filter=hash_filter(facts.spec),
-        mask_keys=tuple(list_bindings(plugins, facts.stream_name)) if has_mask_keys(facts) else (),
+        mask_keys=mask_keys,
         tenant=facts.spec.tenant,
         is_exclusive=_is_exclusive(facts, index),
         state_format=STATE_FORMAT,
         topic_prefix=facts.spec.sink[index].get("topic_prefix", ""),
-        log=build_log_identity(plugins) if job.is_command and facts.follows_log else None,
+        log=log,
         target_log=job.arguments if job.target and facts.follows_log else None,
         is_command=job.is_command or bool(job.bookmarks),
     )
@@ -652,11 +723,13 @@ async def require_shards(
         return
     if not facts.replayable and (past.accept_sink or index < len(facts.spec.sink) - 1):
         return  # with a queue, only the last sink is certain to be at the reported position
+
     positions = await sink.verify_shards(facts.build_sink_context(index), list(reported), discard=facts.replayable)
     positions = {shard: facts.checkpoints.decrypt(stored) for shard, stored in positions.items()}
     lost = [shard for shard, digest in reported.items() if hash_position(positions.get(shard)) != digest]
     if not lost:
         return
+
     history = await sink.read_history(job.key.task)
     if (history.generation, history.run) > (job.generation, job.sink_run):
         return  # a newer run has cleaned up after this one; `publish` decides what that means
@@ -676,9 +749,15 @@ def explain_lost_commits(facts: JobFacts) -> SinkConflict:
 
 def _build_conflict_error(facts: JobFacts, conflict: ConflictReason, generation: int) -> SinkConflict:
     spec = facts.spec
+    remedies = []
+    if facts.replayable:
+        remedies.append(FULL_REFRESH)
+    if conflict.acceptance:
+        remedies.append("accept-sink")
+    if conflict.acceptance in (_TAKE_OVER, _DELETE_OLDER):
+        remedies.append(REPLACE_SINK)
+
     sentences = [conflict.reason]
-    remedies = [FULL_REFRESH] * facts.replayable + ["accept-sink"] * bool(conflict.acceptance)
-    remedies += [REPLACE_SINK] * (conflict.acceptance in (_TAKE_OVER, _DELETE_OLDER))
     is_same_remedy = conflict.acceptance == _TAKE_OVER and facts.replayable and spec.mode == "full" and not spec.sites
     if facts.replayable:
         refresh = _TAKE_OVER if is_same_remedy else "delete its rows and collect everything again"
@@ -687,8 +766,11 @@ def _build_conflict_error(facts: JobFacts, conflict: ConflictReason, generation:
         sentences.append(f"To {refresh}, {facts.suggest_rerun(stream=facts.stream_name)}")
         if facts.job.past and facts.job.past.accept_sink and generation > facts.job.generation:
             sentences.append("If this run was a full refresh, repeat it: the task now knows the sink's version")
-    if conflict.acceptance and not is_same_remedy and (accept := str(facts.suggest_rerun("accept-sink"))):
-        sentences.append(f"To {conflict.acceptance}, {accept}")
+    if conflict.acceptance and not is_same_remedy:
+        accept = str(facts.suggest_rerun("accept-sink"))
+        if accept:
+            sentences.append(f"To {conflict.acceptance}, {accept}")
+
     return SinkConflict(
         ". ".join(sentences),
         code=conflict.code,

@@ -104,9 +104,11 @@ class ShardSink:
             return 0
         if self.versions is not None:
             batch = await self.versions.drop_older_records(batch)
+
         table = batch.stream if batch.change else ""
         with blame_table(table):
             taken, rejects = await self._deliver_batch(self.plugin.write, batch, letters)
+
         if table and batch.change:
             self.tables.add(table)
             self.swaps += batch.change.action == "swap"
@@ -145,13 +147,16 @@ class ShardSink:
         except RecordsRefused as refused:
             errors = {id(error.record): error for error in refused.errors}
             count = sum(batch.reject_failed_records(errors) for batch in self._uncommitted)
-            if count + sum(batch.reject_failed_records(errors) for batch in self._removals) != len(refused.errors):
+            removals = sum(batch.reject_failed_records(errors) for batch in self._removals)
+            if count + removals != len(refused.errors):
                 raise build_foreign_record_error(refused) from refused
+            # Refused removals are no dead letters, so if there are only those, commit again at once.
             return count or await self.commit(to)
-        self.position = self.position if to is None else to.position
+
         self._uncommitted = []
         self._removals = []
         if to is not None:
+            self.position = to.position
             self.tables = set()
             self.swaps = 0
         return 0
@@ -222,6 +227,7 @@ class ShardSinks:
             secrets=self._plugins.credentials.secret_values,
             list_hidden=self._plugins.list_hidden_fields,
         )
+
         ordinal = 1 + len(self._facts.spec.transform) + index
         self._sinks.append(
             ShardSink(

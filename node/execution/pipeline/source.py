@@ -49,6 +49,7 @@ class ShardSource:
     def advance(self, batch: Batch) -> bool:
         """Move to the end of a batch. Returns whether that is a new position. Raises Permanent after a gap."""
         has_moved = not is_same_position(batch.end, self.position)
+
         if self._at_first_batch and batch.records and batch.start is None and self.position is not None:
             raise Permanent(
                 f"faulty plugin: it starts over instead of continuing after {self._quote_position(self.position)}, "
@@ -66,6 +67,7 @@ class ShardSource:
                 f"faulty plugin: a batch with rows ends where it starts, at {self._quote_position(batch.end)}",
                 code="plugin",
             )
+
         self.position = batch.end
         self._at_first_batch = False
         return has_moved

@@ -95,12 +95,14 @@ class TracedTransforms(ShardTransforms):
         origins = batch.origins or ()
         if count > 1 and not self._transforms[index].tracks_origins:
             return _join_batches(batch, [self._trace_step(index, part) for part in _split_batch(batch, 1)])
+
         result, raised = self._call_step(index, _number_records(batch))
         made_of = (result.origins or ()) if count > 1 else [0] * len(result.records)
         rejected = [*raised, *result.rejected]
         lost = sorted(set(range(count)).difference(made_of)) if rejected and count > 1 else [0] * len(rejected)
-        if count > 1 and (raised or len(lost) != len(rejected)):
+        if count > 1 and (raised or len(lost) != len(rejected)):  # it is unclear which records were rejected
             return _join_batches(batch, [self._trace_step(index, part) for part in _split_batch(batch, -(-count // 2))])
+
         marked = [self._mark_rejected(each, origins[number]) for each, number in zip(rejected, lost, strict=True)]
         return replace(result, origins=[origins[number] for number in made_of], rejected=marked)
 
@@ -123,7 +125,8 @@ class TracedTransforms(ShardTransforms):
                 batch = replace(mapped, origins=[origins[number] for number in mapped.origins or ()], rejected=())
                 continue
             self.is_opaque = True
-            batch = self._probe_step(index, batch) if probes else batch
+            if probes:
+                batch = self._probe_step(index, batch)
         self.step = ""
         return TracedRows(batch, ())
 
@@ -147,6 +150,7 @@ class TracedTransforms(ShardTransforms):
         unchanged = self.map_keys(batch, probes=False)
         if not self.is_opaque:
             return unchanged
+
         probed = self.map_keys(batch, probes=True)
         groups = ({} if self.changes_keys else unchanged.group_records()) | probed.group_records()
         records = [_keep_key(record, key) for group in groups.values() for record in group]
@@ -159,11 +163,13 @@ class TracedTransforms(ShardTransforms):
         """Check that `find_keys` gives the keys of the `result` of these rows, if it gets only the fields `given`."""
         if not result or self._has_declared_key:
             return True
+
         batch = narrow_batch(rows, given)
         unchanged = self.map_keys(batch, probes=False).batch
         if not self.is_opaque:
             self._has_declared_key = any(set(key) <= record.keys() for record in unchanged.records)
             return self._has_declared_key
+
         stored = collect_identities(result, key)
         if key and self.has_kept_keys(rows, unchanged, stored, key):
             return True
@@ -189,6 +195,7 @@ class TracedTransforms(ShardTransforms):
         identities = [identify_record(record, key) for record in select_fields(unchanged.records, key)]
         if not stored.issubset(identities):
             return False
+
         if stored and not self._has_kept_sample:
             sample = {min(stored), max(stored)}
             numbered = zip(unchanged.origins or (), identities, strict=True)
@@ -251,13 +258,22 @@ def _split_batch(batch: Batch, size: int) -> list[Batch]:
 
 
 def _join_batches(given: Batch, parts: Sequence[Batch]) -> Batch:
-    schemas = [part.schema for part in parts if part.records] or [part.schema for part in parts[:1]]
+    records: list[Record] = []
+    origins: list[int] = []
+    for part in parts:
+        records.extend(part.records)
+        origins.extend(part.origins or ())
+
+    schemas = [part.schema for part in parts if part.records]
+    if parts and not schemas:
+        schemas = [parts[0].schema]
+
     return replace(
         given,
-        records=[record for part in parts for record in part.records],
-        origins=[origin for part in parts for origin in part.origins or ()],
-        rejected=[rejected for part in parts for rejected in part.rejected],
-        dropped=[dropped for part in parts for dropped in part.dropped],
+        records=records,
+        origins=origins,
+        rejected=list(itertools.chain.from_iterable(part.rejected for part in parts)),
+        dropped=list(itertools.chain.from_iterable(part.dropped for part in parts)),
         schema=join_schemas(schemas),
     )
 
@@ -267,6 +283,7 @@ def join_schemas(schemas: Sequence[Schema]) -> Schema:
     distinct = [schema for schema, _ in itertools.groupby(schemas)]
     if len(distinct) < 2:
         return distinct[0] if distinct else Schema()
+
     fields: dict[str, Field] = {}
     mixed = set()
     for field in (field for schema in distinct for field in schema.fields):
@@ -276,5 +293,6 @@ def join_schemas(schemas: Sequence[Schema]) -> Schema:
         elif field.type not in (known.type, types.NULL):
             mixed.add(field.name)
     fields |= {name: Field(name, types.NULL, inferred=True) for name in mixed}
+
     key = distinct[0].key if all(schema.key == distinct[0].key for schema in distinct) else ()
     return Schema(tuple(fields.values()), key)

@@ -51,7 +51,7 @@ class ShardTransforms:
         self.needed = needs_transforms(plugins)
 
     async def open(self, stream: str = "") -> None:
-        """`stream`: the table of a change stream that the transforms are for."""
+        """Create the transforms. `stream`: the table of a change stream that they are for."""
         self._transforms = []
         for index, table in enumerate(self._facts.spec.transform):
             self.step = f"transform {table['plugin']}"
@@ -105,6 +105,7 @@ class ShardTransforms:
         binds = binder.is_needed and not self._facts.job.letters and bool(batch.records or batch.schema.fields)
         if binds:
             binder.check_streams(batch.stream)
+
         dropped: list[Dropped] = []
         received = batch
         result = batch
@@ -118,14 +119,19 @@ class ShardTransforms:
                 letters.add_rejected_records(rejected, self.step, 1 + index)
             dropped += binder.hide_examples(result.dropped)
         self.step = ""
+
         if binds:
             binder.bind_fields(stream, SINK, batch, result, None)
-        if batch.schema.fields and not (batch.records or result.schema.fields) and self._facts.job.mode == "full":
+        has_lost_schema = batch.schema.fields and not (batch.records or result.schema.fields)
+        if has_lost_schema and self._facts.job.mode == "full":
             result = self._announce_empty_table(received, result)
         return msgspec.structs.replace(binder.hold_new_fields(stream, batch, result), rejected=(), dropped=dropped)
 
     def _announce_empty_table(self, received: Batch, result: Batch) -> Batch:
-        """Without rows, only the key of a function's result is known. `received`: what the last transform got."""
+        """Declare the key fields of a table without rows. Only these are known of a function's result.
+
+        `received`: what the last transform got.
+        """
         if received.start is not None or received.end is not None:
             return result
         key = result.schema.key

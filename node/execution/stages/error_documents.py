@@ -51,17 +51,19 @@ def may_replace_by_document(facts: JobFacts) -> bool:
 
 
 def _reject_error_document(facts: JobFacts, batch: Batch, *, is_first: bool) -> Batch:
-    """`is_first`: the shard has no records yet."""
+    """Reject the records of a batch that are an error page or message. `is_first`: the shard has no records yet."""
     (first,) = _list_records(batch, 1)
     column = next(filter(_DOCUMENT_START.match, map(str, first)), None)
     is_message = is_first and len(batch.records) == 1 and facts.spec.expect.records != 1 and _is_error_message(first)
     if column is None and not is_message:
         return batch
+
     if column is None and all(value is None for value in first.values()):  # such as `{}`
         return replace(batch, records=[])
     if column is None:
         reason = f"the input is an error message; if it is data, {SetOption('expect.records', 1)}"
         return replace(batch, records=[], rejected=[*batch.rejected, Rejected(first, reason, "error-document")])
+
     reason = "the input is a web page or another document, not a table"
     records = _list_records(batch, len(batch.records))
     rejected = [Rejected(record, reason, "error-document") for record in records if record.get(column) is not None]
@@ -83,6 +85,7 @@ def _is_error_message(record: Mapping[str, Any]) -> bool:
             if key not in _ERROR_KEYS | _MESSAGE_KEYS | _ENVELOPE_KEYS:
                 return False
             fields[key] = value
+
     if fields.get("data") or fields.get("result"):
         return False
     if not fields or any(map(fields.get, _ERROR_KEYS)) or any(fields.get(name) is False for name in ("ok", "success")):

@@ -90,40 +90,64 @@ class FilteredRows:
         """
         if not batch.records:
             return result, None
+
         drops_rows = len(result.records) + rejected != len(batch.records)
         has_key = bool(batch.schema.key) and not self._is_unordered
         is_unique = has_key and any(self._is_covered(batch, key) for key in (batch.schema.key, *unique_keys))
         is_opaque = self._is_opaque(batch)
-        is_complete = self._starts_empty and has_key
-        if is_unique and not is_opaque and (is_complete or not drops_rows):
+        # If the sink began empty and each row comes once, a dropped row has no earlier version there.
+        may_remove = drops_rows and not (self._starts_empty and has_key)
+        # An opaque transform is watched even if nothing is removed, to notice that it changes a key.
+        needs_keys = may_remove or is_opaque
+        if is_unique and not needs_keys:
             return result, None
+
         self._key = spell_names(result, self._key)
         stored = collect_identities(result.records, self._key)
         if not is_unique:
-            if (has_key or self._reads_tables) and (len(stored) < len(result.records) or stored & self._passed):
-                self._plugins.binder.record_match(self._name_stream(batch), _REPEATED_KEY)
-            self._remember_keys(stored)
-        if not (is_opaque or (drops_rows and not is_complete)):
+            self._track_shared_keys(batch, result, stored, has_key=has_key)
+        if not needs_keys:
             return result, None
-        if (keys := await self._transforms.run_steps(lambda: self._map_keys(batch, stored))) is None:
-            if drops_rows and not self._starts_empty:
-                self._warn_of_stale_rows("the key of such a row is unknown, because a transform computes it")
+
+        keys = await self._transforms.run_steps(lambda: self._map_keys(batch, stored))
+        if keys is None and drops_rows and not self._starts_empty:
+            self._warn_of_stale_rows("the key of such a row is unknown, because a transform computes it")
+        if keys is None or not may_remove:
             return result, None
-        if is_complete or not drops_rows:
-            return result, None
+
         gone = await self._find_gone_rows(batch, keys, stored, may_repeat=not has_key, has_rejected=bool(rejected))
-        if self._starts_empty:
-            gone = {identity: index for identity, index in gone.items() if identity in self._passed}
-        elif has_key:
-            gone = {identity: index for identity, index in gone.items() if identity not in self._passed}
-        if gone and has_key and not is_unique:
-            gone = await self._spare_other_rows(batch, keys, gone)
-        elif gone and self._is_key_repeated(batch) and not (is_unique or self._asks_for_deletes):
-            self._warn_of_shared_key("is not unique in the source", 'set on_delete = "delete" if the latest row counts')
+        gone = await self._select_removable_keys(batch, keys, gone, has_key=has_key, is_unique=is_unique)
         if not gone:
             return result, None
         removal = replace(self._build_removal(batch, keys, gone.values()), is_only_version=is_unique)
         return self._drop_earlier_versions(result, gone.keys() & stored), removal
+
+    def _track_shared_keys(self, batch: Batch, result: Batch, stored: set[Identity], *, has_key: bool) -> None:
+        """Remember the keys that are written, and whether several rows of the source were seen to share one."""
+        has_distinct_rows = has_key or self._reads_tables
+        if has_distinct_rows and (len(stored) < len(result.records) or stored & self._passed):
+            self._plugins.binder.record_match(self._name_stream(batch), _REPEATED_KEY)
+        self._remember_keys(stored)
+
+    async def _select_removable_keys(
+        self, batch: Batch, keys: Batch, gone: dict[Identity, int], *, has_key: bool, is_unique: bool
+    ) -> dict[Identity, int]:
+        """Narrow the keys of dropped rows to those that the sinks must remove. Warn if other rows may share them.
+
+        `has_key`: the source has a primary key. `is_unique`: the key of the sink is unique in the source.
+        """
+        if self._starts_empty:  # only what this shard has written can be stored
+            gone = {identity: index for identity, index in gone.items() if identity in self._passed}
+        elif has_key:  # a key that this shard has written belongs to another row, which has passed the filter
+            gone = {identity: index for identity, index in gone.items() if identity not in self._passed}
+        if not gone or is_unique:
+            return gone
+
+        if has_key:
+            return await self._spare_other_rows(batch, keys, gone)
+        if self._is_key_repeated(batch) and not self._asks_for_deletes:
+            self._warn_of_shared_key("is not unique in the source", 'set on_delete = "delete" if the latest row counts')
+        return gone
 
     def _name_stream(self, batch: Batch) -> str:
         return self._facts.stream_name or batch.stream
@@ -149,6 +173,7 @@ class FilteredRows:
             if self._is_key_repeated(batch) or not self._transforms.derives_key(batch, batch.schema.key, self._key):
                 self._warn_of_shared_key("may not be unique in the source", "give it a unique index there")
             return gone
+
         dropped = collect_identities(keys.records, [*self._key, *primary])
         own = {identity for identity, owner in owners.items() if (*identity, *owner) in dropped}
         if own and self._is_key_repeated(batch):
@@ -165,6 +190,7 @@ class FilteredRows:
         is_plain = all(isinstance(record.get(name), _PLAIN_CLASSES) for record in records for name in names)
         if not (primary and readable and is_plain):
             return None
+
         wanted = [[to_json_value(record[name]) for name in self._key] for record in records]
         owners = {}
         async with contextlib.aclosing(read_rows_by_key(self._plugins, readable[0], stream, wanted)) as batches:
@@ -195,9 +221,11 @@ class FilteredRows:
         stream = self._name_stream(batch)
         if self._transforms.is_opaque and binder.is_bound(stream, _CHANGED_KEY):
             return None
+
         keys = self._transforms.map_keys(narrow_batch(batch, self._list_source_fields(batch)), probes=False).batch
         if not set(self._key) <= set(list_batch_fields(keys)):
             keys = self._transforms.map_keys(batch, probes=False).batch
+
         if self._transforms.is_opaque and not self._transforms.has_kept_keys(batch, keys, stored, self._key):
             binder.record_match(stream, _CHANGED_KEY)
             return None
@@ -223,12 +251,16 @@ class FilteredRows:
         for index, record in enumerate(keys.records):
             if any(record.get(name) is None for name in self._key):
                 continue
-            earlier = latest.setdefault(identity := identify_record(record, self._key), index)
+            identity = identify_record(record, self._key)
+            earlier = latest.setdefault(identity, index)
             if earlier != index and may_repeat:
                 repeated.add(identity)
                 is_late = versions and is_older(versions[origins[index]], versions[origins[earlier]])
                 latest[identity] = earlier if is_late else index
+
         gone = {identity: index for identity, index in latest.items() if identity not in stored or identity in repeated}
+
+        # These records may have passed or have been rejected. Transforming them again tells which were dropped.
         unclear = [identity for identity in gone if has_rejected or identity in stored]
         if unclear:
             records = take_records(batch.records, [origins[gone[identity]] for identity in unclear])
@@ -293,9 +325,9 @@ def follow_filtered_rows(plugins: JobPlugins, *, is_resumed: bool) -> list[Filte
     steps = facts.bind_transforms()
     if all(plugin.describe_names(options).keeps_rows for plugin, options in steps):
         return []
+
+    upserts = [(index, table) for index, table in enumerate(facts.spec.sink) if table.get("mode") == "upsert"]
     indexes = group_pairs(
-        (tuple(table["key"]), index)
-        for index, table in enumerate(facts.spec.sink)
-        if table.get("mode") == "upsert" and table.get("key") and not keeps_rows(table)
+        (tuple(table["key"]), index) for index, table in upserts if table.get("key") and not keeps_rows(table)
     )
     return [FilteredRows(plugins, key, own, is_resumed=is_resumed) for key, own in indexes.items()]

@@ -17,7 +17,9 @@ def appends_for_lack_of_key(facts: JobFacts) -> bool:
     `choose_stream_settings` warns of that if the source knows its keys, or has several streams.
     """
     job = facts.job
-    if job.since is None or not job.since.field or job.letters or facts.stream_name or facts.writes_to_buffer:
+    if job.since is None or not job.since.field:
+        return False
+    if job.letters or facts.stream_name or facts.writes_to_buffer:
         return False
     if knows_keys(facts.source_class) or job.since.field.casefold() in ID_FIELDS:  # an edit does not raise an id
         return False

@@ -50,7 +50,8 @@ class QuotaStage(Stage):
         return await read_next()
 
     async def apply(self, batch: Batch) -> Batch:
-        self._new_bytes += batch.bytes if self.sinks.last_sink_active else 0
+        if self.sinks.last_sink_active:
+            self._new_bytes += batch.bytes
         return batch
 
 
@@ -66,8 +67,10 @@ class SampleStage(Stage):
         return await read_next()
 
     async def apply(self, batch: Batch) -> Batch:
-        if self.sinks.last_sink_active and (allowed := self._count_allowed_records()) < len(batch.records):
-            return replace(batch, records=slice_records(batch.records, allowed))
+        if self.sinks.last_sink_active:
+            allowed = self._count_allowed_records()
+            if allowed < len(batch.records):
+                return replace(batch, records=slice_records(batch.records, allowed))
         return batch
 
     def _count_allowed_records(self) -> int:

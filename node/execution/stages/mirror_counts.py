@@ -137,11 +137,15 @@ class MirrorCounts:
         written = self._kinds
         self._kinds = {}
         self._is_locked = False
-        for table, state in tables.items() if written else ():
+        if not written:
+            return
+
+        for table, state in tables.items():
             if not (kinds := written.get(name_table_stream(self._facts, table))):
                 continue
             state.min_rows = 0 if kinds["truncate"] else max(0, state.min_rows - kinds["delete"])
             state.writes += kinds.total()
+
             if state.load:  # the copy may lack rows: an update then adds one, and a delete finds none
                 kinds = Counter(truncate=kinds["truncate"], insert=kinds["insert"] + kinds["update"])
             if count := state.count:
@@ -153,9 +157,11 @@ class MirrorCounts:
                 )
 
     async def count_new_copies(self, tables: Mapping[str, TableState], *, is_loaded: bool) -> None:
-        new = [name for name, state in tables.items() if state.live and not (state.count or name in self._uncountable)]
+        uncounted = [name for name, state in tables.items() if state.live and not state.count]
+        new = [name for name in uncounted if name not in self._uncountable]
         if not (new and self.deletes_rows):
             return
+
         async with _open_mirror(self._plugins) as sink:
             for table in new:
                 if (rows := await _count_rows(self._facts, self._plugins.notices, sink, table)) is None:
@@ -197,6 +203,10 @@ class MirrorCounts:
         return count is not None and bool(await count_grown_mirrors(self._plugins, {table: max(0, count.rows)}))
 
     async def explain_added_rows(self, tables: Mapping[str, TableState], table: str, *, truncates: bool = False) -> str:
+        """Say why the table must stop instead of deleting rows that others have added to its copy; "" if it need not.
+
+        `truncates`: the rows would be deleted by a TRUNCATE of the source, and not by a new load.
+        """
         count = tables[table].count
         cause = "its TRUNCATE" if truncates else "its new load"
         if self.deletes_rows and (table in self._uncountable or self._is_locked):
@@ -204,15 +214,18 @@ class MirrorCounts:
             return ""
         if count is None or (tables[table].status and count.is_estimate):
             return ""
+
         counted_at, problem = self._problems.get(table, (-math.inf, ""))
         if problem and self._now() - counted_at < RECOUNT_SECONDS:
             return problem
+
         expected = max(0, count.rows)
         if (stored := (await count_grown_mirrors(self._plugins, {table: expected})).get(table)) is None:
             return ""
         if count.is_estimate or self._facts.job.site:  # a site has gone on already
             self._warn_of_deletion(table, f"{cause} deletes up to {format_count(stored - expected, 'row')}")
             return ""
+
         stream = table if self._plugins.binder.has_several_streams else ""
         need = "the source has emptied it with TRUNCATE" if truncates else "it must be loaded again"
         problem = (

@@ -117,6 +117,7 @@ class Runner:
         self._policy_of = policy_of
         self.complete_job: Callable[[Job], Job] | None = None
         """Lets a private node add what only its command knows."""
+
         self._counters = PluginCounters()
         self._entries: dict[JobKey, _JobEntry] = {}
         self._bundles: dict[int, _BundleEntry] = {}
@@ -127,6 +128,7 @@ class Runner:
         self._all_ended: asyncio.Event | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
+
         self._host = PluginHost(
             registry=registry,
             roots=roots,
@@ -143,6 +145,7 @@ class Runner:
         )
         self._loop: JobLoop[_JobEntry | BundleRun] = JobLoop(self._run_job_or_bundle, self._host.turn)
         self._queue = BundleQueue(self._host, emit=self._on_bundle_progress, schedule=self._loop.add)
+
         setup = WorkerSetup(
             registry=worker_registry,
             roots={name: str(folder) for name, folder in roots.folders.items()},
@@ -188,7 +191,8 @@ class Runner:
         """Start the jobs. A bundle also gets `BundleReport`s. None of its members may already be running here."""
         if isinstance(jobs, JobBundle) and not self._closed:
             if (entry := self._plan_bundle(jobs)) is not None:
-                self._bundles[number := next(self._numbers)] = entry
+                number = next(self._numbers)
+                self._bundles[number] = entry
                 entry.executor.start_bundle(number, JobBundle(self._attach_tenant_policy(jobs.first), jobs.specs))
                 return
             self._on_report(BundleReport(jobs, [], 0.0, last=True))
@@ -299,6 +303,7 @@ class Runner:
         if entry.stop_reason is not None:
             self._on_job_report(build_report(job, "stopped"))
             return
+
         try:
             plugins = JobPlugins(job, self._host)
             scopes = self.memory.find_scopes(job, plugins.facts.spec) if self.memory.limits else ()
@@ -315,6 +320,7 @@ class Runner:
         except Exception as error:  # noqa: BLE001 -- the job fails, the runner continues
             self._on_job_report(build_refusal_report(job, error))
             return
+
         if entry.job_run is not None:
             await entry.job_run.run(task)
             if entry.job_run.ran_without_waiting:
@@ -344,6 +350,7 @@ class Runner:
             del self._bundles[progress.number]
         if progress.slow:
             self._nonblocking_plugins.discard(bundle_entry.names)
+
         last = progress.last or not bundle_entry.members
         self._on_report(BundleReport(bundle_entry.bundle, progress.done, progress.seconds, last))
         for _, keys in progress.done:

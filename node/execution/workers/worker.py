@@ -104,6 +104,7 @@ class NodeConnection(asyncio.Protocol):
         rules = NetworkRules(**setup.network)
         module, _, factory = setup.registry.partition(":")
         roots = FolderRoots({name: Path(folder) for name, folder in setup.roots.items()}, map(Path, setup.private))
+
         self._host = PluginHost(
             registry=operator.attrgetter(factory)(importlib.import_module(module))(),
             secrets=Secrets(Path(setup.secrets) if setup.secrets else None, cipher=Cipher(setup.data_keys)),
@@ -120,6 +121,7 @@ class NodeConnection(asyncio.Protocol):
             grants=Grants(setup.credentials, is_command=rules.is_command),
             shared={},
         )
+
         self._bundles = BundleQueue(
             self._host,
             emit=self._report_bundle,

@@ -128,7 +128,8 @@ class WorkerPool:
         `timeout`: seconds after its start at which the job should have ended. If it has not, its worker is killed: a
         plugin may be stuck without ever awaiting.
         """
-        scopes = (*scopes, _SERVING) if job.key.kind in ("serve", "receive") else scopes
+        if job.key.kind in ("serve", "receive"):
+            scopes = (*scopes, _SERVING)
         queue_key = _QueueKey(job.tenant, scopes, alone=self.suspects.compute_probation(get_task_id(job.key)) > 0)
         self._queues.setdefault(queue_key, _Queue(_get_loop_time())).jobs[job.key] = job, timeout
         self._dispatch_jobs()
@@ -214,13 +215,7 @@ class WorkerPool:
 
     def _list_available_workers(self, tenant: str, scopes: Scopes, suspect: str = "") -> list[Worker]:
         """Return the workers that can take a job now. `suspect`: the job's task, if it must run alone."""
-        return [
-            worker
-            for worker in self.list_live_workers()
-            if (worker.tenant, worker.scopes) == (tenant, scopes)
-            and not (worker.draining or worker.unresponsive or worker.parked)
-            and (worker.reserved_for == suspect or not worker.load)
-        ]
+        return [worker for worker in self.list_live_workers() if _can_take_job(worker, tenant, scopes, suspect)]
 
     def _list_group(self, scopes: Scopes) -> list[Worker]:
         """Return the workers that take up the places of this group."""
@@ -289,23 +284,40 @@ class WorkerPool:
         available = self._list_available_workers(tenant, scopes, suspect)
         group = self._list_group(scopes)
         if _SERVING in scopes:
-            calm = [worker for worker in available if not (worker.load and worker.watchdog.is_strained)]
-            has_room = len(group) < self._memory.count_allowed_workers(scopes, self._size + EXTRA_SERVING_WORKERS)
-            available = calm if calm or has_room else available
+            available = self._avoid_strained_workers(available, group, scopes)
+
         best = min(available, key=lambda worker: worker.load, default=None)
         if best is not None and (suspect or not best.load):
             if not best.load and len(self._queues) <= 1:  # nobody else waits
                 best.turn_began = _get_loop_time()
             return best
-        if len(group) < self._memory.count_allowed_workers(scopes, self._size) or (best is None and _SERVING in scopes):
+
+        has_room = len(group) < self._memory.count_allowed_workers(scopes, self._size)
+        if has_room or (best is None and _SERVING in scopes):  # a job that serves another node never waits
             return self._add_worker(tenant, scopes)
         if any(worker.leaving for worker in group):  # its place is free in a moment
             return best if any(worker.leaving and worker.load for worker in group) else None
+        return self._replace_idle_worker(tenant, scopes, group, best)
+
+    def _avoid_strained_workers(self, available: list[Worker], group: list[Worker], scopes: Scopes) -> list[Worker]:
+        """Leave out the busy workers that are strained, unless none would be left and no other may start."""
+        calm = [worker for worker in available if not (worker.load and worker.watchdog.is_strained)]
+        has_room = len(group) < self._memory.count_allowed_workers(scopes, self._size + EXTRA_SERVING_WORKERS)
+        return calm if calm or has_room else available
+
+    def _replace_idle_worker(
+        self, tenant: str, scopes: Scopes, group: list[Worker], best: Worker | None
+    ) -> Worker | None:
+        """Give the tenant the place of an idle worker in a full group. Returns None if that has to exit first.
+
+        `best`: the tenant's least busy worker, which is returned if no worker can be replaced.
+        """
         parked = self._list_parked_workers(scopes)
         is_brief = any(worker.tenant == tenant and not worker.was_drained for worker in parked)
         idle = [worker for worker in group if _is_worker_replaceable(worker, urgent=best is None, is_brief=is_brief)]
         if not idle:
             return best
+
         replaced = min(idle, key=lambda worker: worker.idle_since)
         return self._add_worker(tenant, scopes) if self._park_worker(replaced, tenant) else None
 
@@ -364,11 +376,14 @@ class WorkerPool:
         freeing = sum(worker.draining or worker.leaving or not worker.load for worker in group)
         if waited < DRAIN_AFTER or freeing >= sum(other.scopes == queue_key.scopes for other in self._queues):
             return
+
         counts = self._count_workers(queue_key.scopes)
-        busy = [worker for worker in group if worker.load and not (worker.draining or worker.leaving)]
+        staying = [worker for worker in group if not (worker.draining or worker.leaving)]
+        busy = [worker for worker in staying if worker.load]
         candidates = [worker for worker in busy if self._must_yield_worker(worker, queue_key.tenant, counts, now)]
         if not candidates or (freeing and counts[queue_key.tenant]):
             return
+
         worker = min(candidates, key=lambda other: (-counts[other.tenant], other.unresponsive, other.turn_began))
         worker.draining = True
         for key in worker.jobs:
@@ -386,6 +401,7 @@ class WorkerPool:
                 return False
         elif surplus != 1 or counts[tenant]:
             return surplus > 1
+
         if not worker.ready or worker.unresponsive:
             return False
         interruptions = max((self._interrupted.get(key, (0,))[0] for key in worker.jobs), default=0)
@@ -422,6 +438,7 @@ class WorkerPool:
         blamed = verdict.fault in ("crash", "hang") and len(tasks) == 1
         if verdict.fault in ("crash", "hang", "memory"):
             self.suspects.record_incident(tasks, _get_loop_time(), isolate=blamed or verdict.fault == "hang")
+
         if tasks:
             self._owner.log(
                 "a worker process died",
@@ -430,6 +447,7 @@ class WorkerPool:
                 bundles=len(worker.bundles),
                 cause=verdict.reason,
             )
+
         # If workers cannot start or lack memory, a failure delays the next attempt and shows the reason.
         fails = blamed or (verdict.fault == "memory" and len(tasks) == 1)
         cannot_start = verdict.fault == "host" and not worker.ready
@@ -438,6 +456,7 @@ class WorkerPool:
         for index, last in enumerate(jobs.values()):
             state = "failed" if cannot_start or (fails and not index) else "stopped"
             self.on_report(_build_crash_report(last, state, verdict.reason, blamed=blamed and not index))
+
         self._workers.remove(worker)
         self._dispatch_jobs()
         for number, members in worker.bundles.items():
@@ -446,6 +465,14 @@ class WorkerPool:
 
 def _get_loop_time() -> float:
     return asyncio.get_running_loop().time()
+
+
+def _can_take_job(worker: Worker, tenant: str, scopes: Scopes, suspect: str) -> bool:
+    if (worker.tenant, worker.scopes) != (tenant, scopes):
+        return False
+    if worker.draining or worker.unresponsive or worker.parked:
+        return False
+    return worker.reserved_for == suspect or not worker.load  # a suspect shares a worker only with its own jobs
 
 
 def _is_worker_replaceable(worker: Worker, *, urgent: bool, is_brief: bool) -> bool:

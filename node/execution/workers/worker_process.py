@@ -92,6 +92,7 @@ class Worker(asyncio.Protocol):
         self._pool = pool
         self.tenant = tenant
         self.scopes = scopes
+
         self._frames = FrameDecoder()
         self._transport: asyncio.Transport | None = None
         self._unsent = [encode_frame(owner.setup)]
@@ -99,12 +100,14 @@ class Worker(asyncio.Protocol):
         self._kill_reason: KillReason | None = None
         self._cpu = 0.0
         self._calls = TaskSet()
+
         self.watchdog = Watchdog()
         self.jobs: dict[JobKey, JobReport] = {}
         self.bundles: dict[int, set[JobKey]] = {}
         """Bundle number -> its members that are not yet done and have not left."""
         self.held_runs: dict[tuple[str, str], float] = {}
         """(task, run) -> when the worker last asked whether that run still needs the snapshot that it holds."""
+
         self.ready = False
         self.leaving = False
         """It is exiting or dead, and not reaped yet."""
@@ -116,11 +119,13 @@ class Worker(asyncio.Protocol):
         self.reserved_for = ""
         """The suspect that has this worker to itself, for another `probation` seconds."""
         self.probation = 0.0
+
         self.memory = 0
         """Bytes of memory that it did not share with other processes at the last check."""
         self.turn_began = self.idle_since = loop.time()
         self.idle_cpu = 0.0
         """Seconds of CPU time beyond its own housekeeping that it has used since its last job ended."""
+
         self._process, ours = spawn_worker()
         self.pid = self._process.pid
         self._connecting = loop.create_task(connect_socket(lambda: self, ours))
@@ -184,6 +189,7 @@ class Worker(asyncio.Protocol):
         except psutil.Error:  # it has just exited
             self.memory = 0
             return 0.0
+
         self.memory = int(used.rss - getattr(used, "shared", 0))
         cpu = times.user + times.system - self._cpu
         self._cpu += cpu
@@ -214,6 +220,7 @@ class Worker(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._disconnected:
             return
+
         for message in self._frames.feed(data):
             match message:
                 case JobReported(report, nonblocking_plugins):
