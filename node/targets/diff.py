@@ -35,9 +35,11 @@ class TargetSubject(Subject):
         if not (stored := await TargetStore(whole).read_targets()):
             raise Permanent("no run has read the list of targets yet", code="not-comparable")
         self._target = find_target([listed.target for listed, _ in stored], self.comparison.target)
+
         if whole.facts.captures_changes:
             await self._read_checkpoint(enter_target(whole, self._target))
             return
+
         status = next(status for listed, status in stored if listed.target is self._target)
         states = {}
         for name, label in status.tables.items():
@@ -45,13 +47,15 @@ class TargetSubject(Subject):
                 table = enter_target(whole, self._target, stream=StreamPlan(name, label) if name else None)
                 if state := await read_table_state(table):
                     states[name] = state.stream
+
         only = states.get("")
+        copied_at = format_timestamp(status.success_ms or status.attempt_ms) if states else None
         self.task = replace(
             self.task,
             streams=states,
             cursor=only and only.cursor,
             generation=only.plan.generation if only else self.task.generation,
-            copied_at=format_timestamp(status.success_ms or status.attempt_ms) if states else None,
+            copied_at=copied_at,
             load_ms=status.success_ms,
             copied_rows={},
         )

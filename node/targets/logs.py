@@ -53,10 +53,13 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
         template=hash_source(task.facts),
         address=hash_source(scoped.facts),
     )
+
     generation = 0
     names = job.names
     if (identity := await read_identity(scoped)) is not None:
-        generation = identity.generation + _starts_over(scoped, identity, state)
+        generation = identity.generation
+        if _starts_over(scoped, identity, state):
+            generation += 1
         if scoped.binder.needs_sample:
             position = await read_checkpoint(scoped, identity)
             names = add_saved_names(names, position)
@@ -66,6 +69,7 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
         if job.is_command and identity.is_command:  # the name of its slot depends on this time
             past = replace(past, created_ms=(identity.created_ms,))
         past = replace(past, accept_sink=past.accept_sink or generation > identity.generation)
+
     plugins = enter_target(
         task,
         target,
@@ -101,23 +105,35 @@ def _starts_over(scoped: JobPlugins, identity: TaskIdentity, state: LogState) ->
         if is_asked or (is_own and job.generation):  # an edit has made it follow the log
             return True
         raise _build_stop(facts, identity, "its rows are from another task or `collect copy` with the same name")
+
     if job.is_command:  # a command has no lasting revisions, and no edit tells of its options
-        own = build_log_identity(scoped)
-        log = identity.log
-        if log and log.is_temporary and not own.is_temporary:  # its checkpoint is useless
-            is_asked |= log.route == own.route and not identity.keeps_rows
-        if not (is_asked or (log and replace(log, key=own.key) == own)):
-            raise _build_stop(facts, identity, "its rows were copied with another address or other options")
-        return is_asked
-    if (state.task_generation < stored.task_generation or state.reset < stored.reset) and not is_asked:
+        return _command_starts_over(scoped, identity, is_asked=is_asked)
+
+    is_outdated = state.task_generation < stored.task_generation or state.reset < stored.reset
+    if is_outdated and not is_asked:
         raise _build_stop(facts, identity, "its rows are from a later version of this task")
     if (state.task_generation, state.reset) != (stored.task_generation, stored.reset):
         return True
+
     is_accepted = is_new_run and job.past.accept_sink and job.target in job.targets
-    if state.address != stored.address and state.template == stored.template and not is_accepted:
+    has_moved = state.address != stored.address and state.template == stored.template
+    if has_moved and not is_accepted:
         moved = f"If the same database has only moved, {facts.suggest_rerun('accept-sink')}"
         raise _build_stop(facts, identity, f"its address has changed, so its checkpoint may not apply. {moved}")
     return False
+
+
+def _command_starts_over(scoped: JobPlugins, identity: TaskIdentity, *, is_asked: bool) -> bool:
+    """Do what `_starts_over` does, for a command that finds its own rows. `is_asked`: the user wants a refresh."""
+    own = build_log_identity(scoped)
+    log = identity.log
+    if log and log.is_temporary and not own.is_temporary:  # its checkpoint is useless
+        is_asked |= log.route == own.route and not identity.keeps_rows
+
+    has_same_options = log and replace(log, key=own.key) == own
+    if not (is_asked or has_same_options):
+        raise _build_stop(scoped.facts, identity, "its rows were copied with another address or other options")
+    return is_asked
 
 
 def _asks_for_refresh(job: Job) -> bool:

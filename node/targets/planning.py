@@ -45,11 +45,13 @@ async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str]:
         if not (previous := [listed.target for listed in stored.values() if not listed.is_missing]):
             raise
         return previous, build_failure_fields(error, "", plugins)["error"]
+
     targets = list(_separate_digests(targets, stored))
     entries = {name: replace(listed, is_missing=True) for name, listed in stored.items()}
     now_ms = int(plugins.process_host.clock() * 1000)
     for target in targets:
         entries[target.id] = ListedTarget(target, stored[target.id].listed_ms if target.id in stored else now_ms)
+
     corrected = [name for name, listed in entries.items() if listed.is_missing and ROW_LABEL.fullmatch(name)]
     await store.remove_target(*(entries.pop(name).target.id for name in corrected))
     if changed := [listed for name, listed in entries.items() if listed != stored.get(name)]:
@@ -79,8 +81,10 @@ async def plan_targets(plugins: JobPlugins) -> dict[str, Any]:
             plugins.notices.warn(f"the list has no target {name!r}")
     else:
         chosen = [find_target(targets, name) for name in job.targets] or targets
+
     if plugins.facts.captures_changes:
         await require_free_slots(plugins, targets)
+
     shards = cut_shards(sorted({hash_scope(target.id) for target in chosen}), _count_shards(plugins.facts))
     if job.is_command:  # other commands may store their lists in the same place
         digest = hash_list(targets)
@@ -102,7 +106,8 @@ def _count_shards(facts: JobFacts) -> int:
     if facts.captures_changes:
         return min(limits.shards or nodes, limits.concurrency or MAX_LOG_SHARDS, MAX_LOG_SHARDS)
     most = min(limits.shards or nodes * TARGETS_PER_NODE // TARGETS_PER_SHARD, MAX_SHARDS)
-    if limits.shards or not (concurrency := limits.concurrency):
+    concurrency = limits.concurrency
+    if limits.shards or not concurrency:
         return most
     most = min(most, math.ceil(2 * concurrency / TARGETS_PER_SHARD))
     return max(count for count in range(1, most + 1) if concurrency % count <= concurrency // 10)

@@ -32,10 +32,12 @@ async def list_targets(plugins: JobPlugins) -> TargetPage:
         for listed, status in await TargetStore(plugins).read_targets()
         if call.search.lower() in listed.target.id.lower()
     ]
+
     if unknown := set(call.required) - {target.id for target in targets if target.state != "missing"}:
         current = await read_targets(plugins)  # they may be new
         for name in sorted(unknown):
             find_target(current, name)
+
     wanted = [target for target in targets if call.state in (None, target.state)]
     wanted.sort(key=rank_target if call.sort == "state" else lambda target: target.id)
     items = wanted[call.start : call.start + call.limit]
@@ -50,11 +52,15 @@ def _describe_target(facts: JobFacts, listed: ListedTarget, status: TargetStatus
     outcome: TargetState = "succeeded" if status.success_ms else "pending"
     if status.error:
         outcome = "failed"
+    if listed.is_missing:
+        outcome = "missing"
+
+    cursors = {table: conceal_cursor(facts.task_spec, table, value) for table, value in status.cursors.items()}
     return TargetItem(
         id=listed.target.id,
-        state="missing" if listed.is_missing else outcome,
+        state=outcome,
         last_success=format_timestamp(status.success_ms) if status.success_ms else None,
-        cursors={table: conceal_cursor(facts.task_spec, table, value) for table, value in status.cursors.items()},
+        cursors=cursors,
         rows=status.rows,
         error=status.error or None,
         fault=status.fault,
@@ -69,6 +75,7 @@ async def erase_target(plugins: JobPlugins) -> ErasedTarget:
     listed = next((listed for listed, _ in stored if listed.target.id == call.target), None)
     if listed is None:
         raise Permanent(f"it has no target {call.target!r}; `collect show TASK --targets` lists them", code="target")
+
     problem = await release_target(plugins, listed) if plugins.facts.follows_log and not call.plan else ""
     scoped = enter_scope(plugins, call.target)
     rows: dict[str, int] = {}

@@ -175,17 +175,23 @@ class TargetRun:
         return not self._has_ended
 
     async def _run_tables(self, *, may_continue: bool) -> bool:
-        """Returns whether a table has only completed an earlier run, and must be read again for its newer rows."""
+        """Plan and copy the tables of the target.
+
+        Returns whether a table has only completed an earlier run, and must be read again for its newer rows.
+        """
         plugins = enter_target(self._task, self.target, attempt=self.attempt, dead_budget=self._dead_budget)
         plugins.is_run_reading = self._is_reading
         planner = TablePlanner(self._task.facts, plugins, may_continue=may_continue)
         is_first_pass = not self.status.rows
         await self._run_call(plugins, lambda: planner.plan_tables(self.status.tables), lambda: planner.step)
-        for state in planner.finished if is_first_pass else ():
-            self._record_table(plugins, state)
+
+        if is_first_pass:
+            for state in planner.finished:
+                self._record_table(plugins, state)
         for stream in planner.failed:
             failure = build_report(plugins.facts.job, "failed", error=stream.error, fault=stream.fault, retryable=False)
             self._record_failure(stream.name, failure)
+
         for table in planner.tables:
             stream = table.state.stream.plan
             self.status = replace(self.status, tables=self.status.tables | {stream.name: stream.label})
@@ -193,6 +199,7 @@ class TargetRun:
                 self._record_table(plugins, table.advance_state(await self._copy_table(table)))
             except _JobEnded as ended:
                 self._record_failure(stream.name, ended.report)
+
         names = plugins.binder.found
         names = BoundNames(names.columns, held_back=names.held_back)  # the others must match in each target
         self.totals = self.totals.add(Totals(warnings=plugins.notices.pending.warnings, names=names or None))
@@ -226,6 +233,7 @@ class TargetRun:
             await self._run_call(
                 table.plugins, functools.partial(_agree_on_plan, table), lambda: f"sink {facts.names[1]}"
             )
+
         if table.plan and len(table.plan.shards) != 1:
             return await self._run_shards(table, table.plan)
         return await self._run_solo(table, is_unplanned=False)
@@ -238,6 +246,7 @@ class TargetRun:
         return Checkpoint(report.position, _count_rows(report), report.max_cursor)
 
     async def _run_shards(self, table: PlannedTable, plan: FixedPlan) -> Checkpoint:
+        """Run the shards of a table one after the other, publish it, and return where it has ended."""
         whole = table.plugins.facts.job
         reports = []
         for index in range(len(plan.shards)):
@@ -245,19 +254,23 @@ class TargetRun:
                 _build_shard_job(table, index), key=replace(whole.key, kind="shard", shard=str(index)), past=None
             )
             reports.append(await self._run_job(self._create_job(table.plugins.derive_plugins(job))))
+
         totals = functools.reduce(Totals.add, map(_to_totals, reports), Totals())
         rows = sum(map(_count_rows, reports))
         end = Checkpoint(None, rows, advance_cursor(None, [report.max_cursor for report in reports]))
         blocker = explain_unusable_run(totals.read or rows, rows, totals.drops, min_records=whole.min_records)
-        if blocker := blocker or explain_missing_cursor(whole.since, end.max_cursor, rows):
+        blocker = blocker or explain_missing_cursor(whole.since, end.max_cursor, rows)
+        if blocker:
             raise _JobEnded(build_report(whole, "failed", error=blocker, code="nothing-usable", retryable=False))
+
+        dead = totals.dead or any(_may_have_letters(table.plugins, report.initial_records) for report in reports)
         job = replace(
             whole,
             key=replace(whole.key, kind="publish", shard=""),
             shards=tuple(report.key.shard for report in reports),
             positions=tuple(hash_position(report.position) for report in reports),
             records=rows,
-            dead=totals.dead or any(_may_have_letters(table.plugins, report.initial_records) for report in reports),
+            dead=dead,
             skipped=totals.skipped,
         )
         publish = self._create_job(table.plugins.derive_plugins(job))
@@ -277,7 +290,7 @@ class TargetRun:
         await self._run_job(job)
 
     async def _run_job(self, job: _TargetJob) -> JobReport:
-        """Raises _JobEnded unless it succeeds."""
+        """Run a job, and add its counts to `totals`. Raises _JobEnded unless it succeeds."""
         if self._stop_reason is not None:
             raise _JobEnded(build_report(job.job, "stopped"))
         self._job = job

@@ -87,16 +87,14 @@ class TargetShard:
             while self._running:
                 await self._await_targets(StopReason.STOP)
             await saving
+
         await self._save_statuses()
-        return {
-            "state": "stopped" if self._queue or self._retries else "done",
-            **self._build_fields(
-                count_targets(self._listed, self._statuses, (self._job.plan and self._job.plan.snapshot) or "")
-            ),
-        }
+        list_error = (self._job.plan and self._job.plan.snapshot) or ""
+        fields = self._build_fields(count_targets(self._listed, self._statuses, list_error))
+        return {"state": "stopped" if self._queue or self._retries else "done", **fields}
 
     async def _read_range(self) -> list[tuple[ListedTarget, TargetStatus]]:
-        """A command checks that the stored list is still the one that it has planned."""
+        """Read the targets of this shard. A command checks that the stored list is still the one that it planned."""
         low, high = self._job.key.shard.split("-")
         if not (planned := self._job.plan and self._job.plan.columns):
             return await self._store.read_targets(low, high)
@@ -122,9 +120,11 @@ class TargetShard:
     def _start_targets(self) -> None:
         while self._retries and self._retries[0][0] <= self._now():
             self._queue.append(heapq.heappop(self._retries)[1:])
+
         quota = self._plugins.facts.byte_quota
         if quota is not None and self._totals.bytes > max(quota, self._plugins.process_host.cadence.commit_bytes):
             self._control.request_stop(StopReason.DRAIN)  # a quota only keeps a shard from starting
+
         places = 0 if self._control.stop_reason else self._job.hints.get(CONCURRENCY_HINT, TARGETS_PER_SHARD)
         while self._queue and len(self._running) < places:
             name, attempt = self._queue.popleft()
@@ -170,6 +170,7 @@ class TargetShard:
             if text in self._warnings or len(self._warnings) < MAX_WARNINGS:
                 first, others = self._warnings.get(text, (name, 0))
                 self._warnings[text] = first, others + (first != name)
+
         status = replace(run.status, run=self._job.key.run, attempt_ms=self._job.load_ms)
         if any(failure.state == "stopped" for failure in run.failures):
             self._queue.append((name, run.attempt))
@@ -179,10 +180,12 @@ class TargetShard:
             status = replace(status, error=failure.error, fault=failure.fault or Fault(code=failure.code))
         else:
             status = replace(status, success_ms=self._job.load_ms, error="", fault=None)
+
         if not self._has_hung(run):
             status = replace(status, hung_ms=0)
         elif self._now() < run.first_row_deadline:
             status = replace(status, hung_ms=int(self._plugins.process_host.clock() * 1000))
+
         self._statuses[name] = status
         if not any(failure.code == "superseded" for failure in run.failures):  # the status of the newer run stays
             self._unsaved[name] = status
@@ -190,19 +193,23 @@ class TargetShard:
             self._count_end(status)
 
     def _schedule_retry(self, run: TargetRun, failure: JobReport) -> bool:
-        """A source that only asks to wait uses up no attempt."""
+        """Queue another attempt if the failure allows it. A source that only asks to wait uses up no attempt."""
         retry = self._plugins.facts.spec.retry
         name = run.target.id
         now = self._now()
-        if is_throttled := failure.give_up_after is not None:
-            since = self._throttled_since[name] = now if run.totals.written else self._throttled_since.get(name, now)
+        is_throttled = failure.give_up_after is not None
+        if is_throttled:
+            since = now if run.totals.written else self._throttled_since.get(name, now)
+            self._throttled_since[name] = since
             may_retry = now + (failure.after or 0) - since < (failure.give_up_after or 0)
         else:
             is_temporary = failure.retryable or failure.code == CURSOR_MOVED  # another node may have had this shard
             may_retry = is_temporary and run.attempt < (retry.attempts or self._choose_attempts(run))
+
         if may_retry:
             delay = compute_retry_delay(retry, run.attempt, self._random, after=failure.after, exact=is_throttled)
-            heapq.heappush(self._retries, (now + delay, name, run.attempt + (not is_throttled)))
+            attempt = run.attempt if is_throttled else run.attempt + 1
+            heapq.heappush(self._retries, (now + delay, name, attempt))
         return may_retry
 
     def _choose_attempts(self, run: TargetRun) -> int:
@@ -234,19 +241,21 @@ class TargetShard:
 def count_targets(
     entries: Mapping[str, ListedTarget], statuses: Mapping[str, TargetStatus], list_error: str
 ) -> TargetTotals:
-    """The errors of this run come first."""
+    """Sum up the states of the targets. Of their errors, those of this run come first."""
     listed = {name: statuses[name] for name, entry in entries.items() if not entry.is_missing}
+    succeeded = sum(bool(status.success_ms and not status.error) for status in listed.values())
+    success_times = [status.success_ms or entries[name].listed_ms for name, status in listed.items()]
+
     failed = sorted((-status.attempt_ms, name) for name, status in listed.items() if status.error)
+    errors = tuple(
+        (name, listed[name].error[:MAX_ERROR_LENGTH], listed[name].fault) for _, name in failed[:MAX_TARGET_ERRORS]
+    )
     return TargetTotals(
         listed=len(listed),
-        succeeded=sum(bool(status.success_ms and not status.error) for status in listed.values()),
+        succeeded=succeeded,
         failed=len(failed),
         missing=len(entries) - len(listed),
-        oldest_success_ms=min(
-            (status.success_ms or entries[name].listed_ms for name, status in listed.items()), default=0
-        ),
-        errors=tuple(
-            (name, listed[name].error[:MAX_ERROR_LENGTH], listed[name].fault) for _, name in failed[:MAX_TARGET_ERRORS]
-        ),
+        oldest_success_ms=min(success_times, default=0),
+        errors=errors,
         list_error=list_error,
     )

@@ -40,13 +40,16 @@ async def require_free_slots(task: JobPlugins, targets: Sequence[Target]) -> Non
         return
     if any(status.run for _, status in await TargetStore(task).read_targets()):
         return
+
     servers: dict[str, list[tuple[str, FreeSlots]]] = {}
     answers = await asyncio.gather(*(_count_free_slots(task, target) for target in targets))
     for target, answer in zip(targets, answers, strict=True):
         if answer is not None:
             servers.setdefault(answer.server, []).append((target.id, answer))
+
     for (name, slots), *others in servers.values():
-        if (lacking := len(others) + 1 - slots.count) > 0:
+        lacking = len(others) + 1 - slots.count
+        if lacking > 0:
             raise Permanent(
                 f"the server of target {name} has {format_count(slots.count, 'free replication slot')}, "
                 f"but its targets need {len(others) + 1}",
@@ -70,8 +73,9 @@ async def handle_slots(task: JobPlugins) -> list[TargetSlot]:
     call = TargetSlotsJob.from_job(task.facts.job)
     stored = await TargetStore(task).read_targets()
     stored = [(listed, status) for listed, status in stored if status.success_ms or not listed.target.error]
-    idle = [listed for listed, status in stored if call.drops or listed.is_missing or not _is_fresh(task, status)]
-    return await asyncio.gather(*(_handle_slot(task, listed, call) for listed in idle))
+    if not call.drops:  # the slot of a target that is being followed needs no measuring
+        stored = [(listed, status) for listed, status in stored if listed.is_missing or not _is_fresh(task, status)]
+    return await asyncio.gather(*(_handle_slot(task, listed, call) for listed, _ in stored))
 
 
 async def _handle_slot(task: JobPlugins, listed: ListedTarget, call: TargetSlotsJob) -> TargetSlot:

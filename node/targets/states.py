@@ -45,7 +45,7 @@ class TargetTableState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
 
 
 async def read_table_state(plugins: JobPlugins) -> TargetTableState | None:
-    """`plugins`: narrowed to a target and to its table. Returns None if no run has published that table."""
+    """Read the state of a table; None if no run has published it. `plugins`: narrowed to a target and to its table."""
     return decode_table_state(plugins, await read_sink_history(plugins, 0))
 
 

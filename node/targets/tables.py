@@ -98,7 +98,10 @@ class TablePlanner(planning.RunPlanner):
         self.failed: list[StreamPlan] = []
 
     async def plan_tables(self, known: dict[str, str]) -> None:
-        """`known`: the tables of earlier runs, with their labels. The user is told if one of them is gone."""
+        """Plan each table of the target.
+
+        `known`: the tables of earlier runs, with their labels. The user is told if one of them is gone.
+        """
         self._known = known
         async with self._plugins.open_source() as source:
             if not planning.collects_several_streams(self._facts, source):
@@ -106,9 +109,11 @@ class TablePlanner(planning.RunPlanner):
                 await self._bind_combined_streams(source)
                 await self._plan_table(source, self._choose_only_stream(source))
                 return
+
             labelled = {name: StreamState(StreamPlan(name, label)) for name, label in known.items() if name}
             earlier = self._plugins.derive_plugins(replace(self._facts.job, stream_states=labelled))
             await self._read_states(planning.assign_stream_labels(earlier, await source.list_streams()))
+
             chosen = await self.choose_streams(source)
             self._hints["full_streams"] = sum(stream.mode == "full" and not stream.status for stream in chosen)
             self.failed += [stream for stream in chosen if stream.status == "failed"]
@@ -126,6 +131,7 @@ class TablePlanner(planning.RunPlanner):
         for name, label in labels.items():
             if merge_stream_rules(self._facts.spec, name).skip:
                 continue
+
             table = self._plugins.derive_plugins(replace(job, stream=StreamPlan(name, label) if name else None))
             history = await read_sink_history(table, 0)
             identity = decode_identity(history.identity)
@@ -137,6 +143,7 @@ class TablePlanner(planning.RunPlanner):
                 names = replace(state.names, columns={}) if state.names and self._accepts_new else state.names
                 self._plugins.binder.add_earlier_names(names)
                 job = replace(job, names=(job.names or BoundNames()).add(names))
+
         self.step = self._source_step
         planner = self._plugins.derive_plugins(replace(_apply_resets(job), stream_states=states))
         planner.notices = self._plugins.notices
@@ -150,7 +157,8 @@ class TablePlanner(planning.RunPlanner):
             return stream
         plan = replace(stream.plan, sink_generation=identity.generation - 1)
         is_accepted = self._past.accept_sink or job.target_resets.get(job.target, 0) > plan.reset
-        if not (identity.belongs_to_task(self._past) or job.is_command) and job.replaces and job.mode != "full":
+        is_foreign = not (identity.belongs_to_task(self._past) or job.is_command)
+        if is_foreign and job.replaces and job.mode != "full":
             plan = replace(plan, task_generation=-1)
         elif plan.task_generation > job.generation and not is_accepted:
             raise Permanent(
@@ -187,6 +195,7 @@ class TablePlanner(planning.RunPlanner):
             return
         if state and planning.continues_stream(stream, state.stream):
             self._require_usable_cursor(stream, state)
+
         job = self._narrow_job(stream, has_positions=not (source.sharded or stream.cursor_field))
         plugins = self._plugins.derive_plugins(job)
         if not stream.name:
@@ -195,13 +204,13 @@ class TablePlanner(planning.RunPlanner):
                 stream = replace(stream, sinks=keyed.sinks, warnings=keyed.warnings)
         if job.is_command and state and state.stream.published_with_records:
             self._require_own_rows(plugins.facts, stream.name, state)
+
         plugins.notices.pending = self._plugins.notices.pending
         plan = await self._ask_source(source, plugins) if source.sharded else None
         if plan and not source.declares_fields:
             await bind_sampled_names(plugins, plan.shards, source.schema)
-        shown = set(state.stream.plan.warnings) - {REPEATED_ROWS} if state and job.is_command else ()  # as from cron
-        for warning in (text for text in stream.warnings if text not in shown):
-            plugins.notices.warn(f"{stream.name}: {warning}" if stream.name else warning)
+        _warn_of_settings(plugins, stream, state if job.is_command else None)
+
         assert job.past is not None
         is_outdated = job.sink_run != job.key.run and (plan or stream.cursor_field)  # a run for newer rows follows
         before = StreamState(
@@ -246,11 +255,13 @@ class TablePlanner(planning.RunPlanner):
         _, identity, _ = self._stored[name]
         if identity is None or find_stated_mode(self._spec, name, 0):
             return
+
         is_refreshed = bool(self._facts.job.stream_resets)
         has_other_list = state.listing != self._listing and state.address != self._address and not is_refreshed
         has_more_rows = identity.keeps_rows or identity.row_filter != hash_filter(table.spec)
         drops_rows = has_more_rows and table.job.mode == "full" and not is_refreshed
-        if has_other_list or (name not in self._known and (identity.request != self._past.request or drops_rows)):
+        is_other_copy = name not in self._known and (identity.request != self._past.request or drops_rows)
+        if has_other_list or is_other_copy:
             raise Permanent(
                 f"the sink has rows with this id from another {'list' if has_other_list else 'copy'}; "
                 "use other ids, or to say what you mean, add --write-mode replace|append|upsert",
@@ -263,6 +274,7 @@ class TablePlanner(planning.RunPlanner):
         refresh = ("to replace its rows, ", facts.suggest_rerun())
         if state.sealed:
             raise Permanent("its cursor was encrypted with another key", remedy=refresh, code="checkpoint")
+
         has_moved = state.address != self._address and (state.template == self._template or facts.job.is_command)
         if not has_moved or "incremental" not in (stream.mode, state.stream.plan.mode):
             return
@@ -280,24 +292,38 @@ class TablePlanner(planning.RunPlanner):
         job = narrow_job(whole, stream, state)
         past = job.past
         assert past is not None
+
         digest = hash_parts(self._address, stream.generation, stream.reset, stream.reload)[:6]
         run = f"{format_run_instant(job.load_ms)}-{job.load_ms % 1000:03d}-{digest}"
         if history.run >= run:
             raise build_superseded_error(whole.key.run, history.run)
+
         begun = identity.run if identity and history.run < identity.run <= run and identity.run.endswith(digest) else ""
         if identity and identity.is_command and job.is_command and not identity.belongs_to_task(past):
             past = replace(past, created_ms=(*past.created_ms, identity.created_ms))
-            begun = "" if self._facts.needs_encryption else begun  # the key of its positions is gone
+            if self._facts.needs_encryption:  # the key of its positions is gone
+                begun = ""
+        may_resume = begun == run or has_positions or self._may_continue
+
+        notes = state.source_state if state and planning.continues_stream(stream, state) else {}
         return replace(
             job,
             key=replace(job.key, run=run, kind="solo", shard="0"),
-            origin=begun if begun == run or has_positions or self._may_continue else "",
+            origin=begun if may_resume else "",
             past=past,
-            notes=state.source_state if state and planning.continues_stream(stream, state) else {},
+            notes=notes,
             is_first_run=identity is None,
             stream=job.stream if stream.name else None,
             stream_states={} if stream.name else whole.stream_states,
         )
+
+
+def _warn_of_settings(plugins: JobPlugins, stream: StreamPlan, earlier: TargetTableState | None) -> None:
+    """Give the warnings of a table's plan, except those that the `earlier` call of a command has shown already."""
+    shown = set(earlier.stream.plan.warnings) - {REPEATED_ROWS} if earlier else set()
+    for warning in stream.warnings:
+        if warning not in shown:
+            plugins.notices.warn(f"{stream.name}: {warning}" if stream.name else warning)
 
 
 def _apply_resets(job: Job) -> Job:
@@ -309,7 +335,7 @@ def _apply_resets(job: Job) -> Job:
 
 
 def hash_source(facts: JobFacts, template: JobFacts | None = None) -> str:
-    """No edit tells of the other options of a command, so they count too."""
+    """Hash the options of the source. No edit tells of the other options of a command, so they count too."""
     spec = facts.spec
     options = drop_operational_options(facts.source_class, extract_identity(spec.source))
     options = {name: value for name, value in options.items() if name not in facts.source_class.stream_filters}
