@@ -155,9 +155,11 @@ class SpecCache(msgspec.Struct, frozen=True):
         parsed = self.shape.parse_source(text) if len(text) <= MAX_SIMILAR_BYTES else None
         if parsed is None or (self.usage and list(parsed[1].find_ignored(self.usage))):
             return None
+
         source = parsed[0]
         if self.may_have_placeholders and has_placeholders(source):
             return None
+
         spec = msgspec.structs.replace(self.spec, source=source)
         data = _ENCODER.encode(spec)
         has_references = b'"secret"' in data or b"{target." in data or "path" in spec.source or "program" in spec.source
@@ -218,6 +220,7 @@ class SpecChecker:
                 "is only for the tasks that a site gets from its main mesh",
                 remedy="submit the task there, with `sites`",
             )
+
         if self._token_tenant is not None:
             if spec.tenant not in (DEFAULT, self._token_tenant):
                 problems.add(
@@ -264,19 +267,18 @@ class SpecChecker:
         return None if self._is_tenant_isolated(cache.spec.tenant) else cache.check_similar_task(text)
 
     def _build_cache(self, text: bytes, checked: CheckedSpec) -> SpecCache | None:
-        source_class = self._plugins.registry.get_source(checked.spec.source["plugin"])
-        has_references = (
-            source_class.uses_paths
-            or b'"secret"' in checked.data
-            or b'"program"' in checked.data
-            or b'"function"' in checked.data
-            or checked.spec.steps
-            or checked.spec.targets
-            or b'"connection"' in checked.data
-            or has_placed_sides(checked.spec)
-        )
-        if checked.name is not None or has_references or knows_keys(source_class) or b"{stream}" in checked.data:
+        """Build a cache from a task that has passed. None: its check may not hold for other options of the source."""
+        spec = checked.spec
+        data = checked.data
+        source_class = self._plugins.registry.get_source(spec.source["plugin"])
+        has_credentials = b'"secret"' in data or b'"connection"' in data
+        runs_code = b'"program"' in data or b'"function"' in data or spec.steps
+        has_places = source_class.uses_paths or spec.targets or has_placed_sides(spec)
+        if has_credentials or runs_code or has_places:
             return None
+        if checked.name is not None or knows_keys(source_class) or b"{stream}" in data:
+            return None
+
         can_ignore = source_class.Options.find_ignored is not PluginOptions.find_ignored
         usage = describe_plugin_usage(checked.spec) if can_ignore else None
         hints = tuple(hint for hint in checked.hints if not hint.startswith("source."))
@@ -323,7 +325,8 @@ class SpecChecker:
             except InvalidSpec as error:
                 for item in error.items:
                     section, slash, rest = item.pointer[1:].partition("/")
-                    item.pointer = sink + slash + rest if section == "sink" else item.pointer
+                    if section == "sink":
+                        item.pointer = sink + slash + rest
                     items[item.pointer, item.message] = item
                 yield None
         if items:
@@ -334,10 +337,12 @@ class SpecChecker:
         problems = SpecProblems()
         _check_nesting_depth(value, problems)
         problems.raise_if_invalid()
+
         table = parse_amounts(value, problems)
         single = isinstance(table, dict) and isinstance(table.get("sink"), dict)
         if single:
             table["sink"] = [table["sink"]]
+
         if not problems.items:
             try:
                 return self._check_converted_spec(msgspec.convert(table, NewTask), problems, single=single)
@@ -353,6 +358,7 @@ class SpecChecker:
         self._assign_tenant(spec, problems)
         check_rules(spec, lambda: self._plugins.context, problems)
         self._check_url_credentials(spec, problems)
+
         data = _encode_spec_within_limit(spec, problems)  # the size bounds the effort of checking the options
         if b"{target." in data:
             if problems.has_error_at("/targets"):
@@ -360,6 +366,7 @@ class SpecChecker:
             target_rules.refuse_stray_placeholders(spec, problems)
         if spec.sites is not None:
             load_extension("sites:check-task")(spec, problems)
+
         self._check_plugins(spec, problems, single=single)
         if spec.steps and spec.sites is None:
             check_steps(spec, self.get_plugin_checker(spec), problems)
@@ -385,6 +392,7 @@ class SpecChecker:
         return bool(table.get("placement"))
 
     def _check_plugins(self, spec: TaskSpec, problems: SpecProblems, *, single: bool) -> None:
+        """Check the source, the transforms and the sinks, and the rules that depend on what these plugins can do."""
         placed = self._check_own_placement(spec, spec.source, "/source", problems)
         plugins = self.get_plugin_checker(spec)
         readers = plugins if spec.sites is None else dataclasses.replace(plugins, at_sites=True)
@@ -392,42 +400,59 @@ class SpecChecker:
             target_rules.check_target_rules(spec, plugins, problems, placed=placed)
         source, spec = _check_source(spec, readers, problems, placed=placed)
         steps = _check_transforms(spec, readers, problems, placed=placed)
+
         if problems.has_error_at("/sink"):
             return
         if not spec.sink:
             problems.add("/sink", "a task needs at least one sink", remedy="add [[sink]] with its plugin")
         for index, table in enumerate(spec.sink):
-            pointer = "/sink" if single else f"/sink/{index}"
-            is_placed = self._check_own_placement(spec, table, pointer, problems)
-            plugins.bind_connection("sink", table, spec.tenant, pointer, problems)
-            if "replace_by" in table and not problems.has_error_at(pointer):
-                plugins.check_replace_by(spec, table, source or Source, pointer, problems)
-            if not problems.has_error_at(pointer):
-                has_cursor = spec.incremental is not None
-                plugins.check_sink(
-                    table, spec.mode, pointer, problems, placed=is_placed, source=source, has_cursor=has_cursor
-                )
-            if not problems.has_error_at(pointer):
-                check_fields(steps, table, pointer, problems)
-            if spec.targets is not None and not problems.has_error_at(pointer):
-                target_rules.check_target_sink(table, pointer, problems)
-            wrong = problems.has_error_at("/source") or problems.has_error_at(pointer)
-            if spec.sites is not None and not problems.has_error_at(pointer):
-                load_extension("sites:check-sink")(spec, source, table, plugins, pointer=pointer, problems=problems)
-            elif not wrong and _reads_own_output(spec.source, plugins.registry.locate_output(table)):
-                problems.add(
-                    f"{pointer}/path",
-                    "lies where the source reads: the next run would read the result of this one",
-                    value=table["path"],
-                    remedy="write into another folder",
-                )
+            self._check_sink(spec, table, "/sink" if single else f"/sink/{index}", problems, source=source, steps=steps)
+
         if source is None or not source.deduplicates_overlap:
             _check_lag(spec, plugins.registry, problems, source_keys=knows_keys(source or Source))
         elif source.misses_late_commits and spec.incremental is not None and spec.incremental.lag is None:
             problems.hints.append(_LATE_COMMITS)
+
         if source is not None and not problems.has_error_at("/source"):
             check_streams(spec, source, readers, problems, placed=placed, single=single)
         _check_compared_sinks(spec, plugins.registry, problems)
+
+    def _check_sink(
+        self,
+        spec: TaskSpec,
+        table: PluginTable,
+        pointer: str,
+        problems: SpecProblems,
+        *,
+        source: type[Source] | None,
+        steps: list[TransformStep],
+    ) -> None:
+        """Check one sink. After its first error, the later checks are skipped. `source`: None if it is unknown."""
+        plugins = self.get_plugin_checker(spec)
+        is_placed = self._check_own_placement(spec, table, pointer, problems)
+        plugins.bind_connection("sink", table, spec.tenant, pointer, problems)
+        if "replace_by" in table and not problems.has_error_at(pointer):
+            plugins.check_replace_by(spec, table, source or Source, pointer, problems)
+        if not problems.has_error_at(pointer):
+            has_cursor = spec.incremental is not None
+            plugins.check_sink(
+                table, spec.mode, pointer, problems, placed=is_placed, source=source, has_cursor=has_cursor
+            )
+        if not problems.has_error_at(pointer):
+            check_fields(steps, table, pointer, problems)
+        if spec.targets is not None and not problems.has_error_at(pointer):
+            target_rules.check_target_sink(table, pointer, problems)
+
+        has_errors = problems.has_error_at("/source") or problems.has_error_at(pointer)
+        if spec.sites is not None and not problems.has_error_at(pointer):
+            load_extension("sites:check-sink")(spec, source, table, plugins, pointer=pointer, problems=problems)
+        elif not has_errors and _reads_own_output(spec.source, plugins.registry.locate_output(table)):
+            problems.add(
+                f"{pointer}/path",
+                "lies where the source reads: the next run would read the result of this one",
+                value=table["path"],
+                remedy="write into another folder",
+            )
 
 
 def _check_compared_sinks(spec: TaskSpec, registry: Registry, problems: SpecProblems) -> None:
@@ -446,6 +471,7 @@ def _check_source(
         plugins.bind_connection("source", spec.source, spec.tenant, "/source", problems)
     if problems.has_error_at("/source"):
         return None, spec
+
     elsewhere = placed or bool(spec.after)  # an upstream task may create its files
     if not is_template:
         source = plugins.check_source(spec.source, describe_plugin_usage(spec), problems, placed=elsewhere)
@@ -458,6 +484,7 @@ def _check_source(
         if source is None:
             return None, spec
         spec = msgspec.structs.replace(spec, source=sample)
+
     _check_cursor(spec, source, problems)
     _check_source_sharing(spec, source, problems)
     if spec.diff and source and (reason := explain_incomparable(source)):
@@ -509,16 +536,19 @@ def _encode_spec_within_limit(spec: TaskSpec, problems: SpecProblems) -> bytes:
 
 
 def _check_nesting_depth(task: Any, problems: SpecProblems) -> None:
+    """Report each top-level key of a task below which there are more than `MAX_TASK_DEPTH` levels."""
     level = list(task.items()) if isinstance(task, dict) else []
     for _ in range(MAX_TASK_DEPTH - 1):
-        level = [
-            (key, inner)
-            for key, value in level
-            if type(value) in (dict, list)
-            for inner in (value.values() if type(value) is dict else value)
-        ]
+        deeper = []
+        for key, value in level:
+            if type(value) is dict:
+                deeper += [(key, inner) for inner in value.values()]
+            elif type(value) is list:
+                deeper += [(key, inner) for inner in value]
+        level = deeper
         if not level:
             return
+
     for key in dict.fromkeys(key for key, value in level if type(value) in (dict, list)):
         problems.add(
             f"/{escape_pointer(key)}",
@@ -549,8 +579,10 @@ def _check_cursor(spec: TaskSpec, source: type[Source] | None, problems: SpecPro
             "has no meaning for this source: each run continues where the last one ended",
             remedy="remove [incremental]",
         )
+
     has_cursor = spec.incremental is not None or any(rule.cursor for rule in spec.streams.values())
-    if spec.mode == "incremental" and not (has_cursor or continues or (source or Source).tracks_changes):
+    finds_new_rows = continues or (source or Source).tracks_changes
+    if spec.mode == "incremental" and not (has_cursor or finds_new_rows):
         require_mode_section("incremental", problems)
 
 
@@ -588,6 +620,7 @@ def convert_fields(
     if not isinstance(table, dict):
         problems.add(pointer, f"expected a table, got {describe_type(table)}", value=table, code="structure")
         return None
+
     fields = {field.encode_name: field for field in msgspec.structs.fields(shape)}
     values = dict(instead)
     for key, value in table.items():
@@ -597,11 +630,13 @@ def convert_fields(
             ok, converted = convert_value(fields[key].type, value, f"{pointer}/{escape_pointer(key)}", problems)
             if ok:
                 values[fields[key].name] = converted
+
     for name, field in fields.items():
         if field.required and name not in table:
             problems.add(f"{pointer}/{escape_pointer(name)}", f"{name!r} is missing", remedy=f"add {name!r}")
     if any(field.required and field.name not in values for field in fields.values()):
         return None
+
     try:
         return shape(**values)
     except ValueError as error:  # the section checks its own values
@@ -610,6 +645,7 @@ def convert_fields(
 
 
 def convert_value(type_: Any, value: Any, pointer: str, problems: SpecProblems) -> tuple[bool, Any]:
+    """Convert the value of one field, and report its errors. Returns whether the result is usable, and the result."""
     if type_ == _STREAMS_TYPE and isinstance(value, dict):
         rules = {
             name: convert_fields(StreamSpec, rule, f"{pointer}/{escape_pointer(name)}", problems)
@@ -619,10 +655,12 @@ def convert_value(type_: Any, value: Any, pointer: str, problems: SpecProblems) 
     if type_ == _STEPS_TYPE and isinstance(value, list) and len(value) <= MAX_STEPS:
         steps = [convert_fields(StepSpec, step, f"{pointer}/{index}", problems) for index, step in enumerate(value)]
         return not problems.has_error_at(pointer), steps
+
     section = next(filter(is_struct, walk_type(type_)), None)
     if section is not None and value is not None:
         converted = convert_fields(section, value, pointer, problems)
         return converted is not None, converted
+
     try:
         return True, msgspec.convert(value, type_)
     except msgspec.ValidationError as error:

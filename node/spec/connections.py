@@ -83,6 +83,7 @@ def build_connection(
         raise InvalidOption("name", "is not valid", allowed="1 to 63 letters, digits, _ and -")
     if len(given.url) > MAX_URL_LENGTH or len(msgspec.json.encode(given)) > MAX_BYTES:
         raise InvalidOption("url", f"may have {MAX_URL_LENGTH} characters, and the connection {MAX_BYTES:,} bytes")
+
     scheme = addresses.get_scheme(given.url)
     kind = _choose_kind(given.url)
     for option, value in given.options.items():
@@ -90,25 +91,31 @@ def build_connection(
             raise InvalidOption("options", f"cannot have such a {option[:64]!r}", allowed=list(_OPTIONS.get(kind, ())))
     if re.search(rb'\{"secret":"(?:[^"\\]|\\.)*"\}', msgspec.json.encode(given.options)):
         raise InvalidOption("options", "name a secret", remedy="give the value itself; it is stored as a secret")
+
     spec = _normalize_file(given, scheme) if scheme in addresses.DATABASE_FILES else _split_credentials(given, scheme)
+    tunnel = f"{spec.ssh.user}@{spec.ssh.host}:{spec.ssh.port}" if spec.ssh else None
+    tls_files = tuple(file for file, text in asdict(spec.tls).items() if text) if spec.tls else ()
     info = ConnectionInfo(
         name=name,
         tenant=tenant,
         url=spec.url,
         plugin="" if scheme in STORE_OPTIONS else kind,
         options=tuple(sorted(spec.options)),
-        ssh=f"{spec.ssh.user}@{spec.ssh.host}:{spec.ssh.port}" if spec.ssh else None,
-        tls=tuple(file for file, text in asdict(spec.tls).items() if text) if spec.tls else (),
+        ssh=tunnel,
+        tls=tls_files,
         allow_sql=spec.allow_sql,
         credentials=spec.credentials,
         granted=granted,
         limited_to=spec.nodes,
     )
+
     connection = Connection(info, spec)
     if spec.credentials:
         _check_granted_credentials(connection)
-        connection = connection if scheme == "s3" else fill_password(connection, "value")
+        if scheme != "s3":  # a stand-in for the password that the command will print
+            connection = fill_password(connection, "value")
     _check_options(connection, registry)
+
     place = _hash_place(spec)
     return Connection(replace(info, fingerprint=place, place=place), spec)
 
@@ -124,6 +131,7 @@ def _check_granted_credentials(connection: Connection) -> None:
         )
     if addresses.get_scheme(spec.url) in addresses.DATABASE_FILES:
         raise InvalidOption("credentials", "have no effect on a database that is a file", remedy="remove them")
+
     store = spec.options.get(get_store_option(spec.url), {})
     headers = map(str.lower, spec.options.get("headers", {}))
     if spec.password or any(map(is_credential, store)) or "authorization" in headers or "auth" in spec.options:
@@ -175,15 +183,18 @@ def _split_credentials(spec: ConnectionSpec, scheme: str) -> ConnectionSpec:
     user, _, in_url = login.partition(":")
     query = parse_qsl(parts.query, keep_blank_values=True)
     password = spec.password or unquote(in_url) or dict(query).get("password") or None
-    if scheme not in BASE_SCHEMES:
+
+    if scheme not in BASE_SCHEMES:  # a database
         kept = "&".join(pair for pair in parts.query.split("&") if not pair.startswith("password="))
         url = f"{scheme}://{f'{user}@' if user else ''}{servers}{parts.path}{f'?{kept}' if kept else ''}"
         return replace(spec, url=url, password=password)
+
     options = dict(spec.options)
     user = unquote(user)
     password = spec.password or unquote(in_url)
     if option := STORE_OPTIONS.get(scheme):
-        servers = f"{quote(user, safe='')}@{servers}" if user and option in ("azure", "sftp") else servers
+        if user and option in ("azure", "sftp"):
+            servers = f"{quote(user, safe='')}@{servers}"
         url = f"{scheme}://{servers}{parts.path}"
         options[option] = _build_store_options(url, user, password, parts.query, options.get(option, {}))
     else:
@@ -210,6 +221,7 @@ def _build_store_options(url: str, user: str, password: str, query: str, given: 
         table["access_key"] = user
     if password:
         table[classify_azure_secret(password) if option == "azure" else _STORE_PASSWORDS[option]] = password
+
     if option != "azure":
         return table | given
     try:
@@ -243,6 +255,7 @@ def build_probe_table(info: ConnectionInfo, schema: str = "") -> PluginTable:
 
 
 def _check_options(connection: Connection, registry: PluginRegistry) -> None:
+    """Check that the plugin of a connection accepts its address and its options. Raises InvalidOption."""
     table = build_probe_table(connection.info)
     spec = connection.spec
     find_plugin = registry.get_source if choose_probe_role(connection.info) == "source" else registry.get_sink
@@ -250,6 +263,7 @@ def _check_options(connection: Connection, registry: PluginRegistry) -> None:
         plugin = find_plugin(table["plugin"])
     except Permanent as error:
         raise InvalidOption("url", f"cannot be used, because the {error}") from None
+
     table = add_credentials(bind_table(table, connection.info, plugin), connection, lambda _: "value")
     try:
         decode_options(plugin.Options, extract_options(table))
@@ -265,6 +279,7 @@ def _check_options(connection: Connection, registry: PluginRegistry) -> None:
         field = "url" if problem.pointer in ("/url", "/path") else f"options{problem.pointer}"
         remedy = None if "secret" in (problem.remedy or "").lower() else problem.remedy
         raise InvalidOption(field, problem.message, allowed=problem.allowed, remedy=remedy) from None
+
     if (spec.ssh or spec.tls) and not connection.info.plugin:
         raise InvalidOption("ssh" if spec.ssh else "tls", "cannot be used with a file store", remedy="remove it")
     if spec.ssh is not None:
@@ -283,6 +298,7 @@ def _parse_endpoints(url: str) -> list[Endpoint]:
     system = addresses.find_system(url)
     if system is not None and not parts.netloc:  # such as acme:///folder; `_check_options` has accepted it
         return []
+
     default_port = _SSH_PORT if system is None else system.ports[scheme]
     endpoints = []
     for host, server in zip(check_hosts("url", url), parts.netloc.rpartition("@")[2].split(","), strict=True):
@@ -321,11 +337,14 @@ def _hash_place(spec: ConnectionSpec) -> str:
     servers = parts.hostname if parts.scheme == "mongodb+srv" else sorted(list_servers(spec))
     selectors = [pair for pair in parse_qsl(parts.query) if pair[0] in ("db", "socket")]
     selectors += sorted((name, str(value)) for name, value in spec.options.get("params", {}).items())
+
+    store = ""
+    if parts.scheme in STORE_OPTIONS:
+        store = parts.netloc + urlsplit(spec.options.get("azure", {}).get("endpoint", "")).path
+
     place = [
         servers,
-        parts.netloc + urlsplit(spec.options.get("azure", {}).get("endpoint", "")).path
-        if parts.scheme in STORE_OPTIONS
-        else "",
+        store,
         path,
         urlencode([pair for pair in selectors if not is_credential(pair[0], in_request=True)]),
         spec.ssh and (spec.ssh.host, spec.ssh.port),
@@ -350,16 +369,21 @@ def patch_connection(
         changes = {name: getattr(patch, name) for name in ("tls", "ssh") if name in given}
         changes |= {name: getattr(patch, name) for name in ("url", "allow_sql") if getattr(patch, name) is not None}
         spec = replace(base, nodes=patch.nodes, **changes)
-        spec = _replace_password(spec, patch.password) if patch.password else spec
+        if patch.password:
+            spec = _replace_password(spec, patch.password)
         spec = replace(spec, options=_merge_options(spec.options, patch.options))
         return build_connection(info.name, info.tenant, spec, registry, granted=info.granted)
 
     if patch.url and ":" in patch.url.partition("://")[2].rpartition("@")[0]:
         raise InvalidOption("url", "contains a password", remedy="give it as password")
-    if _describe_route((changed := build_from(old)).spec) == _describe_route(old):
+    changed = build_from(old)
+    if _describe_route(changed.spec) == _describe_route(old):
         return changed
+
     public = {name: value for name, value in old.options.items() if name == "tls"}
-    if (old.password or public != old.options) and not (patch.password or patch.options.keys() - {"tls"}):
+    had_credentials = old.password or public != old.options
+    gives_credentials = patch.password or patch.options.keys() - {"tls"}
+    if had_credentials and not gives_credentials:
         raise InvalidOption("password", "is needed again, because the server changes", remedy="enter the credentials")
     return build_from(replace(old, password=None, options=public))
 
@@ -379,13 +403,17 @@ def _describe_route(spec: ConnectionSpec) -> object:
 
 def list_lost_options(old: ConnectionSpec, patch: ConnectionPatch, new: ConnectionSpec) -> list[str]:
     """Name the options that went with the credentials for the earlier server, although the patch does not name them."""
-    wanted = _merge_options(old.options, patch.options)
-    return [
-        f"{option}.{name}"
-        for option, table in wanted.items()
-        for name in (table if isinstance(table, dict) else ())
-        if name not in new.options.get(option, {}) and not (patch.password and is_credential(name, in_request=True))
-    ]
+    lost = []
+    for option, table in _merge_options(old.options, patch.options).items():
+        if not isinstance(table, dict):
+            continue
+        for name in table:
+            if name in new.options.get(option, {}):
+                continue
+            is_replaced_by_password = patch.password and is_credential(name, in_request=True)
+            if not is_replaced_by_password:
+                lost.append(f"{option}.{name}")
+    return lost
 
 
 def _replace_password(spec: ConnectionSpec, password: str) -> ConnectionSpec:
@@ -395,6 +423,7 @@ def _replace_password(spec: ConnectionSpec, password: str) -> ConnectionSpec:
         return replace(spec, password=password, options=_merge_options(spec.options, {store: removed}))
     if not spec.url.startswith(("http://", "https://")):
         return replace(spec, password=password)
+
     headers = dict(spec.options.get("headers", {}))
     kind, _, login = str(headers.pop("Authorization", "")).partition(" ")
     if kind == "Basic" and "@" not in spec.url:
@@ -411,7 +440,8 @@ def _merge_options(stored: dict[str, Any], patch: dict[str, Any]) -> dict[str, A
         if value is None:
             merged.pop(name, None)
         elif isinstance(value, dict):
-            merged[name] = _merge_options(inner if isinstance(inner := merged.get(name), dict) else {}, value)
+            inner = merged.get(name)
+            merged[name] = _merge_options(inner if isinstance(inner, dict) else {}, value)
         else:
             merged[name] = value
     return merged
@@ -462,12 +492,12 @@ def bind_table(table: PluginTable, info: ConnectionInfo, plugin: type[Plugin]) -
     fields = plugin.Options.__struct_encode_fields__
     is_file = info.url.startswith(("duckdb:", "sqlite:")) or get_store_option(info.url)
     option = "path" if is_file or "url" not in fields else "url"
-    needed = [
-        option,
-        *info.options,
-        *["headers"] * info.url.startswith("http"),
-        *["password"] * TRAITS[info.plugin].has_dialect,
-    ]
+
+    needed = [option, *info.options]
+    if info.url.startswith("http"):
+        needed.append("headers")
+    if TRAITS[info.plugin].has_dialect:
+        needed.append("password")
     if not set(needed).issubset(fields):
         raise InvalidOption("plugin", f"cannot use the connection {info.name!r}", remedy="leave out plugin")
     for name in _FORBIDDEN_IN_TASK:
@@ -475,6 +505,7 @@ def bind_table(table: PluginTable, info: ConnectionInfo, plugin: type[Plugin]) -
             raise InvalidOption(
                 name, "cannot be used with connection", remedy="remove it, and set it on the connection"
             )
+
     bound = _move_addresses(table, option, info)
     if (scheme := addresses.get_scheme(info.url)) in addresses.DATABASE_FILES:
         bound.pop("engine", None)
@@ -518,6 +549,7 @@ def _move_addresses(table: PluginTable, option: str, info: ConnectionInfo) -> Pl
             raise InvalidOption(option, "cannot be used with connection, which has the address", remedy="remove it")
         if given.startswith("{parent") and table.get("parent"):  # a response names it; see `EndpointReader`
             return request
+
         rest = _strip_base(given, before) or _strip_base(given, base) or given
         path = rest if get_store_option(base) else re.split(r"[?#]", rest)[0]
         if addresses.get_scheme(rest) or rest.startswith("//") or has_parent_segment(path):
@@ -555,9 +587,11 @@ def _check_request(request: PluginTable) -> None:
     """Refuse credentials of the task's own, and requests that would place the connection's token somewhere else."""
     remedy = "remove it, and set it on the connection"
     headers = request.get("headers")
-    for name in headers if isinstance(headers, dict) else ():
-        if is_credential(name, in_request=True):
-            raise InvalidOption("headers", f"have the credential {name[:64]}", remedy=remedy)
+    if isinstance(headers, dict):
+        for name in headers:
+            if is_credential(name, in_request=True):
+                raise InvalidOption("headers", f"have the credential {name[:64]}", remedy=remedy)
+
     for option in ("url", "params", "headers", "body"):
         text = msgspec.json.encode(request.get(option))
         if b"{token" in text or b'{"secret":' in text:
@@ -645,6 +679,7 @@ def _replace_credentials(value: Any, path: tuple[str, ...], name_secret: Callabl
         return [_replace_credentials(item, path, name_secret) for item in value]
     if not isinstance(value, str) or not value or "{token}" in value:
         return value
+
     in_header = path[-2:-1] == ("headers",)
     is_hidden = not _PUBLIC_HEADER.fullmatch(path[-1]) if in_header else is_credential(path[-1], in_request=True)
     # A name such as `project_key` must not count, because a secret is masked in the records too.

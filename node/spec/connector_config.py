@@ -112,15 +112,18 @@ class _ConfigChecker:
         self._steps = 0
 
     def find_problems(self, schema: Any, value: Any, pointer: str) -> Iterator[ProblemItem]:
+        """Yield the errors of a value under its schema. Of several allowed forms, the one with the fewest counts."""
         parts = [value, *(get_part(schema, key, list) for key in ("type", "enum", "required", "oneOf", "anyOf"))]
         self._steps += 1 + sum(len(part) for part in parts if isinstance(part, list | dict)) // _ITEMS_PER_STEP
         if self._steps > MAX_STEPS:
             return
+
         is_secret = isinstance(value, dict) and value.keys() == {"secret"}
         types = list_types(schema)
         choices = list_choices(schema)
         if is_secret:
             return
+
         if types and not any(type(value) in _TYPES[name] for name in types):
             expected = " or ".join(name for name in types if name != "null")
             yield ProblemItem(
@@ -148,6 +151,7 @@ class _ConfigChecker:
                     message="is missing",
                     remedy=f"add it; `collect connectors show {self._program}` lists the options",
                 )
+
         for name, value in table.items():
             field_pointer = f"{pointer}/{escape_pointer(name)}"
             if name in known:

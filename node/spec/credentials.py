@@ -66,10 +66,14 @@ def refuse_url_credentials(table: PluginTable, pointer: str, problems: SpecProbl
                 f"has the credential {name} in clear text",
                 remedy=f'{store}, and move it to params = {{{name} = {{secret = "NAME"}}}}',
             )
+
     parents = table.get("parent")
-    for index, parent in enumerate(parents if isinstance(parents, list) else [parents]):
-        if isinstance(parent, dict):
-            refuse_url_credentials(parent, f"{pointer}/parent" + f"/{index}" * isinstance(parents, list), problems)
+    if isinstance(parents, dict):
+        refuse_url_credentials(parents, f"{pointer}/parent", problems)
+    elif isinstance(parents, list):
+        for index, parent in enumerate(parents):
+            if isinstance(parent, dict):
+                refuse_url_credentials(parent, f"{pointer}/parent/{index}", problems)
 
 
 def refuse_sign_in_credentials(table: PluginTable, pointer: str, problems: SpecProblems) -> None:

@@ -85,11 +85,13 @@ def _fold_edits(original: bytes, edits: tuple[EditRecord, ...]) -> tuple[bytes, 
         base = _load_spec(edit.base) if edit.is_concurrent else current
         is_replacement = edit.kind == ReplaceSpec.kind
         proposed = _load_spec(edit.data) if is_replacement else _apply_patch(base, edit, raw)
+
         merged = proposed
         if base != current:
             merge = _ThreeWayMerge(base, current, proposed, edit, changed_ms)
             merged = merge.merge_specs()
             lost += merge.lost
+
         changed_ms |= {key: edit.at_ms for key in {*current, *merged} if current.get(key) != merged.get(key)}
         current = merged
         if is_replacement:
@@ -137,6 +139,7 @@ class _ThreeWayMerge:
         self.lost: list[LostChange] = []
 
     def merge_specs(self) -> Table:
+        """Return the merged spec, and note in `lost` the changes of the losing side that it lacks."""
         changed = [
             part
             for part in sorted({*self._base, *self._loser})
@@ -144,23 +147,33 @@ class _ThreeWayMerge:
         ]
         contested = [part for part in changed if self._winner.get(part) != self._base.get(part)]
         parts = self._winner | {part: self._loser.get(part) for part in changed if part not in contested}
+
         reason = SAME_PART
-        if not self._is_patch and (error := _find_new_error(_join_parts(parts), self._sides)):
+        error = "" if self._is_patch else _find_new_error(_join_parts(parts), self._sides)
+        if error:
             parts = dict(self._winner)
             contested = changed
             reason = f"the two edits together are invalid ({error})"
+
         for part in contested:
             value = self._loser.get(part)
-            if part[-1] == "transform" and part[0] in ("transform", "streams"):
-                parts[part] = keep_masks(parts.get(part) or [], value or [], self._base.get(part) or []) or None
-            elif (narrowed := keep_exclusions(part, parts.get(part), value)) != parts.get(part):
-                # A source that the winner has narrowed to one table, for example, has no option `exclude`.
-                is_valid = not _find_new_error(_join_parts(parts | {part: narrowed}), self._sides)
-                parts |= {part: narrowed} if is_valid else {}
+            self._keep_protections(parts, part, value)
             if parts.get(part) != value:
                 edited_ms = self._changed_ms.get(part[0], 0) if self._edit_wins else 0
                 self.lost.append(LostChange(".".join(part), value, edited_ms or self._edit.at_ms, reason))
         return _join_parts(parts)
+
+    def _keep_protections(self, parts: dict[Part, Any], part: Part, value: Any) -> None:
+        """Add to `parts` the masks and exclusions that the loser's `value` of a contested part has."""
+        if part[-1] == "transform" and part[0] in ("transform", "streams"):
+            steps = keep_masks(parts.get(part) or [], value or [], self._base.get(part) or [])
+            parts[part] = steps or None
+            return
+
+        narrowed = keep_exclusions(part, parts.get(part), value)
+        # A source that the winner has narrowed to one table, for example, has no option `exclude`.
+        if narrowed != parts.get(part) and not _find_new_error(_join_parts(parts | {part: narrowed}), self._sides):
+            parts[part] = narrowed
 
 
 def _list_indivisible_keys(specs: tuple[Table, ...], edit: EditRecord) -> set[str]:

@@ -53,6 +53,18 @@ _decode = msgspec.json.Decoder(TaskSpec).decode
 _decode_sections = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_table = msgspec.json.Decoder(PluginTable).decode
 
+_SOLO_MARKS = (
+    b'"placement"',
+    b'"targets"',
+    b'"secret"',
+    b'"program"',
+    b'"function"',
+    b'"connection"',
+    b"{stream}",
+    b"{load_time}",
+    b'"on_partition"',  # the default is left out of the spec
+)
+"""Keys and placeholders that rule out bulk scheduling, wherever a spec has them."""
 _SOLO_OPTIONS = (b'"mask"', b'"drop"', b'"keep"', b'"where"', b'"compute"')
 """Options of transforms that rule out bulk scheduling. A task that hides fields must record its first columns, and an
 expression may need the start time of the run."""
@@ -94,28 +106,23 @@ def find_bulk_kind(specs: list[bytes]) -> BulkKind | None:
     if not specs or not _are_same_kind(specs):
         return None
     spec = decode_spec(specs[0])
+    starts_itself = spec.schedule is not None or spec.after or spec.sites is not None
+    if starts_itself or spec.steps or spec.mode != "full":
+        return None
+    if spec.expect != Expectations() or spec.errors.max != ErrorPolicy().max:
+        return None
+
+    # The other specs are not decoded in full, so their text is searched.
     text = b"".join(specs)
-    plain = (
-        spec.schedule is None
-        and not (spec.after or spec.steps)
-        and spec.sites is None
-        and spec.mode == "full"
-        and spec.expect == Expectations()
-        and spec.errors.max == ErrorPolicy().max
-        and b'"placement"' not in text
-        and b'"targets"' not in text
-        and b'"secret"' not in text
-        and b'"program"' not in text
-        and b'"function"' not in text
-        and not (spec.transform and any(option in text for option in _SOLO_OPTIONS))
-        and b'"connection"' not in text
-        and b"{stream}" not in text
-        and b"{load_time}" not in text
-        and b'"on_partition"' not in text  # the default is left out of the spec
-    )
+    for mark in _SOLO_MARKS:
+        if mark in text:
+            return None
+    if spec.transform and any(option in text for option in _SOLO_OPTIONS):
+        return None
+
     sinks = tuple(str(sink.get("plugin")) for sink in spec.sink)
     transforms = tuple(str(step.get("plugin")) for step in spec.transform)
-    return BulkKind(spec.priority, str(spec.source.get("plugin")), sinks, transforms) if plain else None
+    return BulkKind(spec.priority, str(spec.source.get("plugin")), sinks, transforms)
 
 
 def _are_same_kind(specs: list[bytes]) -> bool:
@@ -253,7 +260,8 @@ def keeps_rows(sink: PluginTable) -> bool:
 
 def drop_operational_options(plugin: type[Plugin] | None, table: PluginTable) -> PluginTable:
     """Return the options of a plugin, without those that do not affect the result."""
-    table = {name: value for name, value in table.items() if name != "placement"} if "placement" in table else table
+    if "placement" in table:
+        table = {name: value for name, value in table.items() if name != "placement"}
     if plugin is None:
         return table
     if isinstance(url := table.get("url"), str):
@@ -306,10 +314,12 @@ def compute_lower_bound(spec: TaskSpec, cursor: Any) -> tuple[Any, bool]:
     assert section is not None
     if cursor is None:
         return section.start, True
-    keyed = has_keys_in_all_sinks(spec)
-    if keyed and (lag := float(section.lag or 0)):
+
+    if not has_keys_in_all_sinks(spec):
+        return cursor, False
+    if lag := float(section.lag or 0):
         return spell_like(ordering.move_back(cursor, lag * _count_units_per_second(cursor)), cursor), True
-    return cursor, keyed
+    return cursor, True
 
 
 def _count_units_per_second(cursor: Any) -> int:

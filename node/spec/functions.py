@@ -39,9 +39,11 @@ def pin_function(
     """Check that a node offers the function of a plugin, and write the digest of its code into the table."""
     if (function := get_function_name(table)) is None:
         return
+
     offers = [offer.rpartition(DIGEST_MARK) for offer in sorted(context.programs) if DIGEST_MARK in offer]
     digests = [digest for name, _, digest in offers if name == function]
     given = table.get("digest")
+
     if context.tenant not in (None, UPSTREAM):
         message = "an isolated tenant cannot run Python functions"
         remedy = "use another source, such as `http`" if pointer.endswith("/source") else "use the transform `fields`"

@@ -46,6 +46,7 @@ class _Protections:
         for name, text in step.get("compute", {}).items():
             words = {word.strip('"') for word in _WORD.findall(text)}
             self.computed[sources.get(name, name)] = {sources.get(word, word) for word in words}
+
         for name, method in {**step.get("mask", {}), **dict.fromkeys(step.get("drop", ()), DROP)}.items():
             if not self.hides(sources.get(name, name), method):
                 self.hidden[sources.get(name, name)] = method
@@ -53,6 +54,7 @@ class _Protections:
             kept = {sources.get(name, name) for name in (*step["keep"], *step.get("compute", ()))}
             self.kept = kept if self.kept is None else self.kept & kept
             self.added &= kept
+
         self.renamed |= {sources.get(old, old): new for old, new in step.get("rename", {}).items()}
         self.added.update(step.get("set", ()))
         self.flatten = self.flatten or step.get("flatten", "")
@@ -99,6 +101,7 @@ def hides_field(spec: TaskSpec, stream: str, name: str) -> bool:
     rule = merge_stream_rules(spec, stream)
     steps = [*spec.transform, *rule.transform] if stream else list_all_transforms(spec)
     steps = [step for step in steps if not stream or step.get("stream", "") in ("", stream)]
+
     for index, step in enumerate(steps):
         if not get_traits(step).is_declarative or "." in name:  # its later name is unknown
             return any(map(_is_hiding_step, steps[index:]))
@@ -174,12 +177,14 @@ def keep_exclusions(part: tuple[str, ...], winner: Any, loser: Any) -> Any:
         return _narrow_option(("source", "exclude"), winner, loser)
     if part == ("sink",) and len(winner) == len(loser):
         return [_narrow_option(("sink", "columns"), *tables) for tables in zip(winner, loser, strict=True)]
+
     if not isinstance(loser, list) or not isinstance(winner, list | None):
         return winner
     if part == ("source", "exclude"):
         return list(dict.fromkeys([*(winner or ()), *loser]))
     if part == ("sink", "columns") and loser:
-        return [name for name in winner or loser if name in loser] or winner
+        shared = [name for name in winner or loser if name in loser]
+        return shared or winner
     return winner
 
 
@@ -219,24 +224,35 @@ def _trace_fields(steps: list[PluginTable], stream: str) -> _Protections:
     return protections
 
 
+def _find_missing_methods(winner: _Protections, loser: _Protections) -> dict[str, str]:
+    """Map the fields that only the loser hides, and those that the winner computes from them, to the loser's method.
+
+    The fields have the names that they have after the winner's steps.
+    """
+    missing = {}
+    for hidden, method in sorted(loser.hidden.items()):
+        if winner.hides(hidden, method) or hidden in loser.added:
+            continue
+        for name in winner.list_derived_fields(hidden):
+            if not winner.hides(name, method):
+                missing[winner.get_final_name(name)] = method
+    return missing
+
+
 def _build_missing_options(winner: _Protections, loser: _Protections) -> PluginTable:
-    missing = {
-        winner.get_final_name(name): method
-        for hidden, method in sorted(loser.hidden.items())
-        if not (winner.hides(hidden, method) or hidden in loser.added)
-        for name in winner.list_derived_fields(hidden)
-        if not winner.hides(name, method)
-    }
-    options: PluginTable = {
-        "mask": {name: method for name, method in missing.items() if method != DROP},
-        "drop": [name for name, method in missing.items() if method == DROP],
-    }
+    """Return the options of a `fields` step that hides what only the loser hides; none if there is nothing."""
+    missing = _find_missing_methods(winner, loser)
+    masked = {name: method for name, method in missing.items() if method != DROP}
+    dropped = [name for name, method in missing.items() if method == DROP]
+    options: PluginTable = {"mask": masked, "drop": dropped}
+
     if loser.kept is not None and (winner.kept is None or not winner.kept <= loser.kept):
         shared = loser.kept - loser.added - (loser.list_new_fields() - winner.computed.keys())
         kept = {winner.get_final_name(name) for name in shared if not winner.hides(name, DROP)}
         # An empty list would keep every field.
         options["keep"] = sorted((kept - set(options.pop("drop"))) | winner.added) or sorted(loser.kept)
         options["mask"] = {name: method for name, method in options["mask"].items() if name in options["keep"]}
+
     if "hash" in options["mask"].values():
         options["mask_key"] = loser.mask_key
     if any(options.values()) and not winner.flatten:

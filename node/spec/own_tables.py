@@ -48,10 +48,12 @@ def writes_into_source(
         everywhere = {"schema": ALL_SCHEMAS}
         places = [_locate_schema(table | everywhere, find_connection(table)) for table in (source, sink)]
         return places[0] == places[1]
+
     read = source.get("table") or source.get("collection") or STREAM_PLACEHOLDER
     written = str(sink.get("table") or sink.get("collection")).replace(
         STREAM_PLACEHOLDER, str(source.get("stream") or read)
     )
+
     source, read = _split_table(source, read)
     sink, written = _split_table(sink, written)
     if source.get("query") or written.lower() != read.lower():
@@ -87,6 +89,7 @@ def list_namesakes(source: PluginTable, sink: PluginTable) -> list[tuple[str | N
         while _PARENTHESES.search(query):
             query = _PARENTHESES.sub(_unwrap_subquery, query)
         tables = [(schema or None, name) for schema, name in _QUERY_TABLE.findall(query)]
+
     namesakes = []
     for schema, name in tables:
         written = str(sink["table"]).replace(STREAM_PLACEHOLDER, source.get("stream") or name)
@@ -110,8 +113,12 @@ def _locate_schema(table: PluginTable, connection: ConnectionInfo | None) -> tup
     if "://" not in url:
         root, path = split_path(url.partition(":")[2] or str(table.get("path", "")))
         return "file", root, posixpath.normpath(path), schema or "main"
-    if MARK in url or (parts := urlsplit(url)).scheme not in _PORTS:
+    if MARK in url:  # a placeholder for the fields of a target
         return url, schema, table.get("connection")
+    parts = urlsplit(url)
+    if parts.scheme not in _PORTS:
+        return url, schema, table.get("connection")
+
     listed = [urlsplit(f"//{server}") for server in parts.netloc.rpartition("@")[2].split(",")]
     hosts = frozenset(
         ("127.0.0.1" if server.hostname == "localhost" else server.hostname, server.port or _PORTS[parts.scheme])
@@ -119,6 +126,7 @@ def _locate_schema(table: PluginTable, connection: ConnectionInfo | None) -> tup
     )
     tunnel = connection.ssh.rpartition("@")[2] if connection and connection.ssh else None
     server = tunnel, hosts, parse_qs(parts.query).get("socket")
+
     database = unquote(parts.path.strip("/"))
     if parts.scheme.startswith("postgres"):
         return server, database or parts.username, schema or "public"
@@ -164,12 +172,15 @@ def _is_same_place(role: str, tables: tuple[PluginTable, PluginTable], stream: s
 
 
 def _locate_data(table: PluginTable, stream: str) -> object:
-    """`stream`: the table that a database reads if its options name none."""
+    """Return what identifies the data of a source or sink. `stream`: a database's table if its options name none."""
     if "connection_url" in table:  # otherwise only the sites know the connection, and its name is all there is
         table = {name: value for name, value in table.items() if name != "connection"}
+
     system = load_systems().find_by_plugin(table["plugin"])
     option = system.table_option if system else ""
-    name = table.get(option or "table") or table.get("collection") or (stream if option else "")
+    default_name = stream if option else ""
+    name = table.get(option or "table") or table.get("collection") or default_name
     table, name = _split_table(table | ({"schema": ALL_SCHEMAS} if reads_all_schemas(table) else {}), name)
+
     selection = [table.get(option) or None for option in _PLACE_OPTIONS]
     return table.get("connection"), _locate_schema(table, None), "" if table.get("query") else name, selection

@@ -103,6 +103,7 @@ class PluginChecker:
         plugin = self._find_plugin(role, table, pointer, problems)
         if plugin is None:
             return None
+
         given = {key: value for key, value in table.items() if key not in RESERVED_KEYS[role]}
         check_placeholders(given, plugin.template_options, pointer, problems)
         try:
@@ -111,6 +112,7 @@ class PluginChecker:
             for problem in error.problems:
                 _report_option_problem(problem, pointer, problems)
             return plugin
+
         _check_addresses(plugin, options, pointer, problems)
         if "connection" in table and (foreign := find_foreign_recipient(table, plugin, options)):
             remedy = "remove the option or the header that names it"
@@ -118,6 +120,7 @@ class PluginChecker:
         if not any(map(problems.has_error_at, ("/mode", "/range", "/incremental"))):
             for problem in options.find_ignored(usage):
                 _report_option_problem(problem, pointer, problems)
+
         if not self.at_sites:
             self._check_secrets(plugin, given, options, pointer, problems)
             self._check_program(get_program_name(table), f"{pointer}/program", problems)
@@ -139,6 +142,7 @@ class PluginChecker:
             message = f"the tenant {tenant} has no connection {redact_value(name)!r}"
             problems.add(f"{pointer}/connection", message, value=name, allowed=known, remedy=remedy)
             return
+
         try:
             table["plugin"] = choose_plugin(table, info, role)
             if (plugin := self._find_plugin(role, table, pointer, problems)) is not None:
@@ -176,17 +180,16 @@ class PluginChecker:
         """Check the table of a sink. It may take its key from the `source`. `has_cursor`: the task names one."""
         source = source or Source
         source_keys = knows_keys(source)
-        upserts = source_keys and mode == "incremental" and (source.captures_changes or not source.resumes_last_run)
-        given = table if isinstance(table, dict) else {}
-        sink_mode = str(given.get("mode") or ("upsert" if given.get("key") or upserts else "append"))
-        usage = PluginUsage(sink_mode, changes=source.captures_changes)
+        usage = _describe_sink_usage(table, mode, source, source_keys=source_keys)
         if self.check_table("sink", table, pointer, problems, placed=placed, usage=usage) is None:
             return
+
         traits = self.registry.get_sink_traits(table)
         has_full_streams = mode == "incremental" and source.offers_streams and not source.captures_changes
         full = mode == "full" or (has_full_streams and "replace" in traits.modes)
         would_upsert = "upsert" in traits.modes and (source_keys or (has_cursor and traits.upserts_by_default))
         _check_sink_keys(traits, table, pointer, problems, keeps_append=full or would_upsert, source_keys=source_keys)
+
         appends = table.get("key") and table.get("mode", "append") == "append"
         if mode == "incremental" and appends and not problems.has_error_at(f"{pointer}/key"):
             # With a key, a run reads from the cursor inclusive, so that records with equal values are not lost.
@@ -207,6 +210,7 @@ class PluginChecker:
         plugin = self.registry.find_plugin("sink", str(table.get("plugin")))
         if plugin is None or not table["replace_by"]:
             return
+
         remedy = "leave out one of the two"
         if "replace_by" not in plugin.Options.__struct_fields__:
             problem = f"the sink {table['plugin']!r} cannot replace partitions"
@@ -241,6 +245,7 @@ class PluginChecker:
             problem = "'plugin' is missing" if name is None else f"expected a string, got {describe_type(name)}"
             problems.add(f"{pointer}/plugin", problem, allowed=self.registry.list_names(role))
             return None
+
         try:
             return self.registry.get(role, name)
         except UnknownPlugin as error:
@@ -269,6 +274,7 @@ class PluginChecker:
             return  # secrets are tables, so there are none
         if not (used := list_secrets(plugin.Options, given)):
             return
+
         tenant = self.context.tenant
         binding = "" if given.keys() & {"program", "function"} else " --host HOST"  # code gets no bound secret
         for name in used:
@@ -296,38 +302,44 @@ class PluginChecker:
                     allowed=sorted(self.context.secrets),
                     remedy=f"store it on the nodes: collect secrets set {name}{binding}",
                 )
+
         for name, allowed in self.context.bindings:
             reason = check_recipients(name, allowed, list_recipients(plugin, options)) if name in used else None
             if reason is not None:
                 problems.add(pointer, reason, allowed=sorted(allowed), remedy=HOST_REMEDY)
 
     def _check_program(self, name: str | None, pointer: str, problems: SpecProblems) -> None:
-        if name is not None and self.context.tenant not in (None, UPSTREAM):
-            problems.add(pointer, "an isolated tenant cannot run programs", value=name, remedy="do without it")
-        elif name is None or name in self.context.programs:
+        """Check that a node allows the program `name`. None: the plugin runs no program."""
+        if name is None:
             return
-        elif (plain := name.removesuffix(COMPONENTS_SUFFIX)) in self.context.programs:
+        if self.context.tenant not in (None, UPSTREAM):
+            problems.add(pointer, "an isolated tenant cannot run programs", value=name, remedy="do without it")
+            return
+        programs = self.context.programs
+        if name in programs:
+            return
+
+        plain = name.removesuffix(COMPONENTS_SUFFIX)
+        if plain in programs:
             problems.add(
                 pointer.removesuffix("program") + "components",
                 "is Python code, which no node allows",
                 remedy="set allow_components = true in [exec] of node.toml; on a single node of your own, run "
                 f"`collect connectors install {plain} --allow-components`",
             )
-        else:
-            problems.add(
-                pointer,
-                "no live node allows and has this program"
-                if self.context.has_mesh
-                else "this program is not allowed on this host",
-                value=plain,
-                allowed=sorted(
-                    other
-                    for other in self.context.programs
-                    if not (other.endswith(COMPONENTS_SUFFIX) or DIGEST_MARK in other)
-                ),
-                remedy="install it with `collect connectors install NAME`, or add it to [exec.programs] in node.toml; "
-                "`collect connectors list` shows what is missing",
-            )
+            return
+
+        allowed = sorted(other for other in programs if not (other.endswith(COMPONENTS_SUFFIX) or DIGEST_MARK in other))
+        problems.add(
+            pointer,
+            "no live node allows and has this program"
+            if self.context.has_mesh
+            else "this program is not allowed on this host",
+            value=plain,
+            allowed=allowed,
+            remedy="install it with `collect connectors install NAME`, or add it to [exec.programs] in node.toml; "
+            "`collect connectors list` shows what is missing",
+        )
 
     def _check_paths(
         self,
@@ -340,13 +352,16 @@ class PluginChecker:
         placed: bool,
         mode: str,
     ) -> None:
-        role = "sink" if issubclass(plugin, Source) and plugin.writes_paths else role
+        """Check that each path of a plugin lies in a root, and that this node can read or write it."""
+        if issubclass(plugin, Source) and plugin.writes_paths:
+            role = "sink"
+
         for path in plugin.list_paths(options):
             location = f"{pointer}/path" if getattr(options, "path", None) == path else pointer
             root, relative = split_path(path)
             if (excess := explain_path_too_long(relative)) is not None:
                 problems.add(location, excess, value=path, remedy="use a shorter path")
-            elif placed:
+            elif placed:  # it may run on another node, with other roots and files
                 continue
             elif root not in self.context.roots:
                 self._report_unknown_root(root, path, location, problems)
@@ -376,19 +391,8 @@ class PluginChecker:
                 )
             elif role == "source" and issubclass(plugin, Source):
                 self._check_source_files(plugin, options, (folder, relative), pointer, problems)
-            elif role == "sink" and (obstacle := find_unwritable_part(folder, relative)) is not None:
-                problems.add(
-                    location,
-                    str(
-                        Phrase(
-                            "unwritable",
-                            f"this node cannot write to {obstacle} in the root {root!r}",
-                            {"path": obstacle},
-                        )
-                    ),
-                    value=path,
-                    remedy="use another path" + str(Phrase("node-only", ", or give the node's user write access")),
-                )
+            elif role == "sink":
+                _check_writable_path(folder, path, location, problems)
 
     def _describe_root(self, root: str) -> str:
         tenant = self.context.tenant
@@ -427,6 +431,24 @@ class PluginChecker:
                 return
             except OSError:
                 continue  # the run reports it
+
+
+def _check_writable_path(folder: str, path: str, location: str, problems: SpecProblems) -> None:
+    """Refuse the path of a sink that this node cannot write to. `folder`: that of the path's root."""
+    root, relative = split_path(path)
+    obstacle = find_unwritable_part(folder, relative)
+    if obstacle is not None:
+        message = Phrase("unwritable", f"this node cannot write to {obstacle} in the root {root!r}", {"path": obstacle})
+        remedy = "use another path" + str(Phrase("node-only", ", or give the node's user write access"))
+        problems.add(location, str(message), value=path, remedy=remedy)
+
+
+def _describe_sink_usage(table: Any, mode: str, source: type[Source], *, source_keys: bool) -> PluginUsage:
+    """Tell the mode in which a sink will probably write. `mode`: that of the task. `table` is not checked yet."""
+    upserts = source_keys and mode == "incremental" and (source.captures_changes or not source.resumes_last_run)
+    given = table if isinstance(table, dict) else {}
+    default = "upsert" if given.get("key") or upserts else "append"
+    return PluginUsage(str(given.get("mode") or default), changes=source.captures_changes)
 
 
 def _check_addresses(plugin: type[Plugin], options: Any, pointer: str, problems: SpecProblems) -> None:
@@ -472,9 +494,11 @@ def _check_sink_keys(
     """
     key = table.get("key")
     modes = traits.modes
-    if key is not None and not (isinstance(key, list) and all(isinstance(name, str) and name for name in key)):
+    is_list_of_names = isinstance(key, list) and all(isinstance(name, str) and name for name in key)
+    if key is not None and not is_list_of_names:
         problems.add(f"{pointer}/key", "must be a list of field names", remedy='key = ["id"]')
         return
+
     mode = table.get("mode")
     if mode is None:
         mode = "upsert" if key and "upsert" in modes else "append"
@@ -500,6 +524,7 @@ def _check_sink_keys(
             "upsert needs a key",
             remedy=str(Phrase("add-key", 'add key = ["..."]')) + ", the fields that identify a row",
         )
+
     given = table.pop("mode", None)
     if mode != "append" or (given is not None and keeps_append):
         table["mode"] = mode
@@ -537,10 +562,12 @@ def find_source_paths(folder: str, relative: str) -> list[Path] | None:
     if not is_pattern(relative):
         path = Path(folder, relative)
         return [path] if os.path.exists(path) else []  # noqa: PTH110 -- false for bad names too
+
     parent, _, name = relative.rpartition("/")
     prefix, star, suffix = name.partition("*")
     if not star or is_pattern(parent + prefix + suffix):
         return None
+
     try:
         with os.scandir(Path(folder, parent)) as entries:
             names = [entry.name for entry in itertools.islice(entries, MAX_LISTED)]
@@ -548,6 +575,7 @@ def find_source_paths(folder: str, relative: str) -> list[Path] | None:
         return []
     except (ValueError, OSError):
         return None
+
     matching = [name for name in names if name.startswith(prefix) and name[len(prefix) :].endswith(suffix)]
     if not matching and len(names) == MAX_LISTED:
         return None

@@ -32,21 +32,25 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
     if spec.schedule is not None or spec.timezone != "UTC" or spec.spread:
         _check_schedule(spec, problems)
     _check_mode(spec, problems)
+
     if spec.limit is not None and not context().as_caller:
         problems.add("/limit", "only `collect copy` takes a sample", value=spec.limit, remedy="remove it")
     if spec.after and spec.name is None and not problems.has_error_at("/name"):
         problems.add("/name", "a task with 'after' needs a name", remedy='add name = "..."')
     if is_companion_name(spec.name):
         problems.add("/name", "is reserved for the comparisons of a task", value=spec.name, remedy="choose another")
+
     if spec.diff is not None:
         _check_diff(spec, spec.diff, problems)
     if spec.range is not None:
         _check_range(spec.range, spec.source, problems)
     if spec.incremental is not None:
         _check_incremental(spec.incremental, spec.source, problems)
+
     if spec.on_partition == "pause":
         _check_voters(spec, context(), problems)
     check_placement(spec.placement, "/placement", context, problems)
+
     _check_ignored_keys(spec, problems)
     drop_default_sections(spec)
 
@@ -65,24 +69,26 @@ def _check_diff(spec: TaskSpec, section: DiffSpec, problems: SpecProblems) -> No
 def _check_ignored_keys(spec: TaskSpec, problems: SpecProblems) -> None:
     """Refuse keys that another key, or the lack of one, leaves without effect."""
     if spec.schedule is None and not problems.has_error_at("/schedule"):
-        for name in ("overlap", "catch_up") if spec.diff else ("timezone", "overlap", "catch_up"):
+        names = ("overlap", "catch_up") if spec.diff else ("timezone", "overlap", "catch_up")
+        for name in names:
             if getattr(spec, name) != _DEFAULTS[name] and not problems.has_error_at(f"/{name}"):
                 problems.add(f"/{name}", "has no effect without a schedule", remedy=f"add a schedule, or remove {name}")
-    elif (
-        (spec.schedule or "").startswith(INTERVAL_PREFIX)
-        and spec.timezone != "UTC"
-        and spec.diff is None
-        and not problems.has_error_at("/timezone")
-    ):
-        problems.add("/timezone", "has no effect on an interval", remedy='remove it, or use cron, such as "0 6 * * *"')
+    elif (spec.schedule or "").startswith(INTERVAL_PREFIX):
+        ignores_timezone = spec.timezone != "UTC" and spec.diff is None  # [diff] may have a schedule of its own
+        if ignores_timezone and not problems.has_error_at("/timezone"):
+            remedy = 'remove it, or use cron, such as "0 6 * * *"'
+            problems.add("/timezone", "has no effect on an interval", remedy=remedy)
+
     if not spec.errors.dead_letters and spec.errors.max not in (0, _DEFAULTS["errors"].max):
         problems.add(
             "/errors/max",
             "has no effect with dead_letters = false, because the first bad row fails the run",
             remedy="remove one of them",
         )
+
     retry = spec.retry
-    if retry.strategy == "fixed" and retry.delay < retry.max_delay != _DEFAULTS["retry"].max_delay:
+    has_own_max_delay = retry.max_delay != _DEFAULTS["retry"].max_delay
+    if retry.strategy == "fixed" and has_own_max_delay and retry.delay < retry.max_delay:
         problems.add(
             "/retry/max_delay",
             'has no effect with strategy = "fixed"',
@@ -96,6 +102,7 @@ def _check_voters(spec: TaskSpec, context: SpecContext, problems: SpecProblems) 
     voters = context.voters if pin is None else context.voters_in.get(pin, context.voters)
     if voters >= MIN_PAUSE_REPLICAS:
         return
+
     several = len(context.voters_in) > 1
     here = "this region" if several else "this mesh"
     where = here if pin is None else f"region {pin}"
@@ -152,6 +159,7 @@ def _check_range(section: RangeSpec, source: PluginTable, problems: SpecProblems
     _check_bound("/range/to", section.to, problems)
     if problems.has_error_at("/range"):
         return
+
     ends = _parse_value_or_report(
         lambda to: ordering.parse_bounds(section.from_, to), section.to, "/range/to", problems
     )
@@ -166,6 +174,7 @@ def _check_range(section: RangeSpec, source: PluginTable, problems: SpecProblems
             "/range/step",
             problems,
         )
+
     section.from_ = _normalize_bound(section.from_, source)
     section.to = _normalize_bound(section.to, source)
 

@@ -1,5 +1,7 @@
 """Checks `[streams]`, `combine_streams` and the use of `{stream}` in a task. Each run checks the stream names."""
 
+from typing import NamedTuple
+
 from collect_node.plugin import RoutesChanges, SinkTraits, Source, WritesFiles
 from collect_node.plugin.options import PluginUsage
 from collect_node.plugin.remedies import KEEP_SLOT
@@ -24,11 +26,29 @@ _NEVER_APPENDED = (
 )
 
 
+class _StreamLayout(NamedTuple):
+    """How the streams of a task reach its sinks.
+
+    Attributes:
+        several: The source has several streams.
+        separate: They are collected one by one, and not as one.
+        follows_log: The source captures changes.
+        label: The name that the options of the source give to its only stream; "" if they give none.
+
+    """
+
+    several: bool
+    separate: bool
+    follows_log: bool
+    label: str
+
+
 def check_streams(
     spec: TaskSpec, source: type[Source], plugins: PluginChecker, problems: SpecProblems, *, placed: bool, single: bool
 ) -> None:
     """Check a task whose source has no errors. `single`: the user gave one sink as a table, not a list."""
     _check_stream_patterns(spec, source, problems)
+
     several = streams.has_several_streams(spec, source)
     separate = several and not spec.combine_streams and spec.mode != "range"
     if spec.combine_streams and not several:
@@ -40,41 +60,79 @@ def check_streams(
     if source.captures_changes and len(spec.sink) > 1:
         remedy = "write each as [sinks.NAME], so that it follows the log at its own pace"
         problems.add("/sink", "several sinks cannot share one position in the log of a database", remedy=remedy)
+
     sinks = []
-    label = streams.get_stream_label(spec.source, source)
+    layout = _StreamLayout(several, separate, source.captures_changes, streams.get_stream_label(spec.source, source))
     for index, table in enumerate(spec.sink):
-        if not problems.has_error_at(pointer := "/sink" if single else f"/sink/{index}"):
-            sinks.append(sink := plugins.registry.get_sink_traits(table))
-            is_file = sink.has(WritesFiles)
-            if spec.source.get("idle_timeout") == "never" and not source.captures_changes:
-                if is_file:
-                    problems.hints.append(_NEVER_PUBLISHED)
-                elif sink.stages_runs and table.get("mode") != "upsert":
-                    problems.hints.append(_NEVER_APPENDED)
-            _check_own_tables(spec, table, plugins, pointer, problems)
-            _check_temporary_slot(spec, sink, problems)
-            if (
-                separate
-                and source.captures_changes
-                and sink.has(RoutesChanges)
-                and not (is_file or sink.mirrors_changes)
-            ):
-                _check_shared_queue(table, pointer, problems)
-            elif separate and not label and (remedy := streams.explain_shared_sink(table, plugins.registry)):
-                problems.add(pointer, "would mix the rows of several tables", remedy=remedy)
-            elif (
-                separate and source.captures_changes and not (is_file or sink.separates_streams or sink.mirrors_changes)
-            ):
-                remedy = "set table in [source], in one task for each table, or use the sink sql"
-                problems.add(pointer, "cannot take the changes of several tables", remedy=remedy)
-            elif several and source.captures_changes and _mixes_mirrors(table, sink):
-                remedy = f'put {STREAM_PLACEHOLDER} into the name of its table, or keep a history with mode = "append"'
-                problems.add(
-                    pointer, "would mirror several tables in one, so that each load deletes the others", remedy=remedy
-                )
-            elif not separate and not label:
-                _check_unnamed_stream(table, sink, pointer, problems, combined=several)
-    for name, rule in spec.streams.items() if separate else ():
+        pointer = "/sink" if single else f"/sink/{index}"
+        if problems.has_error_at(pointer):
+            continue
+
+        sink = plugins.registry.get_sink_traits(table)
+        sinks.append(sink)
+        if spec.source.get("idle_timeout") == "never" and not source.captures_changes:
+            _warn_of_invisible_rows(table, sink, problems)
+        _check_own_tables(spec, table, plugins, pointer, problems)
+        _check_temporary_slot(spec, sink, problems)
+        _check_sink_streams(table, sink, plugins, pointer, problems, layout=layout)
+
+    if separate:
+        _check_stream_tables(spec, source, sinks, plugins, problems, placed=placed)
+    if source.captures_changes and not problems.items:
+        _check_time_filters(spec, plugins, problems)
+
+
+def _warn_of_invisible_rows(table: PluginTable, sink: SinkTraits, problems: SpecProblems) -> None:
+    """Warn if the sink of a run that never ends shows its rows only at the end of a run."""
+    if sink.has(WritesFiles):
+        problems.hints.append(_NEVER_PUBLISHED)
+    elif sink.stages_runs and table.get("mode") != "upsert":
+        problems.hints.append(_NEVER_APPENDED)
+
+
+def _check_sink_streams(
+    table: PluginTable,
+    sink: SinkTraits,
+    plugins: PluginChecker,
+    pointer: str,
+    problems: SpecProblems,
+    *,
+    layout: _StreamLayout,
+) -> None:
+    """Check that a sink can keep the streams of the task apart, and that its `{stream}` can be filled in."""
+    has_separate_changes = layout.separate and layout.follows_log
+    is_file_or_mirror = sink.has(WritesFiles) or sink.mirrors_changes
+    if has_separate_changes and sink.has(RoutesChanges) and not is_file_or_mirror:
+        _check_shared_queue(table, pointer, problems)
+        return
+
+    sharing_remedy = ""
+    if layout.separate and not layout.label:
+        sharing_remedy = streams.explain_shared_sink(table, plugins.registry)
+
+    if sharing_remedy:
+        problems.add(pointer, "would mix the rows of several tables", remedy=sharing_remedy)
+    elif has_separate_changes and not (is_file_or_mirror or sink.separates_streams):
+        remedy = "set table in [source], in one task for each table, or use the sink sql"
+        problems.add(pointer, "cannot take the changes of several tables", remedy=remedy)
+    elif layout.several and layout.follows_log and _mixes_mirrors(table, sink):
+        remedy = f'put {STREAM_PLACEHOLDER} into the name of its table, or keep a history with mode = "append"'
+        problems.add(pointer, "would mirror several tables in one, so that each load deletes the others", remedy=remedy)
+    elif not layout.separate and not layout.label:
+        _check_unnamed_stream(table, sink, pointer, problems, combined=layout.several)
+
+
+def _check_stream_tables(
+    spec: TaskSpec,
+    source: type[Source],
+    sinks: list[SinkTraits],
+    plugins: PluginChecker,
+    problems: SpecProblems,
+    *,
+    placed: bool,
+) -> None:
+    """Check each table of `[streams]`. `sinks`: those without errors."""
+    for name, rule in spec.streams.items():
         pointer = f"/streams/{escape_pointer(name)}"
         _check_read_mode(spec, rule, pointer, problems)
         if rule.cursor and source.resumes_last_run:
@@ -82,13 +140,12 @@ def check_streams(
         if rule.mode and source.captures_changes:
             problems.add(f"{pointer}/mode", "has no effect, because all tables follow the log", remedy="remove it")
         _check_write_mode(rule, sinks, pointer, problems)
+
         usage = PluginUsage(spec.mode, streams.choose_cursor_field(spec, rule))
         for index, table in enumerate(rule.transform):
             plugins.check_table(
                 "transform", table, f"{pointer}/transform/{index}", problems, placed=placed, usage=usage
             )
-    if source.captures_changes and not problems.items:
-        _check_time_filters(spec, plugins, problems)
 
 
 def _check_stream_patterns(spec: TaskSpec, source: type[Source], problems: SpecProblems) -> None:
@@ -110,6 +167,7 @@ def _check_time_filters(spec: TaskSpec, plugins: PluginChecker, problems: SpecPr
     described = [plugin.describe_names(options) for plugin, options in bound]
     if not any(names.filters_by_time or names.run_fields for names in described):
         return
+
     for stream in dict.fromkeys(["", *spec.streams, *(names.stream for names in described)]):
         common = [index for index in range(len(spec.transform)) if described[index].stream in ("", stream)]
         tables = streams.merge_stream_rules(spec, stream).transform

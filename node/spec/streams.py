@@ -175,67 +175,178 @@ def choose_stream_settings(
         was_replaced: Whether the earlier runs of this job have replaced its copy.
 
     """
-    rule = merge_stream_rules(spec, name)
-    warnings = []
-    source = registry.get_source(spec.source["plugin"])
-    compares = source.compares_runs
-    field = _POSITION if (name or compares) and uses_position(spec, rule, registry) else choose_cursor_field(spec, rule)
-    if name and field and not has_cursor and (field, rule.mode) != (_POSITION, "incremental"):
-        if spec.streams.get(name, StreamSpec()).cursor or rule.mode == "incremental":
+    planner = _StreamPlanner(spec, name, stream, registry, has_cursor=has_cursor, was_replaced=was_replaced)
+    return planner.build_plan()
+
+
+class _StreamPlanner:
+    """Makes the decisions of `choose_stream_settings`. Each step may give up the cursor, and add warnings."""
+
+    def __init__(
+        self,
+        spec: TaskSpec,
+        name: str,
+        stream: Stream,
+        registry: PluginRegistry,
+        *,
+        has_cursor: bool,
+        was_replaced: bool,
+    ) -> None:
+        self._spec = spec
+        self._name = name
+        self._is_one_of_several = bool(name)
+        self._stream = stream
+        self._has_cursor = has_cursor
+        self._was_replaced = was_replaced
+        self._rule = rule = merge_stream_rules(spec, name)
+        self._source = registry.get_source(spec.source["plugin"])
+
+        self._warnings: list[str] = []
+        self._field = self._choose_field(registry)
+        """The cursor field, or `_POSITION`; "" if the stream is read in full."""
+
+        self._steps = [bind_transform(registry, table) for table in (*spec.transform, *rule.transform)]
+        key, self._no_key_reason = (rule.key, "") if rule.key else trace_source_key(stream, self._steps)
+        self._sinks = [
+            (registry.get_sink_traits(table), _drop_default_mode(spec, table, registry)) for table in spec.sink
+        ]
+        self._keys = [
+            choose_sink_key(table, key, stream, rule, self._steps, several=self._is_one_of_several)
+            for _, table in self._sinks
+        ]
+
+    def build_plan(self) -> StreamPlan:
+        rereads = bool(self._field) and not issubclass(self._source, ReadsOffsets)
+        if self._is_one_of_several and _reads_inbox(self._spec, self._rule, self._source):
+            rereads = rereads and all(self._keys)
+            self._choose_inbox_cursor()
+
+        modes = [_choose_sink_mode(sink, table, self._rule, incremental=rereads) for sink, table in self._sinks]
+        modes = self._drop_keyless_upserts(modes)
+
+        is_full_copy = self._is_one_of_several and not self._field
+        if is_full_copy:
+            if self._spec.mode == "incremental":
+                modes = self._avoid_repeated_rows(modes)
+            self._require_stated_modes(modes)
+
+        sinks = []
+        for mode, key, (_, table) in zip(modes, self._keys, self._sinks, strict=True):
+            keeps_key = mode == "upsert" or (table.get("key") and not self._field)
+            sinks.append(SinkSettings(mode, key if keeps_key else []))
+        return StreamPlan(
+            self._name,
+            mode="full" if is_full_copy else self._spec.mode,
+            cursor_field=self._field.strip(_POSITION),
+            sinks=sinks,
+            warnings=self._warnings,
+        )
+
+    def _choose_field(self, registry: PluginRegistry) -> str:
+        """Choose the cursor. One of several streams that lacks it is copied in full, unless the user has named it."""
+        spec = self._spec
+        rule = self._rule
+        if (self._is_one_of_several or self._source.compares_runs) and uses_position(spec, rule, registry):
+            field = _POSITION
+        else:
+            field = choose_cursor_field(spec, rule)
+
+        lacks_cursor = self._is_one_of_several and field and not self._has_cursor
+        is_position_stated = field == _POSITION and rule.mode == "incremental"
+        if not lacks_cursor or is_position_stated:
+            return field
+
+        if spec.streams.get(self._name, StreamSpec()).cursor or rule.mode == "incremental":
             raise Permanent(
                 f'it has no field {field!r}; set another cursor in [streams], or mode = "full"',
                 code="field",
                 fault=Fault(column=field),
             )
-        warnings.append(describe_missing_field(field))
-        field = ""
-    steps = [bind_transform(registry, table) for table in (*spec.transform, *rule.transform)]
-    key, keyless = (rule.key, "") if rule.key else trace_source_key(stream, steps)
-    tables = [(registry.get_sink_traits(table), _drop_default_mode(spec, table, registry)) for table in spec.sink]
-    keys = [choose_sink_key(table, key, stream, rule, steps, several=bool(name)) for _, table in tables]
-    rereads = bool(field) and not issubclass(source, ReadsOffsets)
-    if name and _reads_inbox(spec, rule, source):
-        rereads &= all(keys)
-        if was_replaced or warnings:
-            warnings.append(REPLACED_INBOX)
-        field = "" if REPLACED_INBOX in warnings else field or _POSITION
-    modes = [_choose_sink_mode(sink, table, rule, incremental=rereads) for sink, table in tables]
-    if lacking := [index for index, mode in enumerate(modes) if mode == "upsert" and not keys[index]]:
-        required = any((rule.mode or spec.sink[index].get("mode")) == "upsert" for index in lacking)
-        if required and (rule.mode == "upsert" or not name):
+        self._warnings.append(describe_missing_field(field))
+        return ""
+
+    def _choose_inbox_cursor(self) -> None:
+        """Let a stream of files that may be moved away add rows, unless its copy is replaced already."""
+        lacks_cursor = bool(self._warnings)  # only `_choose_field` can have warned so far
+        if self._was_replaced or lacks_cursor:
+            self._warnings.append(REPLACED_INBOX)
+            self._field = ""
+        elif not self._field:
+            self._field = _POSITION
+
+    def _drop_keyless_upserts(self, modes: list[str]) -> list[str]:
+        """Give the default mode to the sinks that would upsert without a key. Raises Permanent if they must upsert.
+
+        The stream then appends its changed rows if the user has asked for it in particular, and is otherwise copied
+        in full.
+        """
+        lacking = [index for index, mode in enumerate(modes) if mode == "upsert" and not self._keys[index]]
+        if not lacking:
+            return modes
+
+        rule = self._rule
+        is_stated = any((rule.mode or self._spec.sink[index].get("mode")) == "upsert" for index in lacking)
+        if is_stated and (rule.mode == "upsert" or not self._is_one_of_several):
             raise Permanent(
-                f"upsert needs a key, but {keyless}; {SET_KEY} to the fields that identify a row",
+                f"upsert needs a key, but {self._no_key_reason}; {SET_KEY} to the fields that identify a row",
                 code="key",
                 fault=Fault(cause="an upsert needs a key"),
             )
-        is_selected = not name or (rule.skip is False and not was_replaced)  # alone, or by one of several --table
-        appends = field and not required and (is_selected or compares or rule.cursor or rule.mode == "incremental")
-        field = field if appends else ""
-        modes = ["" if index in lacking else mode for index, mode in enumerate(modes)]
-        warnings.append(_describe_appended_changes(name, keyless) if appends else f"copied in full, because {keyless}")
-    if name and spec.mode == "incremental" and not field:  # otherwise each run would add all rows again
-        modes = ["" if mode == "append" != rule.mode else mode for mode in modes]
-        modes = [
-            mode or "append" * ("replace" not in sink.modes) for mode, (sink, _) in zip(modes, tables, strict=True)
-        ]
-        warnings += [REPEATED_ROWS] * ("append" in modes)
-    for table, mode, (sink, _) in zip(spec.sink, modes, tables, strict=True):
-        if name and not (field or mode) and "replace" in sink.modes and _promises_to_keep_rows(table):
-            reason = keyless + _describe_missing_key(table, stream, steps)
-            error = _explain_unusable_mode(spec, name, table["mode"], keyless and reason, sink, has_cursor=has_cursor)
-            if not was_replaced:
+
+        if self._field and not is_stated and self._may_append_changes():
+            self._warnings.append(_describe_appended_changes(self._name, self._no_key_reason))
+        else:
+            self._field = ""
+            self._warnings.append(f"copied in full, because {self._no_key_reason}")
+        return ["" if index in lacking else mode for index, mode in enumerate(modes)]
+
+    def _may_append_changes(self) -> bool:
+        rule = self._rule
+        # It is alone, or selected by one of several --table.
+        is_selected = not self._is_one_of_several or (rule.skip is False and not self._was_replaced)
+        return is_selected or self._source.compares_runs or bool(rule.cursor) or rule.mode == "incremental"
+
+    def _avoid_repeated_rows(self, modes: list[str]) -> list[str]:
+        """Let a full copy in an incremental task replace its rows. An append would add them all again in each run.
+
+        It still appends, with a warning, if `[streams]` says so or if the sink cannot replace.
+        """
+        chosen = []
+        for mode, (sink, _) in zip(modes, self._sinks, strict=True):
+            is_inherited_append = mode == "append" and self._rule.mode != "append"
+            if mode and not is_inherited_append:
+                chosen.append(mode)
+            elif "replace" in sink.modes:
+                chosen.append("")
+            else:
+                chosen.append("append")
+
+        if "append" in chosen:
+            self._warnings.append(REPEATED_ROWS)
+        return chosen
+
+    def _require_stated_modes(self, modes: list[str]) -> None:
+        """Raise Permanent if a full copy would replace the rows that the stated mode of a sink promises to keep."""
+        for table, mode, (sink, _) in zip(self._spec.sink, modes, self._sinks, strict=True):
+            would_replace = not mode and "replace" in sink.modes
+            if not (would_replace and _promises_to_keep_rows(table)):
+                continue
+
+            missing_field = _describe_missing_key(table, self._stream, self._steps)
+            reason = self._no_key_reason + missing_field if self._no_key_reason else ""
+            error = _explain_unusable_mode(
+                self._spec, self._name, table["mode"], reason, sink, has_cursor=self._has_cursor
+            )
+            if not self._was_replaced:
                 raise error
-            warnings.append(f"each run still replaces its copy: {error}")
-    sinks = [
-        SinkSettings(mode, key if mode == "upsert" or (table.get("key") and not field) else [])
-        for mode, key, (_, table) in zip(modes, keys, tables, strict=True)
-    ]
-    mode = "full" if name and not field else spec.mode
-    return StreamPlan(name, mode=mode, cursor_field=field.strip(_POSITION), sinks=sinks, warnings=warnings)
+            self._warnings.append(f"each run still replaces its copy: {error}")
 
 
 def _describe_appended_changes(name: str, keyless: str) -> str:
-    """The key of a sink would apply to the other streams too, so one of several gets its own."""
+    """Word the warning for a stream that appends its changed rows because it has no key.
+
+    The key of a sink would apply to the other streams too, so one of several is told to get its own.
+    """
     remedy = suggest_stream_option(name, "key", ["COLUMN"]) if name else f"{SET_KEY} to the fields that identify a row"
     return f"changed rows are appended, because {keyless}; to update them instead, {remedy}, and do a full refresh"
 
@@ -268,6 +379,7 @@ def _explain_unusable_mode(
         reason = f"it has no field {missing!r}" if missing else "it is read in full"
         problem = f"append would add all its rows again in each run, because {reason}"
         remedy = f"to allow that, {suggest_stream_option(name, 'mode', 'append')}"
+
     if has_cursor:
         remedy = f"to append its new and changed rows, {suggest_stream_option(name, 'mode', 'append')}"
     elif not keyless and "upsert" in sink.modes:
@@ -360,10 +472,12 @@ def choose_sink_key(
     own: list[str] = key if rule.key else table.get("key", [])
     if not own:
         return key
+
     columns = stream.schema.index_fields()
     added = set[str]()
     if table["plugin"] == BUFFER_SINK and (own == [SITE] or not _has_site_column(columns, steps)):
         added = {SITE}
+
     lacks_fields = several and columns and not all(may_have_field(field, columns, steps) for field in set(own) - added)
     if lacks_fields and not rule.key:
         return key
@@ -402,9 +516,11 @@ def narrow_spec(spec: TaskSpec, stream: StreamPlan | None, registry: PluginRegis
     if stream is None or not stream.name:
         sinks = [fill_stream_name(table, label) if label else table for table in spec.sink]
         return replace(spec, sink=_apply_sink_settings(sinks, stream.sinks if stream else ()))
+
     sinks = [
         fill_stream_name(table, label) if label else locate_stream_sink(table, stream, registry) for table in spec.sink
     ]
+
     section = spec.incremental
     if section is None or section.field != stream.cursor_field:  # `start` and `lag` are values of the task's field
         section = IncrementalSpec(field=stream.cursor_field) if stream.cursor_field else None
@@ -432,11 +548,16 @@ def _keep_schemas(spec: TaskSpec) -> TaskSpec:
 def _apply_sink_settings(tables: list[PluginTable], settings: Sequence[SinkSettings]) -> list[PluginTable]:
     if not settings:
         return tables
-    return [
-        {name: value for name, value in table.items() if name not in ("mode", "key")}
-        | {name: value for name, value in (("mode", sink.mode), ("key", sink.key)) if value}
-        for table, sink in zip(tables, settings, strict=True)
-    ]
+
+    applied = []
+    for table, sink in zip(tables, settings, strict=True):
+        options = {name: value for name, value in table.items() if name not in ("mode", "key")}
+        if sink.mode:
+            options["mode"] = sink.mode
+        if sink.key:
+            options["key"] = sink.key
+        applied.append(options)
+    return applied
 
 
 def get_stream_label(source: PluginTable, plugin: type[Source]) -> str:
@@ -503,6 +624,7 @@ def has_several_streams(spec: TaskSpec, source: type[Source]) -> bool:
         return not get_stream_label(spec.source, source)
     if not source.offers_streams:
         return False
+
     if spec.targets is not None:
         spec = replace(spec, source=build_sample_source(spec.source))
     if "connection" in spec.source and "connection_url" not in spec.source:  # only a site or a target binds it

@@ -32,9 +32,11 @@ def refuse_stray_placeholders(spec: TaskSpec, problems: SpecProblems) -> None:
         remedy = "add [targets] to the task, or --targets to `collect copy`"
     else:
         parts = msgspec.to_builtins(replace(spec, source={}, targets=replace(spec.targets, values=None)))
-        parts["sink"] = spec.sink[0] if len(spec.sink) == 1 else parts["sink"]
+        if len(spec.sink) == 1:
+            parts["sink"] = spec.sink[0]
         message = "has {target.FIELD}, which is filled in only in [source]"
         remedy = "remove it; the column _target tells the rows of the targets apart"
+
     if pointers := list(_find_placeholders(parts, "")):
         for pointer in pointers:
             problems.add(pointer, message, remedy=remedy)
@@ -54,6 +56,7 @@ def check_target_rules(spec: TaskSpec, plugins: PluginChecker, problems: SpecPro
     """Check the list, and the keys of the task that do not go with it."""
     section = spec.targets
     assert section is not None
+
     for key in ("sites", "range", "limit"):
         if getattr(spec, key) is not None:
             problems.add(f"/{key}", "cannot be used with targets", remedy="remove one of them")
@@ -66,6 +69,7 @@ def check_target_rules(spec: TaskSpec, plugins: PluginChecker, problems: SpecPro
         problems.add("/targets", "needs source and sink on the same node", remedy="use one [placement] for the task")
     if outdated := plugins.context.outdated_nodes:
         problems.add("/targets", f"is unknown to version 3.0.0, which {outdated[0]} runs", remedy="upgrade all nodes")
+
     if not list_used_fields(spec.source):
         problems.hints.append(_SAME_SOURCE)
     if (section.source is None) == (section.values is None):
@@ -94,9 +98,11 @@ def _check_list_source(reader: TaskSpec, plugins: PluginChecker, problems: SpecP
     plugins.bind_connection("source", table, reader.tenant, _LIST, problems)
     if problems.has_error_at(_LIST):
         return
+
     plugin = plugins.check_table("source", table, _LIST, problems, placed=placed, usage=PluginUsage())
     if plugin is None or not issubclass(plugin, Source) or problems.has_error_at(_LIST):
         return
+
     if not plugin.replayable or plugin.captures_changes or "full" not in plugin.modes or _is_endless(table):
         remedy = "take the list from a file, a table, a query or an API"
         problems.add(f"{_LIST}/plugin", "cannot be read in full for each run", value=table["plugin"], remedy=remedy)
@@ -122,12 +128,14 @@ def check_target_source(
     except TemplateError as error:
         problems.add("/".join(["/source", *(escape_pointer(str(key)) for key in error.path)]), error.reason)
         return None, {}
+
     context = plugins.context
     variable = {name for name, is_variable in renderer.secrets.items() if is_variable}
     if renderer.has_variable_host and context.has_mesh:
         for name in sorted(context.secrets.intersection(renderer.secrets) - variable):
             if reason := explain_loose_secret(name, dict(context.bindings).get(name), is_variable=False):
                 problems.add("/source", reason)
+
     context = replace(
         context,
         secrets=context.secrets | variable,
@@ -162,6 +170,7 @@ def _check_source_kind(spec: TaskSpec, source: type[Source], problems: SpecProbl
     )
     if source.captures_changes:
         _check_change_source(spec, problems)
+
     if get_traits(table).runs_program or not can_reread:
         remedy = "use a source for SQL, MongoDB, HTTP, files or Python, or submit a task for each target"
         problems.add("/source/plugin", "cannot be used with targets", value=table["plugin"], remedy=remedy)

@@ -72,13 +72,11 @@ def may_use_secret(tenant: str, policy: TenantPolicy, name: str) -> bool:
 def restrict_context(tenant: str, policy: TenantPolicy, context: SpecContext) -> SpecContext:
     """Return the context without other tenants' roots and secrets, so that no error names them."""
     secrets = frozenset(name for name in context.secrets if may_use_secret(tenant, policy, name))
+    roots = {name: shared for name, shared in context.roots.items() if name in (DEFAULT, *policy.roots)}
+    folders = {name: str(folder) for name, folder in list_tenant_folders(tenant, policy, context.folders).items()}
+    bindings = [binding for binding in context.bindings if binding[0] in secrets]
     return msgspec.structs.replace(
-        context,
-        tenant=tenant,
-        roots={name: shared for name, shared in context.roots.items() if name in (DEFAULT, *policy.roots)},
-        folders={name: str(folder) for name, folder in list_tenant_folders(tenant, policy, context.folders).items()},
-        secrets=secrets,
-        bindings=[binding for binding in context.bindings if binding[0] in secrets],
+        context, tenant=tenant, roots=roots, folders=folders, secrets=secrets, bindings=bindings
     )
 
 
