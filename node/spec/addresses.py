@@ -112,13 +112,16 @@ def build_source(address: str, file_format: str = "") -> dict[str, Any]:
     """Build the `[source]` table. `file_format` overrides the suffix. Raises InvalidAddress."""
     if file_format in LAKE_FORMATS:
         return _build_file(address, file_format)
+
     scheme = get_scheme(address)
     suffix, _ = split_suffix(address)
     chosen = file_format or SUFFIXES.get(suffix, "")
-    if scheme in ("http", "https") and (not chosen or (chosen == "json" and not file_format)):
+    is_api = not chosen or (chosen == "json" and not file_format)
+    if scheme in ("http", "https") and is_api:
         return {"plugin": "http", "url": address}
     if scheme not in ("", "file", *FILE_SCHEMES):
         return _build_server(address, "source")
+
     if address == STANDARD_STREAM:
         chosen = chosen or "jsonl"
     if suffix == ".py" and not chosen:
@@ -134,6 +137,7 @@ def build_sink(address: str, file_format: str = "") -> dict[str, Any]:
         return _build_file(address, file_format)
     if get_scheme(address) not in ("", "file", *STORE_OPTIONS):
         return _build_server(address, "sink")
+
     suffix, compression = split_suffix(address)
     if address == STANDARD_STREAM:
         chosen = file_format or "jsonl"
@@ -145,6 +149,7 @@ def build_sink(address: str, file_format: str = "") -> dict[str, Any]:
             raise InvalidAddress(f"the suffix {suffix} does not fit the format {file_format}; change one of them")
     else:
         chosen = file_format or "parquet"
+
     if chosen not in SINK_FORMATS:
         raise _build_format_error(suffix, file_format, SINK_FORMATS)
     return _build_file(address, chosen) | ({"delimiter": "\t"} if suffix == ".tsv" else {})

@@ -132,6 +132,7 @@ def build_companion(spec: TaskSpec, comparison: Comparison, kind: str, rate: flo
         )
     if spec.targets is not None:  # what a target names is no need of the node
         spec = replace(spec, source={key: value for key, value in spec.source.items() if MARK not in str(value)})
+
     limits = spec.limits
     timing: dict[str, Any] = {"schedule": section.schedule, "timezone": spec.timezone} if kind == SCHEDULED else {}
     companion = TaskSpec(

@@ -46,13 +46,17 @@ def describe_endpoint(table: Mapping[str, Any]) -> TaskEndpoint:
     system = load_systems().find_by_plugin(plugin)
     object_options = (system.table_option, *_OBJECT_OPTIONS) if system else _OBJECT_OPTIONS
     place = next((text for option in _PLACE_OPTIONS if (text := _format_names(table.get(option), "place"))), "")
+
     objects = next((text for option in object_options if (text := _format_names(table.get(option), option))), "")
-    if "connection" in table and (path := _format_names(table.get("path"), "place")):
-        objects = objects or path.rpartition("/")[2]
+    if not objects and "connection" in table:
+        objects = _format_names(table.get("path"), "place").rpartition("/")[2]
     if objects == STREAM_PLACEHOLDER:
         objects = ""
-    if not objects and (schema := _format_names(table.get("schema"), "schema")):
-        objects = "all schemas" if schema == ALL_SCHEMAS else f"schema {schema}"
+    if not objects:
+        schema = _format_names(table.get("schema"), "schema")
+        if schema:
+            objects = "all schemas" if schema == ALL_SCHEMAS else f"schema {schema}"
+
     return TaskEndpoint(
         plugin=plugin,
         system=_name_system(table),
@@ -69,6 +73,7 @@ def _name_system(table: Mapping[str, Any]) -> str:
     scheme = url["scheme"] if url else ""
     if TRAITS[plugin].has_dialect and str(table.get("path")).endswith(".duckdb"):
         scheme = "duckdb"
+
     own_system = systems.find_by_plugin(plugin)
     if own_system is not None and scheme:
         system = systems.find_by_scheme(scheme)

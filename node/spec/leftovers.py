@@ -34,7 +34,10 @@ def _collect_masked_fields(spec: TaskSpec) -> set[tuple[str, str]]:
 
 
 def _may_leave_copies(before: TaskSpec, after: TaskSpec, registry: Registry) -> bool:
-    """With `{stream}`, the sink may hold copies of tables that were dropped or left out at any earlier time."""
+    """Check whether an edit may leave copies behind that the task no longer writes.
+
+    With `{stream}`, the sink may hold copies of tables that were dropped or left out at any earlier time.
+    """
     destinations = [describe_endpoint(table) for table in after.sink]
     for table in before.sink:
         traits = registry.find_sink_traits(table)
@@ -51,4 +54,7 @@ def _may_remove_tables(before: TaskSpec, after: TaskSpec, registry: Registry) ->
     skipped = [name for name, rule in after.streams.items() if rule.skip]
     if any(not streams.merge_stream_rules(before, name).skip for name in skipped):
         return True
-    return bool(set(excluded) - set(was_excluded) or (wanted and set(was_wanted or ["*"]) - set(wanted)))
+
+    excludes_more = set(excluded) - set(was_excluded)
+    selects_less = wanted and set(was_wanted or ["*"]) - set(wanted)
+    return bool(excludes_more or selects_less)

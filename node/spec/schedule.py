@@ -78,9 +78,11 @@ def find_next_instant(schedule: str, timezone: str, after: datetime) -> datetime
         step = timedelta(seconds=parse_interval(schedule))
         epoch = datetime(1970, 1, 1, tzinfo=UTC)
         return epoch + ((after.astimezone(UTC) - epoch) // step + 1) * step
+
     cached = _next_instants.get((schedule, timezone))
     if cached is not None and cached[0] <= after < cached[1]:
         return cached[1]
+
     following = _find_next_in_cron(schedule, timezone, after)
     if len(_next_instants) >= MAX_CACHED_SCHEDULES:
         _next_instants.clear()

@@ -26,6 +26,7 @@ def split_sinks(table: Any) -> dict[str, Any]:
     """Return the tasks that a task file stands for, each under the JSON pointer of its sink. Raises InvalidSpec."""
     if not isinstance(table, dict) or "sinks" not in table:
         return {"/sink": table}
+
     problems = SpecProblems()
     name = table.get("name")
     sinks = table["sinks"]
@@ -36,6 +37,7 @@ def split_sinks(table: Any) -> dict[str, Any]:
     if not isinstance(sinks, dict) or not 1 <= len(sinks) <= MAX_SINKS:
         problems.add("/sinks", f"must hold 1 to {MAX_SINKS} tables", remedy="add [sinks.NAME] with its plugin")
     problems.raise_if_invalid()
+
     steps = table["steps"] if isinstance(table.get("steps"), list) else []
     for index, step in enumerate(steps):
         if isinstance(step, dict) and "sink" in step and step["sink"] not in list(sinks):

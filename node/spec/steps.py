@@ -57,13 +57,15 @@ def check_steps(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems) 
 
 
 def _check_sql_sink(spec: TaskSpec, plugins: PluginChecker, pointer: str, problems: SpecProblems) -> None:
-    if len(sinks := list_sql_sinks(spec, plugins.registry)) != 1:
+    sinks = list_sql_sinks(spec, plugins.registry)
+    if len(sinks) != 1:
         problems.add(
             pointer,
             f"needs exactly one SQL sink, and the task has {len(sinks)}",
             remedy='use a program instead; or write [sinks.NAME] for each sink, and sink = "NAME" in the step',
         )
         return
+
     table = spec.sink[sinks[0]]
     name = table.get("connection")
     info = plugins.context.connections.get(make_connection_key(spec.tenant, name)) if name else None

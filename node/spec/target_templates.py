@@ -103,7 +103,8 @@ class SourceRenderer:
         self._source = source
         self._traits = get_traits(source)
         rendered: PluginTable = self._render_value(source, ())
-        if isinstance(query := source.get("query"), str) and MARK in query and rendered.keys() & {"url", "path"}:
+        query = source.get("query")
+        if isinstance(query, str) and MARK in query and rendered.keys() & {"url", "path"}:
             rendered["query"] = self._bind_query(query, rendered)
         return rendered
 
@@ -113,7 +114,8 @@ class SourceRenderer:
         if isinstance(value, dict):
             if any(MARK in key for key in value):
                 raise TemplateError(path, "a placeholder can be only in a value, not in its name")
-            if value.keys() == {"secret"} and isinstance(template := value["secret"], str):
+            template = value.get("secret")
+            if value.keys() == {"secret"} and isinstance(template, str):
                 name = self._render_text(template, path, self._render_name)
                 self.secrets[name] = self.secrets.get(name) or name != template
                 return {"secret": name}
@@ -131,6 +133,7 @@ class SourceRenderer:
             raise TemplateError(path, str(error)) from None
 
     def _choose_rule(self, path: ValuePath) -> Callable[[str], Any]:
+        """Return the function that fills in the option at this path. Raises TemplateError if it takes no value."""
         keys = [key for key in path if isinstance(key, str)]
         is_request = self._traits.is_api and keys[0] != "auth"
         rule: Callable[[str], Any]
@@ -178,9 +181,15 @@ class SourceRenderer:
         return PLACEHOLDER.sub(format_value, template)
 
     def _render_scalar(self, template: str, form: _Form, *, is_request: bool) -> Scalar:
-        """A whole placeholder keeps its type. `is_request`: the source `http` renders the result as a template."""
-        if PLACEHOLDER.fullmatch(template) and not isinstance(value := self._get_value(template), str):
-            return value
+        """Fill in one value. A whole placeholder keeps its type.
+
+        `is_request`: the source `http` renders the result as a template.
+        """
+        if PLACEHOLDER.fullmatch(template):
+            value = self._get_value(template)
+            if not isinstance(value, str):
+                return value
+
         text = self._fill(template, form)
         if is_request and "{" in text:
             from plugins.http.template import escape_text
@@ -228,10 +237,12 @@ class SourceRenderer:
             return self._render_resource(template)  # it is relative to the connection
         if start := PLACEHOLDER.match(template):
             return self._render_whole_url(start[0], template[start.end() :])
+
         if (url := _URL.fullmatch(template)) is None:
             return self._render_resource(template) if template.startswith("{parent") else self._render_path(template)
         if url["scheme"].lower().startswith("http"):
             return self._render_authority(url) + self._render_resource(url["rest"])
+
         if _DRIVER_OPTION.search(url["rest"].partition("?")[2]):
             raise ValueError("the list cannot set an option of the driver; write it in the task")
         form = _DATABASE if self._traits.has_dialect else _NAME  # other drivers parse a name again after decoding it
@@ -247,6 +258,7 @@ class SourceRenderer:
                 "only an HTTP URL can come from the list as a whole; "
                 "write the other parts in the task, as in postgresql://reader@{target.host}/{target.db}"
             )
+
         self.has_variable_host = True
         url = f"https://{SAMPLE}" if self._fields is None else self._fill(placeholder, _HTTP_URL)
         _require_host(url)
@@ -268,6 +280,7 @@ class SourceRenderer:
             raise ValueError(
                 'no network rule confines this driver; use connection = "shop-{target.id}" for each server'
             )
+
         host, port = parts.groups()
         self.has_variable_host |= MARK in host
         if self._fields is None:

@@ -57,7 +57,7 @@ class ListBuilder:
         self._length = 0
 
     def add_row(self, row: Mapping[str, Any]) -> None:
-        """Raise Permanent if the list is too long."""
+        """Add a row of the list as a target. Raises Permanent if the list is too long."""
         try:
             name = to_text(_read_field(row, self._key))
             if not _ID.fullmatch(name):
@@ -65,6 +65,7 @@ class ListBuilder:
         except ValueError as error:
             self.add_invalid_row(str(error))
             return
+
         try:
             target = Target(name, {field: _read_field(row, field) for field in self._used})
         except ValueError as error:
@@ -111,10 +112,12 @@ def _read_field(row: Mapping[str, Any], name: str) -> Scalar:
     if value is None:
         remedy = suggest_closest_word(name, row.keys() - {name}, "add it to the list")
         raise ValueError(f"it has no value in the field {name!r}; {remedy}")
+
     if isinstance(value, Decimal) or (isinstance(value, int) and value.bit_length() > 63):
         value = str(value)
     elif isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
         value = int(value)  # one fraction in a column must not change the other ids
+
     if not isinstance(value, Scalar) or (isinstance(value, float) and not math.isfinite(value)):
         raise ValueError(f"its field {name!r} must be one text or number; correct the list")
     if isinstance(value, str) and (len(value) > MAX_VALUE_LENGTH or _UNSTORABLE.search(value)):
@@ -167,6 +170,7 @@ def render_task(
     """
     if target.error:
         raise Permanent(target.error, code="target")
+
     renderer = SourceRenderer(target.fields)
     template = spec.source
     try:
@@ -178,6 +182,7 @@ def render_task(
             _require_own_host(source, plugin)
     except (TemplateError, InvalidOption, OptionErrors) as error:
         raise Permanent(str(error), code="target") from None
+
     if renderer.has_variable_host:
         for secret, is_variable in renderer.secrets.items():
             if reason := explain_loose_secret(secret, find_hosts(secret), is_variable=is_variable):
@@ -186,7 +191,8 @@ def render_task(
 
 
 def has_variable_connection(source: PluginTable) -> bool:
-    return isinstance(name := source.get("connection"), str) and MARK in name
+    name = source.get("connection")
+    return isinstance(name, str) and MARK in name
 
 
 def _require_own_host(source: PluginTable, plugin: type[Source]) -> None:

@@ -69,6 +69,7 @@ class FollowedTarget:
         self.loading_until = 0.0
         self.failures = 0
         self.has_begun = False
+
         self._task = task
         self._host = task.process_host
         self._is_endless = is_endless
@@ -112,6 +113,7 @@ class FollowedTarget:
         self.status = replace(self.status, rows=self.totals.written)
         if isinstance(report.position, dict) and report.position.get("at", 0) >= self._began_at:
             self._record_checkpoint(msgspec.convert(report.position, ChangePosition))
+
         if report.state == "done":
             self.due_at = math.inf
         elif report.state == "failed" and report.code == "conflict" and self._conflicts < MAX_CONFLICTS:
@@ -120,10 +122,11 @@ class FollowedTarget:
             self._record_failure(report)
 
     def _record_checkpoint(self, position: ChangePosition) -> None:
-        """The last success is the time up to which all tables have all changes."""
+        """Update the status from a checkpoint. The last success is the time up to which all tables have all changes."""
         self.has_begun = True
         is_loading = any(state.load for state in position.tables.values())
         self.loading_until = math.inf if is_loading else 0
+
         stopped = {name: state for name, state in position.tables.items() if state.shown_status == "stopped"}
         if stopped:
             error = "; ".join(f"table {name} is stopped: {state.reason}" for name, state in stopped.items())
@@ -139,7 +142,10 @@ class FollowedTarget:
                 self.failures = self._conflicts = 0
 
     def _record_failure(self, report: JobReport) -> None:
-        """A run without an end retries any error, because no later run does, and the source keeps its log."""
+        """Note a failed attempt, and schedule the next one if there is any.
+
+        A run without an end retries any error, because no later run does, and the source keeps its log.
+        """
         retry = self._task.facts.spec.retry
         self.failures += 1
         self.status = replace(self.status, error=report.error, fault=report.fault or Fault(code=report.code))
@@ -184,6 +190,7 @@ class FollowingShard:
             await self._refresh_list()
         await self._sync_store()
         self._control.shielded = True  # the loop passes a request to stop on to the targets
+
         watchers = [asyncio.create_task(self._watch_store())]
         if self._is_endless and (self._job.is_command or self._job.key.shard.startswith("0-")):
             watchers.append(asyncio.create_task(self._watch_list()))
@@ -195,6 +202,7 @@ class FollowingShard:
             while self._list_attempts():
                 await self._await_targets(StopReason.STOP)
             await asyncio.wait(watchers)
+
         await self._sync_store()
         return {"state": "stopped" if self._control.stop_reason else "done", **self._build_fields()}
 
@@ -216,7 +224,10 @@ class FollowingShard:
         return {name: self._followed[name] for name in listed if name in self._followed}
 
     def _has_work(self) -> bool:
-        """A command gives up if none of its targets has begun, since its arguments may be wrong."""
+        """Check whether the shard must go on.
+
+        A command gives up if none of its targets has begun, since its arguments may be wrong.
+        """
         wanted = self._list_wanted().values()
         if not self._is_endless:
             return any(followed.due_at < math.inf for followed in wanted)
@@ -224,7 +235,10 @@ class FollowingShard:
         return not is_only_shard or any(followed.has_begun or not followed.failures for followed in wanted)
 
     def _start_targets(self) -> None:
-        """A load takes five connections, and the targets may share a server. So only a few load at once."""
+        """Start an attempt at each target that is due, or whose entry has changed.
+
+        A load takes five connections, and the targets may share a server. So only a few load at once.
+        """
         job = self._job
         now = self._now()
         for name, followed in self._list_wanted().items():
@@ -234,6 +248,7 @@ class FollowingShard:
             needs_load = followed.status.success_ms <= (job.load_ms if job.replaces else 0)
             if needs_load and sum(now < each.loading_until for each in self._followed.values()) >= TARGETS_PER_SHARD:
                 continue
+
             totals = self._sum_totals()
             followed.target = target
             names = replace((job.names or BoundNames()).add(totals.names), held_back={})
@@ -258,11 +273,13 @@ class FollowingShard:
             ]
         self._listed = {listed.target.id: listed for listed, _ in stored}
         self._saved = {listed.target.id: status for listed, status in stored}
+
         chosen = self._listed if self._is_endless else self._job.targets or self._listed
         for listed, status in stored:
             name = listed.target.id
             if name in chosen and name not in self._followed:
                 self._followed[name] = FollowedTarget(self._plugins, listed.target, status, is_endless=self._is_endless)
+
         changed = {name: each.status for name, each in self._list_wanted().items() if each.status != self._saved[name]}
         await self._store.write_statuses(changed)
 

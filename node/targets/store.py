@@ -45,7 +45,10 @@ class TargetStore:
         await self._write_part("listing", dict.fromkeys(ids))
 
     def _name_list(self) -> str:
-        """Commands have one task id, but copies of several tables from different sources must not share a list."""
+        """Return the name under which the sink keeps the list.
+
+        Commands have one task id, but copies of several tables from different sources must not share a list.
+        """
         facts = self.plugins.facts
         spec = facts.task_spec
         is_shared = is_command(self.plugins.process_host.network) and has_placeholder(spec.sink[0])

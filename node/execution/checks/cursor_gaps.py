@@ -82,13 +82,13 @@ def _suggest_filling(facts: JobFacts) -> str:
 
 
 def _copies_new_columns(plugins: JobPlugins) -> bool:
-    """A mask or a schema policy may leave new columns out. They then report that themselves."""
+    """Check whether new columns reach the sinks. A mask or a schema policy that leaves them out reports that itself."""
     has_policy = plugins.binder.hides or any(get_traits(step).limits_fields for step in plugins.facts.spec.transform)
     return not has_policy or plugins.binder.describe_stream(plugins.facts.stream_name).evolves
 
 
 def _suggest_reload(facts: JobFacts) -> Rerun:
-    """A sink that appends would get each row twice from --reload."""
+    """Return the remedy that reads all rows again. A sink that appends would get each row twice from --reload."""
     if all(sink.get("mode") == "upsert" for sink in facts.spec.sink):
         return facts.suggest_rerun("reload")
     return facts.suggest_rerun(stream=facts.stream_name)

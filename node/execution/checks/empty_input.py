@@ -56,24 +56,30 @@ def _explain_kept_result(problem: str) -> str:
 async def refuse_empty_result(run: FinishedRun) -> None:
     """Raise Permanent if publishing the run would replace rows by nothing."""
     facts = run.plugins.facts
-    if not facts.job.letters and (reason := explain_empty_result(facts.spec, facts.registry, run.counts)):
-        for index in range(len(facts.spec.sink)):
-            if await _would_lose_rows(run.plugins, index):
-                raise Permanent(reason, code=EMPTY_INPUT)
+    if facts.job.letters:
+        return
+    reason = explain_empty_result(facts.spec, facts.registry, run.counts)
+    if not reason:
+        return
+
+    for index in range(len(facts.spec.sink)):
+        if await _would_lose_rows(run.plugins, index):
+            raise Permanent(reason, code=EMPTY_INPUT)
 
 
 async def refuse_empty_files(plugins: JobPlugins, source: Source) -> None:
     """Raise Permanent if the files of a stream have no row. A copy asks this before it discards cursors."""
     facts = plugins.facts
     with contextlib.suppress(NoMatchingFile):
-        if trusts_empty_input(facts.spec, facts.registry) or await read_first_records(
-            plugins, source, facts.stream_name
-        ):
+        if trusts_empty_input(facts.spec, facts.registry):
+            return
+        if await read_first_records(plugins, source, facts.stream_name):
             return
     raise Permanent(_explain_kept_result("is empty or has no usable row"), code=EMPTY_INPUT)
 
 
 async def _would_lose_rows(plugins: JobPlugins, index: int) -> bool:
+    """Check whether a sink has rows that the publication of this run would remove."""
     facts = plugins.facts
     job = facts.job
     table = facts.spec.sink[index]
@@ -82,6 +88,7 @@ async def _would_lose_rows(plugins: JobPlugins, index: int) -> bool:
     begins_generation = job.generation > 0 and job.past is not None and not job.past.last_run
     if "replace" not in sink.modes or facts.captures_changes or not (replaces or begins_generation):
         return False
+
     if not sink.has(Verifiable) or has_placeholder(table):  # it cannot be asked, as at a site
         # A site that was installed again has no history, and is told to take over what the main mesh has.
         return job.had_records or bool(facts.writes_to_buffer and job.past and job.past.accept_sink)

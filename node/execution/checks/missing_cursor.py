@@ -8,7 +8,10 @@ from node.execution.host.binding import suggest_name
 
 async def refuse_missing_cursor(run: FinishedRun) -> None:
     since = run.plugins.facts.job.since
-    if since and run.shard and (error := explain_missing_cursor(since, run.shard.pending_cursor, run.counts.written)):
+    if not (since and run.shard):
+        return
+
+    if error := explain_missing_cursor(since, run.shard.pending_cursor, run.counts.written):
         if run.shard.first_fields and since.field not in run.shard.first_fields:
             error += f"; {suggest_name(since.field, run.shard.first_fields)}"
         raise Permanent(error, code="field")

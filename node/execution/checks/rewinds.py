@@ -70,7 +70,8 @@ def check_gaps(
     last = facts.job.notes.get(GAPS_KEY) or []
     gaps = []
     for gap in list(dict.fromkeys([*last, *new_gaps]))[-MAX_GAPS:]:
-        if KIND not in _list_dismissed(facts) and (warning := format_gap(facts, gap, remedy)):
+        warning = "" if KIND in _list_dismissed(facts) else format_gap(facts, gap, remedy)
+        if warning:
             gaps.append(gap)
             warn(warning)
         elif gap not in last:  # nobody has seen it yet
@@ -94,8 +95,9 @@ def _list_dismissed(facts: JobFacts) -> list[str]:
 
 
 def _find_rewind(cursor: Any, highest: Any, last: Rewind | None, stream: str) -> Rewind | None:
+    """Return how the source went back; None if it has not. `last`: what the previous run has seen."""
     if last is not None and last.has_missed and last.dismissed != _name_warning(last, stream):
-        return last
+        return last  # the missed rows stay missing, whatever the source does now
     if ordering.to_sort_key(cursor) is None or not _is_below(highest, cursor):
         return None
     if last is None or last.cursor != cursor:

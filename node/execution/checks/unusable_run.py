@@ -6,7 +6,10 @@ from node.execution.checks.subjects import FinishedRun
 
 
 async def refuse_unusable_run(run: FinishedRun) -> None:
+    if not run.shard:
+        return
+
     counts = run.counts
     expected = run.plugins.facts.job.min_records
-    if run.shard and (error := explain_unusable_run(counts.read, counts.written, counts.drops, min_records=expected)):
+    if error := explain_unusable_run(counts.read, counts.written, counts.drops, min_records=expected):
         raise Permanent(error, code="nothing-usable")

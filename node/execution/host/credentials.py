@@ -64,7 +64,10 @@ class JobCredentials:
         return connection
 
     def find_grant(self, connection: connections.Connection | None) -> Grant:
-        """At a site, its owner must allow the connection before any command runs for it."""
+        """Return what a plugin with this connection gets from node.toml or from the caller; see `grants`.
+
+        At a site, its owner must allow the connection before any command runs for it.
+        """
         if connection is not None and self._facts.job.tenant == UPSTREAM:
             self._require_site_connection(connection.info.name)
         grant = self._host.grants.find_grant(connection)
@@ -79,7 +82,9 @@ class JobCredentials:
 
     async def prefetch_password(self, table: Mapping[str, Any]) -> None:
         """Run the command of the table's connection, if it has one, so that `fill_password` need not block."""
-        if "connection" in table and (password := self.find_grant(self.read_connection(table)).password):
+        if "connection" not in table:
+            return
+        if password := self.find_grant(self.read_connection(table)).password:
             await password.fetch()
 
     def fill_password(self, connection: connections.Connection, password: Renewable[str]) -> connections.Connection:
@@ -103,6 +108,7 @@ class JobCredentials:
             for value in credentials.values():
                 secrets |= dict.fromkeys(connections.iter_credential_forms(value), own_hosts)
             self.secret_values.update(secrets)
+
         given = {key: value for key, value in table.items() if key not in reserved_keys}
         used: dict[str, _Secret] = {}
         try:
@@ -113,11 +119,15 @@ class JobCredentials:
             raise Permanent(
                 f"{error}; run `collect plugins show {table['plugin']}` to see its options", code="options"
             ) from None
+
         for name, (value, hosts) in used.items():
-            if hosts is not None and (reason := check_recipients(name, hosts, list_recipients(plugin_class, options))):
+            reason = None if hosts is None else check_recipients(name, hosts, list_recipients(plugin_class, options))
+            if reason:
                 raise Permanent(f"{reason}; {HOST_REMEDY}", code="secret")
             secrets[value] = secrets.get(value) or hosts
-        if "url" in table and (user := _URL_USER.match(str(table["url"]))):
+
+        user = _URL_USER.match(str(table["url"])) if "url" in table else None
+        if user:
             # The user name is shown anyway; masking it would reveal the password.
             self.secret_values.discard(unquote(user[1]))
         return options, secrets
@@ -130,7 +140,8 @@ class JobCredentials:
         credentials = dict[str, str]()
 
         def name_secret(value: str) -> str:
-            credentials[name := uuid.uuid4().hex] = value  # no task can guess this name
+            name = uuid.uuid4().hex  # no task can guess this name
+            credentials[name] = value
             return name
 
         if connections.has_moved(dict(table), info) and self._facts.keeps_state:
@@ -147,6 +158,7 @@ class JobCredentials:
                 f"start a new run with `{self._facts.suggest_rerun('run').command}`",
                 code="connection",
             )
+
         try:
             bound = connections.bind_table(dict(table), info, plugin_class)
             return connections.add_credentials(bound, connection, name_secret), credentials
@@ -170,6 +182,7 @@ class JobCredentials:
         if self._facts.spec.isolated and not (policy and may_use_secret(tenant, policy, name)):
             remedy = explain_grant(tenant, "secrets", name)
             raise Permanent(f"the tenant {tenant} may not use the secret {name!r}; {remedy}", code="secret")
+
         value, _ = used[name] = used.get(name) or self._host.secrets.get_with_hosts(name)
         self.secret_values.add(value)
         self.used.first_secrets.setdefault(name, value)
@@ -182,6 +195,7 @@ class JobCredentials:
             reference = reference[key]
         if self._facts.spec.isolated or not isinstance(reference, dict):
             return False
+
         self.secret_values.add(value)
         if self._host.ask is not None:
             try:
@@ -199,10 +213,10 @@ class JobCredentials:
         secrets = self._host.secrets
         tenant = self._facts.job.tenant
         try:
-            return any(secrets.get(name) != old for name, old in self.used.first_secrets.items()) or any(
-                secrets.read_connection(tenant, name).spec != old.spec
-                for name, old in self.used.first_connections.items()
-            )
+            if any(secrets.get(name) != old for name, old in self.used.first_secrets.items()):
+                return True
+            first_connections = self.used.first_connections.items()
+            return any(secrets.read_connection(tenant, name).spec != old.spec for name, old in first_connections)
         except Retryable:  # it is being replaced, or was deleted
             return True
 

@@ -70,14 +70,17 @@ class Grants:
 
 
 def _find_refusal(connection: Connection, name: str, section: CredentialsConfig | None) -> str:
+    """Say what keeps a connection from using the credentials `name`; "" if it may use them."""
     info = connection.info
     where = f"[credentials.{name}] in node.toml"
     if not info.granted:
         return "only an admin of the whole mesh can add such a connection"
     if section is None:
         return f"add {where} on each host that has the connection"
-    if (key := make_connection_key(info.tenant, info.name)) not in section.connections:
+    key = make_connection_key(info.tenant, info.name)
+    if key not in section.connections:
         return f'add "{key.removesuffix(f"@{DEFAULT}")}" to connections of {where}'
+
     is_bucket = get_store_option(info.url) == "s3"
     if section.role and not is_bucket:
         return f"a role serves only S3; for a token of RDS, set command of {where}"
@@ -93,6 +96,7 @@ def _build_grant(name: str, section: CredentialsConfig, connection_key: str, *, 
     command = SecretCommand(label, section.command, environment)
     if not is_bucket:
         return Grant(password=Renewable(label, command.issue_password, section.lifetime), aws_catalogs=())
+
     issue = functools.partial(issue_command_keys, command)
     if section.role:
         session_name = re.sub(r"[^\w@-]", "-", f"collect-{connection_key}")[:64]  # CloudTrail shows it

@@ -22,9 +22,11 @@ def mask_reason(reason: str, record: Any, hidden: Sequence[str]) -> str:
     """
     if not hidden:
         return reason
+
     fields = record if isinstance(record, dict) and WHOLE_RECORD not in hidden else {}
     visible = {*fields, *(text for name in fields if name not in hidden for text in _iter_texts(fields[name]))}
     values = set(_iter_texts([fields.get(name) for name in hidden] if fields else record))
+
     reason = _QUOTED.sub(lambda match: match[0] if match[0][1:-1] in visible else repr(HIDDEN_VALUE), reason)
     for value in sorted(values - fields.keys(), key=len, reverse=True):
         if len(value) >= MIN_UNQUOTED_LENGTH:

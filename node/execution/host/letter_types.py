@@ -35,9 +35,12 @@ def encode_types(record: Any, schema: Schema) -> str:
 
 
 def _iter_lost_kinds(value: Any, path: _Path) -> Iterator[tuple[_Path, str]]:
+    """Yield the path and the kind of each value whose kind its JSON form does not show."""
     if isinstance(value, JsonText):
         value = to_json_value(value)
-        yield from [(path, "null")] if value is None else ()
+        if value is None:
+            yield path, "null"
+
     if hasattr(value, "original"):
         yield path, "bson"
     elif isinstance(value, dict | list):

@@ -269,6 +269,8 @@ class PluginSettings(msgspec.Struct, frozen=True):
     async def watch(self, name: str) -> AsyncIterator[Any]:
         previous = object()
         while True:
-            if (value := await self.get(name)) != previous:
-                yield (previous := value)
+            value = await self.get(name)
+            if value != previous:
+                previous = value
+                yield value
             await asyncio.sleep(WATCH_INTERVAL)

@@ -64,7 +64,8 @@ def normalize_package(name: str) -> str:
 
 def split_requirement(text: str) -> tuple[str, str]:
     """Return the normalized name, and the extras and versions. Raises ValueError for a URL, a path or a pip option."""
-    if (match := _REQUIREMENT.fullmatch(text)) is None or _ARCHIVE.search(text):
+    match = _REQUIREMENT.fullmatch(text)
+    if match is None or _ARCHIVE.search(text):
         raise ValueError(f"{text[:100]!r} is not a package name with an optional version, such as tap-github==1.2.0")
     return normalize_package(match[1]), match[2]
 
@@ -111,6 +112,7 @@ class Programs(Mapping[str, Program]):
         installed = self.find_installation(name)
         if installed and installed.from_mesh and self.list_refused_packages(installed.release):
             installed = None
+
         if command is None:
             if installed is None:
                 raise KeyError(name)
@@ -152,7 +154,8 @@ class Programs(Mapping[str, Program]):
         return files
 
     def describe_status(self, name: str, node: str) -> ConnectorStatus:
-        versions = installed.versions if (installed := self.find_installation(name)) else ""
+        installed = self.find_installation(name)
+        versions = installed.versions if installed else ""
         if name in self.find_executables():
             return ConnectorStatus(name=name, node=node, state="ready", packages=versions)
         state: Literal["not installed", "not allowed"] = "not installed" if name in self else "not allowed"

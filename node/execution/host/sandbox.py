@@ -99,6 +99,7 @@ class ConnectionRules(NetworkRules):
         self._endpoints = list_endpoints(spec)
         self._servers = list_servers(spec)
         self._sign_in_urls = list_sign_in_urls(spec)
+
         granted = connection.info.granted and node.arguments["connection_grants"]
         self._own = GrantedRules(**node.arguments) if granted else usual
         if spec.ssh or spec.tls:
@@ -124,13 +125,15 @@ class ConnectionRules(NetworkRules):
         port = url.port or 0
         if any((page.origin(), page.path) == (url.origin(), url.path) for page in map(URL, self._sign_in_urls)):
             return
+
         if (host, port) in self._servers or (self._base is not None and is_same_origin(self._base, url)):
             self._require_below_base(url)
         elif self._is_own_endpoint(host, port) and self._usual.find_proxy(host) is None:
             await self._usual.check_host(host, port)
 
     def _require_below_base(self, url: URL) -> None:
-        if self._base is None or not (folder := self._base.path.rstrip("/")):
+        folder = "" if self._base is None else self._base.path.rstrip("/")
+        if not folder:
             return
         if not f"{url.path}/".startswith(f"{folder}/") or has_parent_segment(url.raw_path):
             raise Permanent(

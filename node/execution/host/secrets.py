@@ -171,7 +171,8 @@ class Secrets:
         for name in self.list_names():
             path = self.folder / name
             with contextlib.suppress(OSError, Retryable):
-                if not path.is_symlink() and (value := _read_secret_file(path, name, self.cipher)):
+                value = None if path.is_symlink() else _read_secret_file(path, name, self.cipher)
+                if value:
                     written = path.stat().st_mtime_ns  # tells whether the mesh has a newer value
                     replace_file(path, self.cipher.encrypt(value.encode()))
                     os.utime(path, ns=(written, written))

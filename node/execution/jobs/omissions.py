@@ -75,6 +75,7 @@ async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differenc
             is_database = issubclass(plugins.read_sink_options(index)[0], ReadsDefinitions)
             ends.append(await stack.enter_async_context(plugins.open_sink(index)) if is_database else None)
         definitions = await gather_results(map(_read_definitions, ends))
+
     original = definitions[0]
     names = {*call.copied, *original.columns, *(item.table for item in original.objects)}
     original.objects = [
@@ -82,6 +83,7 @@ async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differenc
         for item in original.objects
         if item.kind not in STANDALONE_KINDS or not merge_stream_rules(plugins.facts.spec, item.table).skip
     ]
+
     total = Differences(unlisted=original.unlisted)
     for index, stored in enumerate(definitions[1:]):
         differences = compare_definitions(original, stored, _locate_copies(plugins, call, index))
@@ -91,6 +93,7 @@ async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differenc
             tables = stored.columns if ends[index + 1] else None
             stale = await find_stale_copies(plugins, index, present=names, stored=tables)
             total.stale_tables = sorted({*total.stale_tables, *stale})
+
     with contextlib.suppress(CollectError):  # a server that only resembles PostgreSQL
         total.other_tables = await _match_other_schemas(plugins, call.patterns)
     return total
@@ -114,7 +117,10 @@ async def _read_definitions(plugin: ReadsDefinitions | None) -> Definitions:
 
 
 def _locate_copies(plugins: JobPlugins, call: OmissionsJob, index: int) -> dict[str, CopiedPlace]:
-    """A task with a single stream has the table that its source names, or "" for a query."""
+    """Map each table of the source to its copy in one sink.
+
+    A task with a single stream has the table that its source names, or "" for a query.
+    """
     sink, options = plugins.read_sink_options(index)
     source = plugins.facts.spec.source
     only = source.get(find_table_option(source["plugin"]) or "table") or ""

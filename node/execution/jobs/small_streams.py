@@ -77,7 +77,9 @@ async def adopt_copied_stream(
 
 
 def _may_copy_stream(facts: JobFacts) -> bool:
-    """Only the steward applies the limits of a whole run.
+    """Check whether the job that plans may copy this stream.
+
+    It must have no limit for a whole run, because only the steward applies these.
 
     The mesh learns the new cursors when the plan is done. If the run ends before that, the next one must not store the
     same rows again. So a stream with a cursor must upsert, or leave that cursor in a bookmark. A steward of version
@@ -151,18 +153,21 @@ class SmallStreamCopier:
         self.profiles: dict[str, StreamProfile] = {}
 
     async def copy_streams(self, source: ReadsSmallStreams) -> None:
-        """The streams that are not copied are planned as usual. Those that meet an error again report it."""
+        """Copy the small streams. The others are planned as usual, and those that meet an error again report it."""
         chosen = {name: stream for name, stream in self._streams.items() if _may_copy_stream(stream.facts)}
         if not chosen:
             return
+
         first = next(iter(chosen.values()))
         log = functools.partial(first.process_host.log, task=first.facts.job.key.task)
         with fall_back_on_error(first):
             async with contextlib.AsyncExitStack() as stack:
-                stack.push_async_callback((sink := await _create_any_sink(list(chosen.values()))).shutdown)
+                sink = await _create_any_sink(list(chosen.values()))
+                stack.push_async_callback(sink.shutdown)
                 names = await self._order_streams(sink)
                 contexts = {name: self._build_context(chosen[name], sink) for name in names if name in chosen}
                 groups = await stack.enter_async_context(contextlib.aclosing(source.read_small_streams(contexts)))
+
                 commit = asyncio.create_task(self._commit_group(sink, {}, log))
                 try:
                     async for group in groups:  # the sink stores one group while the source reads the next
@@ -179,6 +184,7 @@ class SmallStreamCopier:
         references = {(0, name): known[table] for name, table in tables.items() if table in known}
         plans = [plan for stream in self._streams.values() if (plan := stream.facts.job.stream)]
         self._parents = {plan.name: plan.after for plan in order_by_references(plans, references) if not plan.together}
+
         writing = {name for (_, name), table in references.items() if table.written}
         ordered = graphlib.TopologicalSorter(self._parents).static_order()
         return [name for name in ordered if name in self._parents and name not in writing]
@@ -190,17 +196,22 @@ class SmallStreamCopier:
         return replace(context, request=replace(context.request, hints={**self._hints}), accepts_encoding=encoding)
 
     async def _commit_group(self, sink: Sink, group: Mapping[str, SmallStream], log: Callable[..., None]) -> None:
+        """Store the streams of a group that need no parent which is missing, and note those that are published."""
         commits: dict[str, RunCommit] = {}
         streams: dict[RunCommit, _CopiedStream] = {}
         for name, read in group.items():
             has_effect = read.batch.records or self._streams[name].facts.job.cursor is None
             parents = [parent for parent in self._parents[name] if has_effect and parent not in self.plans]
-            if set(parents) <= commits.keys() and (result := await self._run_stream(self._streams[name], read)):
+            if not set(parents) <= commits.keys():  # a parent is neither published nor in this group
+                continue
+            if result := await self._run_stream(self._streams[name], read):
                 commit, stream = result
                 after = [commits[parent] for parent in parents]
                 commits[name] = dataclasses.replace(commit, after=after, build_plan=stream.complete_plan)
                 streams[commits[name]] = stream
-        for stream in (streams[commit] for commit in await _store_commits(sink, streams)):
+
+        for commit in await _store_commits(sink, streams):
+            stream = streams[commit]
             self.plans[stream.plugins.facts.stream_name] = stream.plan
             self.profiles = merge_profiles(self.profiles, stream.progress.build_final_fields()["streams"])
             self._rows += stream.progress.counts.read
@@ -239,7 +250,7 @@ async def _store_commits(sink: Sink, streams: Mapping[RunCommit, _CopiedStream])
 
 
 async def _create_any_sink(streams: Sequence[JobPlugins]) -> Sink:
-    """An error may concern only one stream, such as one with an invalid name."""
+    """Create the sink of the first stream, or else of the last. An error, as of an invalid name, may concern one."""
     try:
         return await streams[0].create_sink(0)
     except Permanent:

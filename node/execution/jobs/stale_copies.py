@@ -28,6 +28,7 @@ async def find_stale_copies(
     """
     table = streams.add_subfolder(plugins.facts.spec.sink[index], plugins.facts.registry)
     known = {*present, *(f"{name}_{streams.hash_stream_name(name)}" for name in present)}
+
     if issubclass(plugins.read_sink_options(index)[0], ListsCopies):
         pattern = str(table.get(find_table_option(table["plugin"])))
         may_be_stale = stored is None or not known.issuperset(_extract_stream_names(pattern, stored))
@@ -40,6 +41,7 @@ async def find_stale_copies(
         names = {unquote(folder.replace(mark, "%")) for folder in folders if folder not in expected}
     else:
         return []
+
     selected = [name for name in sorted(names) if not streams.merge_stream_rules(plugins.facts.spec, name).skip]
     return [name for name in selected if await _has_own_rows(plugins, index, name)]
 

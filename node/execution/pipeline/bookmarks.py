@@ -92,8 +92,10 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None, *, rejected: int
             return bookmark
         return replace(bookmark, rejected=bookmark.rejected + rejected)
 
-    if (draft := get_draft(job)) is None or job.past is None or not job.complete:
+    draft = get_draft(job)
+    if draft is None or job.past is None or not job.complete:
         return None
+
     names = (job.names or BoundNames()).add(job.run_names).add(plugins.binder.found)
     plan = job.stream or StreamPlan("", cursor_field=job.since.field if job.since else "")
     fields = merge_fields(job.known, plugins.new_fields)
@@ -105,13 +107,16 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None, *, rejected: int
         places=draft.places,
         empty_fields=tuple(sorted({*draft.empty_fields, *fields.get(facts.stream_name + EMPTY, ())})),
     )
+
     cursor = draft.cursor if end is None else find_cursor(job, end)
     if job.mode != "full":
         state = replace(state, cursor=cursor, notes=draft.notes)
-        if (cipher := create_mask_cipher(plugins)).encrypts:
+        cipher = create_mask_cipher(plugins)
+        if cipher.encrypts:
             state = replace(state.drop_cursor(), sealed=cipher.encrypt([state.cursor, state.notes]))
         elif draft.is_hidden:
             state = state.drop_cursor()
+
     bookmark = Bookmark(
         source=draft.source,
         run=job.sink_run,
@@ -163,14 +168,19 @@ def read_saved_state(plugins: JobPlugins, history: SinkHistory, source: str) -> 
     bookmark = decode_bookmarks(history.bookmarks).get(source)
     if bookmark is None or bookmark.generation != history.generation:
         return None
+
     state = SavedState(is_lost=True)
     with contextlib.suppress(msgspec.DecodeError, CollectError):
         state = msgspec.json.decode(bookmark.state, type=SavedState)
         if state.sealed:
             cursor, notes = create_mask_cipher(plugins).decrypt(state.sealed)
             state = replace(state, cursor=cursor, notes=notes, sealed=None, is_lost=False)
-    if state.settings and (state.rules != _hash_rules(plugins.facts) or replaces_copy(state.settings)):
-        state = replace(state if state.settings.mode == plugins.facts.spec.mode else state.drop_cursor(), settings=None)
+
+    settings = state.settings
+    if settings and (state.rules != _hash_rules(plugins.facts) or replaces_copy(settings)):  # they no longer bind
+        if settings.mode != plugins.facts.spec.mode:
+            state = state.drop_cursor()
+        state = replace(state, settings=None)
     return replace(state, run=bookmark.run, generation=bookmark.generation)
 
 

@@ -19,6 +19,7 @@ def rename_reserved_fields(batch: Batch, reserved: Collection[str], plugins: Job
     if plugins is not None:
         for name, new in names.items():
             plugins.notices.count_changed_values(name, RESERVED_NAME.format(new), len(batch.records))
+
     declared = tuple(replace(field, name=names.get(field.name, field.name)) for field in batch.schema.fields)
     batch = replace(batch, schema=Schema(declared, batch.schema.key))
     if isinstance(batch.records, Columns):

@@ -43,15 +43,18 @@ class VersionFilter:
         self.dropped = 0
 
     async def drop_older_records(self, batch: Batch) -> Batch:
+        """Return the batch without the records that are older than an earlier one, or than the stored row."""
         keys, versions = self._list_versions(batch)
         late = [key for key, version in zip(keys, versions, strict=True) if is_older(version, self._stored_limit)]
         stored = await self._read_stored_versions(batch.stream, late) if late else {}
+
         kept = []
         for index, (key, version) in enumerate(zip(keys, versions, strict=True)):
             identity = _identify_key(key)
             if not (is_older(version, self._newest.get(identity)) or is_older(version, stored.get(identity))):
                 kept.append(index)
                 self._remember_version(identity, version)
+
         if len(kept) == len(keys):
             return batch
         self.dropped += len(keys) - len(kept)
@@ -87,6 +90,7 @@ class VersionFilter:
         if not self._plugins.facts.get_sink_traits(self._index).has(Comparable):
             self._warn_of_unknown_order("the sink cannot be read")
             return {}
+
         stored = {}
         asked: dict[tuple[Type | None, ...], dict[tuple[Any, ...], list[Identity]]] = {}
         batches = read_rows_by_key(self._plugins, self._index, stream, list(wanted.values()))

@@ -16,6 +16,7 @@ class BufferStage(Stage):
 
     async def recover(self, error: Permanent) -> bool:
         facts = self.plugins.facts
-        if isinstance(error, LogAhead) and (ask := self.plugins.process_host.ask):
+        ask = self.plugins.process_host.ask
+        if isinstance(error, LogAhead) and ask:
             await ask(load_extension("buffer:log-gap")(facts.spec.sink[0]["task"], facts.job.generation))
         return False

@@ -73,11 +73,14 @@ class TableStopsStage(Stage):
         source = self.plugins.facts.spec.source
         if stops is None or (source.get("temporary_slot") and source.get("initial_snapshot") is False):
             return False  # a new temporary slot begins after the changes that were rolled back
+
         if not isinstance(error, TableError):
+            # The error names no table. If the commit made several loads visible, swapping them singly may find it.
             if stops.swaps_singly or error.code in SHARED_CODES or not self.sinks.swaps_several_tables:
                 return False
             stops.swaps_singly = True
             return True
+
         if not stops.may_stop(error.table):
             return False
         stops.add_fault(error, mask=self.plugins.notices.mask_text)

@@ -28,6 +28,7 @@ class MirrorAlterations:
         self._control = control
 
     def explain_obstacle(self, table: str) -> str:
+        """Say why the copy of a table cannot be altered in place; "" if it can."""
         spec = self._plugins.facts.spec
         if self._plugins.facts.writes_to_buffer:
             return "other sites may share its copy"
@@ -35,6 +36,7 @@ class MirrorAlterations:
             return "other targets share its copy"
         if not all(isinstance(sink, AltersMirrors) for sink in self._sinks.plugins):
             return "the sink cannot apply that in place"
+
         rule = streams.merge_stream_rules(spec, name_table_stream(self._facts, table))
         if self._plugins.binder.hides or spec.transform or rule.transform:
             return "the task has transforms"
@@ -49,6 +51,7 @@ class MirrorAlterations:
         for name in (*alteration.dropped, *alteration.renamed, *alteration.renamed.values()):
             if name.casefold() in named:
                 return f"the sink's options name the column {name}"
+
         if alteration.new_name:
             alteration = replace(alteration, new_name=name_table_stream(self._facts, alteration.new_name))
         self._control.shielded = True  # as in a commit, the sink may be working in a thread

@@ -36,6 +36,7 @@ def add_scope(batch: Batch, scope: Scope) -> Batch:
     records = batch.records
     if isinstance(records, Columns) and batch.change is not None and PREVIOUS_KEY in records.table.column_names:
         records = list(records)
+
     if isinstance(records, Columns):
         from plugins.encoding.batches import append_constant
 
@@ -50,6 +51,7 @@ def add_scope(batch: Batch, scope: Scope) -> Batch:
             if batch.change is not None and (previous := record.get(PREVIOUS_KEY)) is not None:
                 own = {name: value for name, value in previous.items() if not is_scope_field(name, column)}
                 record[PREVIOUS_KEY] = {**own, column: scope.value}
+
     fields = [field for field in batch.schema.fields if not is_scope_field(field.name, column)]
     declared = (*fields, Field(column, get_scope_type(scope), nullable=False)) if fields else ()
     return replace(batch, records=records, schema=Schema(declared, add_scope_to_key(batch.schema.key, column)))

@@ -54,6 +54,7 @@ class TransformStage(Stage):
             rejected = letters.count - rejected_before
             for filtered in self._filtered_rows:
                 result = await self._remove_filtered_rows(filtered, batch, result, rejected)
+
         progress.record_stage_time("transforms")
         if progress.is_first_pass:
             progress.count_dropped_records(result.dropped)

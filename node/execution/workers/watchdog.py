@@ -144,11 +144,14 @@ class Watchdog:
         self._blocked += blocked
         self._busy = self._busy + spinning if activity == "running" else 0.0
         self._strain = STRAIN_SECONDS if self._busy >= STRAIN_CPU else self._strain - elapsed
+
         for key in self._time_left:
             self._time_left[key] -= elapsed if self.responsive else spinning + blocked
         for key, stop in self.stops.items():
             stop.waited += elapsed
-            stop.ignored += 0.0 if self.responsive and key in self._committing else elapsed
+            is_committing = self.responsive and key in self._committing
+            if not is_committing:
+                stop.ignored += elapsed
         for call in self._call_seconds:
             self._call_seconds[call] += elapsed
         return self._find_kill_reason()
@@ -262,6 +265,7 @@ class MemoryLimits:
         self.largest = max(sizes.values(), default=0)
         self.total = sum(sizes.values())
         self.used = {}
+
         for index, size in list(sizes.items()):
             if self.worker_limit is not None and size > self.worker_limit:
                 del sizes[index]
@@ -270,11 +274,13 @@ class MemoryLimits:
                     index,
                     KillReason(_explain_memory_limit("resources.worker_memory", self.worker_limit, remedy), "crash"),
                 )
+
         for scope, limit in sorted(self.limits.items(), key=lambda item: item[1]):
             within = [index for index in sizes if _is_scope_applicable(scope, workers[index][0])]
             self.used[scope] = sum(sizes[index] for index in within)
             if self.used[scope] > limit:
-                size = sizes.pop(index := max(within, key=sizes.__getitem__))
+                index = max(within, key=sizes.__getitem__)
+                size = sizes.pop(index)
                 reason = _explain_memory_limit(scope.setting, limit, "that limit with `collect config set`")
                 yield index, KillReason(reason, "crash" if size > limit else "memory")
 
