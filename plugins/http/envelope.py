@@ -63,6 +63,7 @@ _PAGING_OBJECT = re.compile(
 )
 _PAGING_FIELD = re.compile(
     r"(current|per|total)?pages?(size|number)?|limit|offset|skip|start(at|index)|maxresults|has(more|next).*"
+    r"|pageable|numberofelements"
 )
 """Fields which show that their object describes a page."""
 _UNRELATED_OBJECT = re.compile(
@@ -119,6 +120,7 @@ class Envelope:
         if content.is_whole_document:
             hints += _read_whole_document(response.document)
         else:
+            hints += _read_failed_shards(response.document)
             for place in _walk_envelope(response.document, content, cursor_holder):
                 hints += _read_object(place, content.name, content.count)
 
@@ -361,6 +363,13 @@ def _read_whole_document(document: dict[str, Any]) -> Iterator[Hint]:
             is_about_pages = hint.kind in (Kind.TOKEN, Kind.MORE) or (hint.kind is Kind.TOTAL and place.is_paging)
             if hint.certain and is_about_pages:
                 yield hint
+
+
+def _read_failed_shards(document: Any) -> Iterator[Hint]:
+    """Yield a hint if Elasticsearch has answered without some of its shards. Its total then lacks their records too."""
+    shards = document.get("_shards") if isinstance(document, dict) else None
+    if isinstance(shards, dict) and shards.get("failed"):
+        yield Hint(Kind.INCOMPLETE, "_shards.failed", shards["failed"], certain=True)
 
 
 def _read_headers(response: HttpResponse, count: int) -> Iterator[Hint]:

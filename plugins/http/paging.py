@@ -39,6 +39,7 @@ import msgspec
 from yarl import URL
 
 from collect_node.plugin import Permanent
+from collect_node.plugin.exact_json import to_text
 from plugins.http.envelope import Envelope, Hint, Kind, find_partial_list, is_url
 from plugins.http.fetch import HttpResponse
 from plugins.http.options import Endpoint
@@ -112,7 +113,8 @@ class Paginator:
         page = _Page(state, response, content, Envelope(response, content, self._find_cursor_holder(response)))
         if flag := page.envelope.find_flag(Kind.INCOMPLETE):
             page.warnings.append(
-                f"the API says that its answer lacks rows ({flag.path} = true); ask for less at once, or run again"
+                f"the API says that its answer lacks rows ({flag.path} = {to_text(flag.value)}); ask for less at once, "
+                "or run again"
             )
         if self.kind == "once":
             return Advance(content.items, None, page.warnings)

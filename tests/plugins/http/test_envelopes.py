@@ -44,6 +44,14 @@ async def collect_complaints(api: FakeApi, **options: Any) -> str:
 # ---- one page
 
 
+@pytest.mark.parametrize("failed", [0, 2])
+async def test_failed_shards_of_a_search_are_reported(api: FakeApi, failed: int) -> None:
+    serve_pages(api, lambda _: {"_shards": {"total": 50, "failed": failed}, "hits": {"total": 10, "hits": ITEMS}})
+    complaints = await collect_complaints(api, records="hits.hits")
+    assert bool(complaints) == bool(failed)
+    assert ("_shards.failed = 2" in complaints) == bool(failed)
+
+
 @pytest.mark.parametrize(
     ("beside", "outcome", "names"),
     [
@@ -64,6 +72,7 @@ async def collect_complaints(api: FakeApi, **options: Any) -> str:
         ({"a": {"b": {"c": {"total": 121}}}}, "warning", "a.b.c.total"),
         ({"a": {"b": {"c": {"truncated": True}}}}, "warning", "a.b.c.truncated"),
         ({"count": 121}, "warning", "count = 121"),
+        ({"number": 0, "size": 10, "numberOfElements": 10, "last": False}, "warning", "last = False"),
         ({"total_items_count": 121}, "warning", "total_items_count"),
         ({"nbHits": 121}, "warning", "nbHits"),
         ({"total_pages": 13}, "warning", "total_pages = 13"),
