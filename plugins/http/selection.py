@@ -13,7 +13,7 @@ The same goes for records whose time lies ahead of the API's clock, even in a ru
 
 import functools
 import itertools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
@@ -56,6 +56,22 @@ class TimeFilter:
     def get_highest_value(self) -> Any:
         """Return the highest value of the field in all pages so far; None if the API selects the records."""
         return self._highest.to_cursor(text=ordering.is_text_cursor(self.since))
+
+    def respell_start(self, records: Sequence[Record]) -> str | None:
+        """Return a start date in the spelling of these records, or None if the API may keep getting it as it is.
+
+        A date in `incremental.start` arrives here as midnight in UTC. An API that writes `2024-01-31 10:00:00` may
+        compare that as text or shift it to its local time, and then leaves out rows of the first day.
+        """
+        is_date = isinstance(self.since, str) and self.since.endswith("T00:00:00Z")
+        if not is_date or self.layout:
+            return None
+
+        example = next(filter(None, get_column(records, self.field)), None)
+        if not isinstance(example, str) or ("T" in example and future.has_zone(example)):
+            return None
+        start = spell_like(self.since, example)
+        return None if start == self.since else start
 
     def filter_batch(self, batch: Batch) -> None:
         """Leave out the records of a batch that the run did not ask for."""

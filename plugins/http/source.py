@@ -4,8 +4,8 @@ A run is one shard, because each page depends on the one before. A range run has
 page is a batch. The rate limit counts requests.
 
 The position is `{"done": true}` at the end. Otherwise it names the next page, as `plugins.http.levels` explains. If
-the time to collect is cut into windows, `from` and `until` in it say which part is still missing. `as` is the form of
-the times. `began` is the time at which an incremental run began.
+the time to collect is cut into windows, `from` and `until` in it say which part is still missing. `from` alone is the
+start date in the API's spelling. `as` is the form of the times. `began` is the time at which an incremental run began.
 """
 
 import contextlib
@@ -140,7 +140,7 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
             layout=rest.pop("as", ""),
         )
         began = rest.pop("began", format_timestamp(self.context.clock()))
-        async with contextlib.aclosing(self._read_batches(selection, rest)) as batches:
+        async with contextlib.aclosing(self._read_in_own_spelling(selection, rest)) as batches:
             async for batch in batches:
                 is_snapshot = position is None and batch.end is DONE  # the run has only one page
                 now = self._client.server_time or self.context.clock()
@@ -174,6 +174,25 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
     def _sends_unformatted(self, placeholder: str) -> bool:
         return any(endpoint.placeholders.get(placeholder, "") is None for endpoint in self.options.endpoints)
 
+    async def _read_in_own_spelling(self, selection: TimeFilter, position: PageState) -> AsyncGenerator[Batch, None]:
+        """Yield the pages from `position` on. Begin again if the first one shows that the start needs respelling."""
+        sends_start = selection.is_open_ended and self._sends_unformatted("since")
+        may_begin_again = sends_start and not position and self._levels.is_read_only
+        start = None
+        async with contextlib.aclosing(self._read_batches(selection, position)) as batches:
+            async for batch in batches:
+                if may_begin_again:
+                    start = selection.respell_start(batch.records)
+                    may_begin_again = False
+                if start is not None:
+                    break
+                yield batch
+
+        if start is not None:
+            async with contextlib.aclosing(self._read_batches(selection, {"from": start})) as batches:
+                async for batch in batches:
+                    yield batch
+
     async def _read_batches(self, selection: TimeFilter, position: PageState) -> AsyncGenerator[Batch, None]:
         """Yield the pages from `position` on. The caller sets `start` of each batch."""
         now = format_timestamp(self.context.clock())
@@ -201,7 +220,7 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
 
     def _list_windows(self, selection: TimeFilter, now: str, position: PageState) -> Iterator[TimeWindow]:
         """Yield the time to collect, in parts that one request may ask for."""
-        since = unwrap_cursor(selection.since)
+        since = position.get("from", unwrap_cursor(selection.since))
         until = selection.until
         length = self.options.window
         if selection.is_open_ended and (length is not None or "until" in self.options.all_placeholders):
@@ -210,9 +229,10 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
                 until = _spell_end_of_run(until, since, self.context.clock())
             until = position.get("until", until)
         elif length is None:
-            yield TimeWindow(since, until, {}, DONE)
+            shared_state = {"from": since} if "from" in position else {}
+            yield TimeWindow(since, until, shared_state, DONE)
             return
-        since = position.get("from", since)
+
         cuts = [(since, until)] if length is None else _split_window(since, until, length)
         for low, high in cuts:
             after = DONE if high == cuts[-1][1] else {"from": high, "until": until}
