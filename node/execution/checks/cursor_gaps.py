@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from collect_node.plugin.faults import parse_notice
 from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.tables import DELETED_AT
+from node.core.protocol.empty_fields import EMPTY
 from node.execution.checks.rewinds import check_gaps, format_gap
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.facts import JobFacts
@@ -50,8 +51,17 @@ def _compare_columns(run: PlannedRun, columns: Sequence[str]) -> list[str]:
 def warn_of_added_columns(plugins: JobPlugins) -> None:
     """Warn of the columns that the sinks have added since the last commit. A run shows an equal warning only once."""
     added = [parse_notice("added-column", text).get("column") for text in plugins.notices.pending.schema_changes]
-    for gap in _describe_new_columns(plugins, [name for name in added if name and name != DELETED_AT]):
+    not_new = {DELETED_AT, *_list_empty_fields(plugins.facts)}
+    for gap in _describe_new_columns(plugins, [name for name in added if name and name not in not_new]):
         _warn_of_gap(plugins.facts, plugins.notices, gap, _suggest_filling(plugins.facts))
+
+
+def _list_empty_fields(facts: JobFacts) -> list[str]:
+    """List the fields that earlier runs have read as null in every row, so that NULL is right for those rows."""
+    names = list(facts.job.known.get(facts.stream_name + EMPTY, ()))
+    if draft := (facts.job.bookmarks or {}).get(facts.stream_name):
+        names += draft.empty_fields
+    return names
 
 
 def warn_of_shared_cursor(facts: JobFacts, notices: JobNotices) -> None:

@@ -129,6 +129,16 @@ def test_a_null_field_is_named_once(
 
 
 @pytest.mark.parametrize("copy", [copy_afresh, copy_at_home])
+def test_the_first_value_of_a_null_field_leaves_no_gap(url: str, copy: Any) -> None:
+    command = (url, "out.duckdb", "--incremental", "id", "--key", "id")
+    serve_rows({"id": 1, "closed": None})
+    copy(*command)
+
+    serve_rows({"id": 2, "closed": 7, "owner": "ann"})
+    assert select_warnings(copy(*command), "are NULL in the earlier rows: ") == ["owner"]
+
+
+@pytest.mark.parametrize("copy", [copy_afresh, copy_at_home])
 @pytest.mark.parametrize("options", [(), ("--key", "id")])
 def test_a_full_copy_names_a_null_field_once(url: str, copy: Any, options: tuple[str, ...]) -> None:
     serve_rows({"id": 1, "closed": None}, {"id": 2, "closed": None})
