@@ -11,9 +11,8 @@ the next run, which is only safe if their times have a zone and can be compared 
 The same goes for records whose time lies ahead of the API's clock, even in a run of one page.
 """
 
-import functools
 import itertools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
@@ -89,31 +88,49 @@ class TimeFilter:
 
         `began`: None if the run has only one page. Then only the records ahead of `now`, the API's clock, count.
         """
-        if self._filter is None or (since := self._context.request.since) is None:
+        since = self._context.request.since
+        if self._filter is None or since is None:
             return
-        read = self._filter.layout.read
-        is_recent: Callable[[Any], bool] = functools.partial(future.is_ahead, now=now, read=read)
-        if began is not None:
-            is_recent = ordering.build_cursor_filter(began, inclusive=True, read=read)
+
         values = get_column(batch.records, self.field)
-
-        if since.keyed:
-            older = [record for record, value in zip(batch.records, values, strict=True) if not is_recent(value)]
-            if len(older) < len(values):  # prefer the API's own spelling of a time
-                highest = self._filter.find_max_cursor(older)
-                highest = highest or ordering.MaxValue().include_values(get_column(older, self.field)).best
-                if not highest and since.value is None:  # a first run must leave a cursor
-                    highest = spell_like(began or format_timestamp(now), values[0])
-                batch.max_cursor = highest or ""
+        if began is None:
+            recent = [self._is_ahead(value, now) for value in values]
+        else:
+            is_after_begin = ordering.build_cursor_filter(began, inclusive=True, read=self._filter.layout.read)
+            recent = [is_after_begin(value) or future.is_unix_time_ahead(value, now) for value in values]
+        if not any(recent):
             return
 
-        later = [is_recent(value) and future.has_zone(value) for value in values]
-        if any(later):
-            batch.records = [record for record, is_later in zip(batch.records, later, strict=True) if not is_later]
-            batch.max_cursor = self._filter.find_max_cursor(batch.records)
-            batch.dropped = [*batch.dropped, Dropped(CHANGED_LATER, sum(later), expected=True)]
-            left_out = itertools.compress(values, later)
-            self.has_future_records |= any(future.is_ahead(at, now + future.MAX_CLOCK_SKEW, read) for at in left_out)
+        if not since.keyed:
+            self._postpone_records(batch, values, recent, now)
+            return
+
+        older = [record for record, is_recent in zip(batch.records, recent, strict=True) if not is_recent]
+        highest = self._filter.find_max_cursor(older)
+        highest = highest or ordering.MaxValue().include_values(get_column(older, self.field)).best
+        if not highest and since.value is None:  # a first run must leave a cursor
+            # With a layout such as `epoch`, the cursor is a timestamp and not a number.
+            is_unix_time = not self.layout and any(future.is_unix_time_ahead(value, now) for value in values)
+            fallback = future.EARLIEST_UNIX_TIME if is_unix_time else (began or format_timestamp(now))
+            highest = spell_like(fallback, values[0])
+        batch.max_cursor = highest or ""
+
+    def _postpone_records(self, batch: Batch, values: Sequence[Any], recent: list[bool], now: float) -> None:
+        """Leave the `recent` records to a later run, if their times have a zone. `values`: those of the field."""
+        assert self._filter is not None
+        later = [is_recent and future.has_zone(value) for value, is_recent in zip(values, recent, strict=True)]
+        if not any(later):
+            return
+
+        batch.records = [record for record, is_later in zip(batch.records, later, strict=True) if not is_later]
+        batch.max_cursor = self._filter.find_max_cursor(batch.records)
+        batch.dropped = [*batch.dropped, Dropped(CHANGED_LATER, sum(later), expected=True)]
+        if any(self._is_ahead(value, now + future.MAX_CLOCK_SKEW) for value in itertools.compress(values, later)):
+            self.has_future_records = True
+
+    def _is_ahead(self, value: Any, now: float) -> bool:
+        assert self._filter is not None
+        return future.is_ahead(value, now, self._filter.layout.read) or future.is_unix_time_ahead(value, now)
 
     def _build_filter(self, records: list[Record]) -> selection.RecordFilter:
         layouts = {self.field: self.layout} if self.layout else {}

@@ -214,6 +214,19 @@ def test_an_api_row_from_the_future_hides_nothing(api: Api, mode: str, skew: int
     assert read_ids() == [1, 2, 3]
 
 
+@pytest.mark.parametrize(("mode", "units"), [("upsert", 1), ("upsert", 1000), ("append", 1)])
+def test_a_unix_time_from_the_future_hides_nothing(api: Api, mode: str, units: int) -> None:
+    """At first the API has only the row from the future."""
+    for number, hours in ((1, 5), (2, -2), (3, -1)):
+        api.rows.append({"id": number, "at": int((datetime.now(UTC) + timedelta(hours=hours)).timestamp()) * units})
+        assert ("in the future" in copy(api.url, *SINCE, mode=mode)) == (mode == "append")
+    assert read_ids() == ([2, 3] if mode == "append" else [1, 2, 3])
+
+    api.skew = timedelta(hours=6)
+    assert copy(api.url, *SINCE, mode=mode) == ""
+    assert read_ids() == [1, 2, 3]
+
+
 @pytest.mark.parametrize("layout", ["%FT%TZ", "%d/%b/%Y:%T +0000"])
 def test_a_future_row_of_a_replaced_file_hides_nothing_or_is_named(layout: str) -> None:
     def export(*hours: int) -> None:
