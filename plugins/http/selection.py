@@ -52,6 +52,11 @@ class TimeFilter:
         self._filter: selection.RecordFilter | None = None
         self._highest = ordering.MaxValue()
 
+    @property
+    def has_standard_layout(self) -> bool:
+        """Whether a page has shown that the field needs no layout."""
+        return self._filter is not None and not self.layout
+
     def get_highest_value(self) -> Any:
         """Return the highest value of the field in all pages so far; None if the API selects the records."""
         return self._highest.to_cursor(text=ordering.is_text_cursor(self.since))

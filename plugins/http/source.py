@@ -24,6 +24,7 @@ from collect_node.plugin import (
     Record,
     Schema,
     ShardPlan,
+    Since,
     Source,
     Stream,
 )
@@ -31,6 +32,7 @@ from collect_node.plugin.evolution import transpose_records
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.hosts import find_addresses
 from collect_node.plugin.ordering import INSTANT, NUMBER, split_range, to_sort_key, unwrap_cursor
+from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.spelling import has_time_of_day, spell_exactly_like, spell_like
 from collect_node.plugin.types import Field
 from collect_node.plugin.values import infer_type
@@ -42,7 +44,7 @@ from plugins.http.options import HttpOptions, parse_origin
 from plugins.http.paging import PageState
 from plugins.http.selection import TimeFilter, format_timestamp
 from plugins.http.template import TemplateValues, find_placeholders, render_template
-from plugins.reading.future import MAX_UTC_OFFSET, has_zone
+from plugins.reading.future import MAX_CLOCK_SKEW, MAX_UTC_OFFSET, has_zone, is_ahead, is_unix_time_ahead
 from plugins.reading.selection import slice_range
 
 DONE: PageState = {"done": True}
@@ -156,7 +158,26 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
         self.shares_cursor = self._levels.has_parent_list
         if context.resume is None:
             self.highest_cursor = selection.get_highest_value()
+        self._warn_of_cursor_ahead(context.request.since, selection)
         self._warn_of_times(selection)
+
+    def _warn_of_cursor_ahead(self, since: Since | None, selection: TimeFilter) -> None:
+        """Warn of a cursor in the future. Up to version 3.1.0, a single row could move it there."""
+        if since is None:
+            return
+        limit = (self._client.server_time or self.context.clock()) + MAX_CLOCK_SKEW
+        if not selection.has_standard_layout:  # a local time in another layout becomes a cursor as if it were in UTC
+            limit += MAX_UTC_OFFSET
+        if not (is_ahead(since.value, limit) or is_unix_time_ahead(since.value, limit)):
+            return
+
+        remedy = self.context.refresh
+        if since.keyed and not remedy.is_whole:  # a single target cannot be reloaded
+            remedy = Rerun("reload", remedy.task, at_site=remedy.at_site)
+        self.context.warn(
+            f"the cursor of {since.field!r} lies ahead of the API's clock, so the rows up to that time are left out; "
+            f"to copy them, {remedy}"
+        )
 
     def _warn_of_times(self, selection: TimeFilter) -> None:
         if selection.has_future_records:

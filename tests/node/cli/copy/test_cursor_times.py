@@ -214,6 +214,23 @@ def test_an_api_row_from_the_future_hides_nothing(api: Api, mode: str, skew: int
     assert read_ids() == [1, 2, 3]
 
 
+def test_a_cursor_in_the_future_is_named_until_a_reload(api: Api) -> None:
+    """A clock that is corrected leaves the cursor where version 3.1.0 left it after a row from the future."""
+    now = datetime.now(UTC)
+    api.skew = timedelta(hours=6)
+    api.rows = [{"id": 1, "at": f"{now + timedelta(hours=5):%FT%TZ}"}]
+    assert copy(api.url, *SINCE) == ""
+
+    api.skew = timedelta()
+    api.rows.append({"id": 2, "at": f"{now - timedelta(hours=2):%FT%TZ}"})
+    assert "to copy them, repeat the command with --reload" in copy(api.url, *SINCE)
+    assert copy(api.url, *SINCE, "--reload") == ""
+
+    api.rows.append({"id": 3, "at": f"{now - timedelta(hours=1):%FT%TZ}"})
+    assert copy(api.url, *SINCE) == ""
+    assert read_ids() == [1, 2, 3]
+
+
 @pytest.mark.parametrize(("mode", "units"), [("upsert", 1), ("upsert", 1000), ("append", 1)])
 def test_a_unix_time_from_the_future_hides_nothing(api: Api, mode: str, units: int) -> None:
     """At first the API has only the row from the future."""
