@@ -94,6 +94,7 @@ def classify_response(response: HttpResponse, rules: Sequence[ResponseRule], now
     action = _classify_without_rules(response) if rule is None else rule.action
     if action in ("accept", "ignore"):
         return action
+
     after = None if rule is None else rule.retry_after
     if isinstance(after, str):
         after = parse_retry_after(Selector(after).extract_value(response), now)
@@ -107,9 +108,9 @@ def build_response_error(response: HttpResponse, action: Action, after: float | 
     if action in ("wait", "retry"):
         max_wait = MAX_WAIT_SECONDS if action == "wait" else None
         return Retryable(response.summary, after=after, give_up_after=max_wait, code=code)
-    return Permanent(
-        response.summary + (f"; {_HINTS[response.status]}" if response.status in _HINTS else ""), code=code
-    )
+    if response.status in _HINTS:
+        return Permanent(f"{response.summary}; {_HINTS[response.status]}", code=code)
+    return Permanent(response.summary, code=code)
 
 
 def _classify_without_rules(response: HttpResponse) -> Action:
@@ -128,8 +129,9 @@ def _classify_without_rules(response: HttpResponse) -> Action:
 
 
 def parse_retry_after(value: Any, now: float) -> float | None:
-    """Return the seconds until a reset, given as a delay, as Unix time in seconds or milliseconds, or as a date.
-    Returns None for any other value.
+    """Return the seconds until a reset, or None if the value does not say.
+
+    The value is a delay, a Unix time in seconds or milliseconds, or a date.
     """
     key = ordering.to_sort_key(value)
     if key is not None and key[0] == ordering.NUMBER:

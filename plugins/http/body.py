@@ -142,7 +142,7 @@ def decode_text(body: bytes, charset: str | None) -> str:
 
 
 def _parse_csv(text: str) -> list[list[str]]:
-    header = text[: text.find("\n") + 1 or None]
+    header = text.partition("\n")[0]
     delimiter = max(",;\t|", key=header.count)
     try:
         return [row for row in csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, strict=True) if row]
@@ -171,6 +171,7 @@ def _convert_element(element: ET.Element) -> Any:
             fields[name].append(value)
         else:
             fields[name] = [fields[name], value]
+
     text = (element.text or "").strip()
     if not fields:
         return text or None

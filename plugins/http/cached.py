@@ -26,11 +26,12 @@ class _CachedResponse(msgspec.Struct, array_like=True):
 
 def build_conditional_headers(headers: Mapping[str, str]) -> dict[str, str]:
     """Build the request headers that ask whether the response with these headers has changed."""
-    conditions = {
-        condition: value
-        for name, condition in _CONDITIONAL_HEADERS.items()
-        if (value := headers.get(name)) and value.isprintable()
-    }
+    conditions = {}
+    for name, condition in _CONDITIONAL_HEADERS.items():
+        value = headers.get(name)
+        if value and value.isprintable():
+            conditions[condition] = value
+
     if conditions and headers.get("Last-Modified") == headers.get("Date"):
         conditions.pop("If-Modified-Since", None)  # it may change again within the same second
     return conditions
@@ -43,6 +44,7 @@ async def fetch_through_cache(
     key = _build_cache_key(request)
     if not (hits := await context.cache.get("answer", [key])):
         return await send(request)
+
     stored = msgspec.msgpack.decode(hits[key], type=_CachedResponse)
     url = URL(stored.url, encoded=True)
     headers = CIMultiDict(stored.headers)
@@ -53,6 +55,7 @@ async def fetch_through_cache(
         if response.status != 304:
             return dataclasses.replace(response, request=request)
         context.metrics.count("unchanged")
+
     return HttpResponse(
         request=request,
         url=url,
@@ -72,7 +75,11 @@ async def store_response(context: PluginContext, response: HttpResponse) -> None
     seconds = response.request.cache
     if seconds is None or response.cached or response.status != 200:
         return
-    if ttl := max(seconds, VALIDATOR_TTL if build_conditional_headers(response.headers) else 0):
+
+    ttl = seconds
+    if build_conditional_headers(response.headers):
+        ttl = max(seconds, VALIDATOR_TTL)
+    if ttl:
         headers = [(str(name), value) for name, value in response.headers.items() if (name + value).isprintable()]
         stored = _CachedResponse(context.clock(), str(response.url), headers, response.body, response.charset)
         await context.cache.put("answer", {_build_cache_key(response.request): msgspec.msgpack.encode(stored)}, ttl=ttl)

@@ -50,9 +50,10 @@ class HttpClient:
 
     async def _fetch_masked_response(self, request: HttpRequest, credentials: Credentials | None) -> HttpResponse:
         send = self._send_throttled_request
-        response = await (
-            send(request) if request.cache is None else cached.fetch_through_cache(self.context, request, send)
-        )
+        if request.cache is None:
+            response = await send(request)
+        else:
+            response = await cached.fetch_through_cache(self.context, request, send)
         return await self._echoes.mask_response(
             response, tokens=credentials.secret_values if credentials else (), user_names=self._list_user_names(request)
         )

@@ -74,9 +74,11 @@ class RoutedConnector(aiohttp.TCPConnector):
     async def _wait_for_available_connection(self, *given: Any, **named: Any) -> None:
         """Stop the timer of `open_response` meanwhile, because the server has not been asked yet."""
         timer = _request_timer.get()
-        if timer is None or timer.expired() or (deadline := timer.when()) is None:
+        deadline = None if timer is None else timer.when()
+        if timer is None or deadline is None or timer.expired():
             await super()._wait_for_available_connection(*given, **named)
             return
+
         seconds_left = deadline - self._loop.time()
         timer.reschedule(None)
         await super()._wait_for_available_connection(*given, **named)
@@ -113,6 +115,7 @@ def open_session(rules: NetworkRules, connections_per_host: int, *, connections:
         await rules.check_request(request.url)
         if rules.route.tunnel is not None and connector.is_routed(request.url):
             return await handler(request)
+
         host = request.url.host or ""
         own_rules = rules.get_endpoint_rules(request.url.raw_host, request.url.port or 0)
         if own_rules is not rules:  # the socket of a literal address does not know the host for which it is opened

@@ -48,6 +48,7 @@ class EchoFilter:
         else:
             values = frozenset(value for value in (*self._context.secrets, *tokens) if len(value) >= MIN_LENGTH)
             body = _mask_body(response.body, values)
+
         if not values:
             return response
         return dataclasses.replace(
@@ -64,8 +65,10 @@ class EchoFilter:
 
         A credential in the query of a link raises none, because many APIs repeat it in the link to the next page.
         """
-        if not values or not (b"\0" in body[:4] or may_contain_secret(body, values)):
+        may_be_utf_16 = b"\0" in body[:4]
+        if not values or not (may_be_utf_16 or may_contain_secret(body, values)):
             return body
+
         masked = _mask_body(body, values)
         if not self._alerted and _count_masks(masked) > _count_masks(body):
             self._alerted = True

@@ -92,7 +92,8 @@ class EndpointReader:
         try:
             return classify_response(response, self._endpoint.response_actions, self._client.context.clock())
         except Permanent as error:
-            if response.status != 404 and not (state and response.status in PAST_END_STATUSES):
+            may_be_past_end = bool(state) and response.status in PAST_END_STATUSES
+            if response.status != 404 and not may_be_past_end:
                 raise
             if reason := self._explain_expected_page(response, state):  # to ignore the status would lose rows
                 raise Permanent(f"{error}; {reason}", code=error.code) from None
@@ -117,21 +118,25 @@ class EndpointReader:
             format=endpoint.format,
             cache=endpoint.cache,
         )
+
         if "url" in state:
             url = url.join(URL(state["url"]))
-        if self._home is not None and not is_same_origin(self._home, url):
+        if self._home is not None and not is_same_origin(self._home, url):  # credentials stay at their origin
             return msgspec.structs.replace(bare, url=url)
+
         values = {**values, "token": credentials.token if credentials else None}
         headers = {} if credentials is None else dict(credentials.headers)
-        if "token" in self.placeholders:
+        if "token" in self.placeholders:  # the task places the token itself
             headers.pop("Authorization", None)
         headers |= {name: to_text(text) for name, text in render_template(self._headers, values).items()}
-        params = [
-            (name, to_text(value))
-            for name, many in render_template(endpoint.params, values).items()
-            if "url" not in state or name not in url.query
-            for value in (many if isinstance(many, list) else [many])
-        ]
+
+        params: list[tuple[str, str]] = []
+        for name, value in render_template(endpoint.params, values).items():
+            is_set_by_link = "url" in state and name in url.query
+            if not is_set_by_link:
+                items = value if isinstance(value, list) else [value]
+                params += [(name, to_text(item)) for item in items]
+
         return msgspec.structs.replace(
             bare, url=url.update_query(params), headers=headers, body=render_template(endpoint.body, values)
         )

@@ -137,8 +137,8 @@ class Envelope:
     @property
     def next_url(self) -> str | None:
         """The address of the next page, if the response names one."""
-        links = (hint for hint in self._hints if hint.kind is Kind.TOKEN and hint.certain and is_url(hint.value))
-        return next((hint.value for hint in links if "next" in hint.path.lower()), None)
+        tokens = (hint for hint in self._hints if hint.kind is Kind.TOKEN and hint.certain)
+        return next((hint.value for hint in tokens if is_url(hint.value) and "next" in hint.path.lower()), None)
 
     @property
     def is_last_page(self) -> bool:
@@ -160,8 +160,9 @@ class Envelope:
 
     def find_page_count(self, *, above: int) -> Hint | None:
         """Return a page count that is above this number of pages."""
-        counts = (hint for hint in self._select_hints(Kind.PAGES) if not self.is_last_page)
-        return next((hint for hint in counts if hint.value > above), None)
+        if self.is_last_page:
+            return None
+        return next((hint for hint in self._select_hints(Kind.PAGES) if hint.value > above), None)
 
     def find_token(self) -> Hint | None:
         """Return a token for the next page, unless other hints show that the last page has one too."""
@@ -172,6 +173,7 @@ class Envelope:
         if token.certain:
             return token
 
+        # An uncertain token, such as `cursor`, counts for less than a certain total or an empty page.
         has_total = any(hint.certain for hint in self._select_hints(Kind.TOTAL))
         return None if has_total or not self._count else token
 
@@ -184,7 +186,7 @@ def find_partial_list(content: PageContent) -> Hint | None:
     entries = {id(entry) for entry in content.entries}
 
     nodes = list(content.entries)
-    for node in nodes:
+    for node in nodes:  # a breadth-first search: the list grows meanwhile
         if isinstance(node, list):
             nodes += node
         if not isinstance(node, dict) or id(node) in records:
@@ -234,7 +236,7 @@ def _walk_envelope(document: Any, content: PageContent, cursor_holder: Any) -> I
     on_path = {id(node) for node in (*content.ancestors, cursor_holder)}
     queue: list[tuple[str, str, Any, _Place]] = [("", "", document, _Place("", {}))]
     for prefix, name, node, outer in queue:
-        if id(node) not in on_path and node is content.source:
+        if id(node) not in on_path and node is content.source:  # the records are not part of the envelope
             continue
         if isinstance(node, list) and id(node) in on_path:
             queue += [(f"{prefix}{index}.", "", item, outer) for index, item in enumerate(node)]
@@ -271,7 +273,8 @@ def _is_business_object(node: dict[str, Any], name: str, content: PageContent) -
 
     # An envelope may have an `id` too, that of the request or of a playlist. The lines of an order have amounts.
     holds_records = bool(content.items) and node.get(content.name) is content.source
-    if holds_records and not any(isinstance(item, dict) and _has_field(item, _AMOUNT_FIELD) for item in content.items):
+    records = (item for item in content.items if isinstance(item, dict))
+    if holds_records and not any(_has_field(record, _AMOUNT_FIELD) for record in records):
         return False
     return _has_field(node, _ID_FIELD)
 
@@ -285,15 +288,16 @@ def _is_other_collection(node: dict[str, Any], name: str, list_name: str) -> boo
 
 def _read_object(place: _Place, list_name: str, count: int) -> Iterator[Hint]:
     """Yield the hints among the fields of one object. `list_name`, `count`: the name and length of the page's list."""
+    is_near = place.distance <= MAX_CERTAIN_DISTANCE
     for key, value in place.fields.items():
         name = _normalize_name(key)
         path = place.prefix + key
         if name in ("link", "links") and isinstance(value, list) and not place.is_business:
-            yield from _read_link_list(path, value, certain=place.distance <= MAX_CERTAIN_DISTANCE)
+            yield from _read_link_list(path, value, certain=is_near)
             continue
 
         for kind, certain in _classify_name(name, _normalize_name(list_name)):
-            hint = _read_value(Hint(kind, path, value, certain and place.distance <= MAX_CERTAIN_DISTANCE))
+            hint = _read_value(Hint(kind, path, value, certain and is_near))
             if hint is None or _means_something_else(hint, name, place, count):
                 continue
             may_be_amount = name == "total" and not place.is_paging and (place.distance or isinstance(value, str))
@@ -307,7 +311,7 @@ def _means_something_else(hint: Hint, name: str, place: _Place, count: int) -> b
     is_ambiguous = not hint.certain or name in ("total", "totalitems", "next")
     if place.is_business and is_ambiguous and not is_url(hint.value):
         return True
-    if name == "count" and place.distance and not place.is_paging:
+    if name == "count" and place.distance and not place.is_paging:  # such as `likes.count`
         return True
     if name == "offset":  # only an opaque offset names the next page; a number or a time zone describes this one
         return not re.fullmatch(r"[A-Za-z]\S{7,}", str(hint.value))
@@ -315,31 +319,45 @@ def _means_something_else(hint: Hint, name: str, place: _Place, count: int) -> b
         return bool(place.fields.get("before"))
     if hint.kind is Kind.PAGES:  # `pageCount` may also be the number of records in the page
         return name == "pagecount" and hint.value == count
-    if hint.kind is Kind.TOTAL:  # it may count another list of the same object
-        return any(isinstance(other, list) and count != len(other) == hint.value for other in place.fields.values())
+    if hint.kind is Kind.TOTAL and hint.value != count:  # it may count another list of the same object
+        return any(isinstance(other, list) and len(other) == hint.value for other in place.fields.values())
     return False
 
 
 def _read_value(hint: Hint) -> Hint | None:
     """Convert the value of a hint to the type of its kind. Return None if it is of another type."""
-    value = hint.value
     if hint.kind is Kind.TOKEN:
-        if isinstance(value, bool):
-            return hint._replace(kind=Kind.MORE)
-        if isinstance(value, dict) and "href" in value:
-            return hint._replace(path=f"{hint.path}.href", value=value["href"])
-        parts = value.values() if isinstance(value, dict) else [value]
-        is_set = any(is_truthy(part) and part not in (-1, "-1") for part in parts)
-        return hint if is_set else hint._replace(value=None)
-
+        return _read_token(hint)
     if hint.kind in (Kind.TOTAL, Kind.PAGES):
-        if isinstance(value, dict) and "value" in value and value.keys() <= {"value", "relation"}:
-            if value.get("relation") == "gte" and type(value["value"]) is int:  # the server stopped counting beyond it
-                return hint._replace(path=f"{hint.path} (at least)", value=value["value"] + 1)
-            return _read_value(hint._replace(path=f"{hint.path}.value", value=value["value"]))
-        is_count = type(value) in (int, str) and re.fullmatch(r"[0-9]{1,18}", str(value))
-        return hint._replace(value=int(value)) if is_count else None
+        return _read_count(hint)
+    return _read_flag(hint)
 
+
+def _read_token(hint: Hint) -> Hint:
+    value = hint.value
+    if isinstance(value, bool):  # such as `next = true`
+        return hint._replace(kind=Kind.MORE)
+    if isinstance(value, dict) and "href" in value:  # a link of HAL
+        return hint._replace(path=f"{hint.path}.href", value=value["href"])
+
+    parts = value.values() if isinstance(value, dict) else [value]
+    is_set = any(is_truthy(part) and part not in (-1, "-1") for part in parts)
+    return hint if is_set else hint._replace(value=None)
+
+
+def _read_count(hint: Hint) -> Hint | None:
+    value = hint.value
+    if isinstance(value, dict) and "value" in value and value.keys() <= {"value", "relation"}:  # as in Elasticsearch
+        if value.get("relation") == "gte" and type(value["value"]) is int:  # the server stopped counting beyond it
+            return hint._replace(path=f"{hint.path} (at least)", value=value["value"] + 1)
+        return _read_count(hint._replace(path=f"{hint.path}.value", value=value["value"]))
+
+    is_count = type(value) in (int, str) and re.fullmatch(r"[0-9]{1,18}", str(value))
+    return hint._replace(value=int(value)) if is_count else None
+
+
+def _read_flag(hint: Hint) -> Hint | None:
+    value = hint.value
     # XML and headers have flags as text. `last = 1` is the number of a page.
     words = ("true", "false", "0", "1") if hint.kind is Kind.MORE else ("true", "false")
     if not isinstance(value, int | str) or str(value).lower() not in words:
@@ -406,6 +424,7 @@ def _is_sum_of_amounts(hint: Hint, items: list[Any]) -> bool:
         return False
     if not items or not all(isinstance(item, dict) for item in items):
         return False
+
     columns = ([item.get(key) for item in items] for key in items[0] if _AMOUNT_FIELD.fullmatch(_normalize_name(key)))
     return any(all(type(value) is int for value in column) and sum(column) == hint.value for column in columns)
 

@@ -274,6 +274,7 @@ def _check_secret_bindings(request: HttpRequest, target: URL, secrets: SecretHos
 
 
 def _build_redirect(request: HttpRequest, status: int, target: URL) -> HttpRequest:
+    """Build the request that follows a redirect. Raises Permanent if that is not safe."""
     if target.scheme not in ("http", "https") or (request.url.scheme, target.scheme) == ("https", "http"):
         problem = "is refused, because it drops TLS or leaves HTTP"
     elif request.method != "GET" and status not in (307, 308):

@@ -53,7 +53,10 @@ def _is_graphql_request(request: HttpRequest) -> bool:
     """Check for the usual address of GraphQL, or for a query in its syntax."""
     if request.url.path.lower().rstrip("/").endswith(("graphql", "graphql.json", "/gql")):
         return True
-    body = request.body[0] if isinstance(request.body, list) and request.body else request.body
+
+    body = request.body
+    if isinstance(body, list) and body:  # a batch of queries
+        body = body[0]
     query = body.get("query") if isinstance(body, dict) else request.url.query.get("query")
     if not isinstance(query, str):
         return False
@@ -70,7 +73,7 @@ def _has_graphql_shape(result: dict[str, Any]) -> bool:
         return False
 
     data = result["data"]
-    if result.keys() <= _RESPONSE_KEYS:
+    if result.keys() <= _RESPONSE_KEYS:  # the data of GraphQL is an object or null, so a list needs more evidence
         return not isinstance(data, list) or any("path" in error or "locations" in error for error in errors)
 
     # Some gateways add keys of their own. Then the errors must point into the query or into the data.

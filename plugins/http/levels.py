@@ -25,6 +25,7 @@ DEFAULT_CONCURRENCY = 5
 """Parents of a level that are read at once, unless the task sets `limits.concurrency`. More would strain small APIs."""
 
 Parent = tuple[dict[str, Any] | None, PageState | None, PageState]
+"""The values of a parent, the position of the next one, and the page at which to start."""
 
 
 class PageStep(NamedTuple):
@@ -42,22 +43,28 @@ class NestedEndpoints:
     def __init__(
         self, levels: Sequence[EndpointReader], extra_names: Iterable[str], *, concurrency: int | None
     ) -> None:
-        """`extra_names`: the placeholders of parents that the caller needs besides those in the requests.
+        """Find out which values each level needs from its parent.
 
-        `concurrency`: the most requests at once, on all levels together.
+        Args:
+            levels: The endpoints, the outermost parent first.
+            extra_names: The placeholders of parents that the caller needs besides those in the requests.
+            concurrency: The most requests at once, on all levels together.
+
         """
         self._prefetched_parents = min(concurrency or DEFAULT_CONCURRENCY, MAX_CONNECTIONS) - 1
         self._request_slots: AbstractAsyncContextManager[None] = (
             asyncio.Semaphore(concurrency) if concurrency else nullcontext()
         )
         self._levels = levels
+
         self._needs: list[set[str]] = [set() for _ in levels]
         """The placeholders that each level takes from its parent."""
         inner = {name for name in extra_names if name.startswith("parent")}
         for depth in range(len(levels) - 1, 0, -1):
             own = {name for name in levels[depth].placeholders if name.startswith("parent")}
             self._needs[depth] = own | inner
-            inner = {name[7:] for name in self._needs[depth] if name.startswith("parent.parent")}
+            inner = {name.removeprefix("parent.") for name in self._needs[depth] if name.startswith("parent.parent")}
+
         self.dropped: list[Dropped] = []
         self.has_parent_list = len(levels) > 1 and levels[0].repeatable
         """The parents are a list, such as of accounts. A POST with a single result orders a report instead."""
@@ -78,15 +85,18 @@ class NestedEndpoints:
             async for page, state in self._follow_pages(0, position, values):
                 yield PageStep(page, values, state, page.next)
             return
+
         async with aclosing(self._prefetch_parents(depth, position, values)) as parents:
             async for (parent_values, then, start), first in parents:
                 following = None if then is None else {"then": then}
                 if parent_values is None:
                     yield PageStep(ApiPage(), values, {}, following)
                     continue
+
                 parent_state = {"parent": parent_values, "then": then}
                 inner = {**values, **parent_values}
                 if not self._levels[depth - 1].repeatable:
+                    # Store the parent's result at once, so that a retry does not order a report again.
                     yield PageStep(ApiPage(), inner, parent_state, {**start, **parent_state})
                 async for page, state in self._follow_pages(depth, start, inner, first):
                     after = following if page.next is None else {**page.next, **parent_state}
@@ -106,14 +116,16 @@ class NestedEndpoints:
             async with aclosing(self._iter_parents(depth, position, values)) as parents:
                 try:
                     async for parent in parents:
+                        parent_values, _, start = parent
                         request = None
-                        if ahead and parent[0] is not None:
-                            request = asyncio.create_task(self._read_page(depth, parent[2], {**values, **parent[0]}))
+                        if ahead and parent_values is not None:
+                            request = asyncio.create_task(self._read_page(depth, start, {**values, **parent_values}))
                         waiting.append((parent, request))
                         if len(waiting) > ahead:
                             yield waiting.popleft()
                 except CollectError as error:  # the parents before it come first
                     fault = error
+
             while waiting:
                 yield waiting.popleft()
             if fault is not None:
@@ -138,6 +150,7 @@ class NestedEndpoints:
             count += 1
             if (count + 1).bit_count() == 1:  # Brent's algorithm: replace the earlier state at doubling intervals
                 earlier = address
+
             page = await (self._read_page(depth, state, values) if first is None else first)
             first = None
             yield page, state
@@ -148,7 +161,8 @@ class NestedEndpoints:
             async with self._request_slots:
                 return await self._levels[depth].read_page(state, values)
         except Permanent as error:
-            if depth == 0 or state or error.code not in NOT_FOUND_CODES:
+            is_first_page_of_parent = depth > 0 and not state
+            if not is_first_page_of_parent or error.code not in NOT_FOUND_CODES:
                 raise
             self.dropped.append(Dropped("a parent row has no page of its own", example=str(error)))
             return ApiPage()
@@ -161,33 +175,42 @@ class NestedEndpoints:
         Without values there is no parent at this position, but others may follow.
         """
         above = position.get("then", {})
-        if "parent" in position:
+        if "parent" in position:  # the run resumes within the pages of this parent
             yield position["parent"], above, omit_keys(position, "parent", "then", "skip", "last")
         if above is None:
             return
+
         last = above.get("last")
         skip = above.get("skip", 0)
         async with aclosing(self._iter_level(depth - 1, omit_keys(above, "skip", "last"), values)) as pages:
             async for page, outer, page_state, after in pages:
                 parents = [self._extract_parent_values(depth, record, outer) for record in page.items]
-                self.has_parent_list |= depth == 1 and (len(parents) > 1 or page.next is not None)
+                if depth == 1 and (len(parents) > 1 or page.next is not None):
+                    self.has_parent_list = True
+
+                # The page may have changed since the position was stored, so the last parent counts before its index.
                 first = parents.index(last) + 1 if last in parents else skip
                 last = None
                 skip = 0
+
                 for index, parent_values in enumerate(parents[first:], first + 1):
-                    more = index < len(parents)
-                    yield parent_values, {**page_state, "skip": index, "last": parent_values} if more else after, {}
+                    if index < len(parents):
+                        yield parent_values, {**page_state, "skip": index, "last": parent_values}, {}
+                    else:
+                        yield parent_values, after, {}
                 if first >= len(parents):
                     yield None, after, {}
 
     def _extract_parent_values(self, depth: int, record: Any, values: TemplateValues) -> dict[str, Any]:
         """Return the values that a level takes from one parent record."""
-        return {
-            name: values.get(name[7:])
-            if name.startswith("parent.parent")
-            else Selector(name[7:]).search_document(record)
-            for name in self._needs[depth]
-        }
+        found = {}
+        for name in self._needs[depth]:
+            path = name.partition(".")[2]
+            if name.startswith("parent.parent"):
+                found[name] = values.get(path)
+            else:
+                found[name] = Selector(path).search_document(record)
+        return found
 
 
 def omit_keys(position: PageState, *keys: str) -> PageState:

@@ -94,7 +94,8 @@ class Endpoint(PluginOptions, kw_only=True):
         check_url_template(self.url)
         check_headers(self.headers)
         for name, value in self.params.items():
-            if any(isinstance(item, dict | list) for item in (value if isinstance(value, list) else [value])):
+            items = value if isinstance(value, list) else [value]
+            if any(isinstance(item, dict | list) for item in items):
                 raise InvalidOption(
                     "params", f"{name} is not a plain value", allowed="text, numbers, booleans, lists of them"
                 )
@@ -113,7 +114,9 @@ class Endpoint(PluginOptions, kw_only=True):
                 "is missing, so {cursor} never has a value",
                 remedy='give the path of the cursor in the response, such as "meta.next"',
             )
-        if (numbered := used.keys() & {"page", "offset"}) and self.next:
+
+        numbered = used.keys() & {"page", "offset"}
+        if numbered and self.next:
             raise InvalidOption(
                 "next",
                 f"does not go with {{{min(numbered)}}}",
@@ -187,6 +190,7 @@ class HttpOptions(Endpoint, kw_only=True):
             for problem in self._find_ignored_endpoint_options(endpoint, depth, usage):
                 pointer = problem.pointer if endpoint is self else f"/{prefix}{problem.pointer[1:]}"
                 yield msgspec.structs.replace(problem, pointer=pointer)
+
         if self.window is not None and self.all_placeholders.isdisjoint({"since", "until"}):
             yield report_ignored("window", "unless a request has {since} or {until}", "place them in params")
         for name in self.formats.keys() - {usage.field}:
@@ -205,6 +209,7 @@ class HttpOptions(Endpoint, kw_only=True):
         for index, rule in enumerate(endpoint.response_actions):
             if rule.retry_after is not None and rule.action not in ("wait", "retry"):
                 yield report_ignored(f"response_actions/{index}/retry_after", f'with action = "{rule.action}"')
+
         for field in ("url", "params", "headers", "body", "add_fields"):
             template = getattr(endpoint, field, None)
             yield from find_ignored_formats(field, template)
@@ -222,7 +227,8 @@ class HttpOptions(Endpoint, kw_only=True):
             return "it needs auth with a type that has a token"
         if name.startswith("record"):
             return "it has a value only in the sink http"
-        if len(list(itertools.takewhile("parent".__eq__, name.split(".")))) > depth:
+        levels_up = len(list(itertools.takewhile(lambda part: part == "parent", name.split("."))))
+        if levels_up > depth:
             return "the request has no such parent"
         if name in PAGING_PLACEHOLDERS and endpoint.next == "":
             return 'next = "" reads only one page'
@@ -265,13 +271,14 @@ def parse_origin(template: str) -> URL | None:
 
 
 def check_url_template(template: str, *, is_sink: bool = False) -> None:
-    """Raise InvalidOption. The node fills in `{stream}` only for a sink."""
+    """Raise InvalidOption unless the template is a valid HTTP URL. The node fills in `{stream}` only for a sink."""
     if not template.startswith("{parent"):
         check_hosts("url", template)  # first, because `URL` takes minutes to encode a very long host
     try:
         url = parse_origin(template)
     except ValueError:
         url = URL()
+
     if url is not None and (url.scheme not in ("http", "https") or not url.host or "{" in url.host):
         raise InvalidOption("url", "is not an http or https URL", allowed="http://… or https://…")
     if fault := find_unknown_placeholder(template.replace(STREAM_PLACEHOLDER, "_") if is_sink else template):

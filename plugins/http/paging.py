@@ -93,7 +93,13 @@ class Paginator:
     def __init__(self, endpoint: Endpoint) -> None:
         used = endpoint.placeholders
         self.kind = next((kind for kind in PAGING_PLACEHOLDERS if kind in used), "url")
-        self._first = int(used.get(self.kind) or self.kind == "page") if self.kind in ("page", "offset") else 0
+        self._first = 0
+        """The number or offset of the first page. A format sets it, as in `{page:0}`."""
+        if self.kind == "page":
+            self._first = int(used["page"] or 1)
+        elif self.kind == "offset":
+            self._first = int(used["offset"] or 0)
+
         if endpoint.next == "":
             self.kind = "once"
         self._next = Selector(endpoint.next) if endpoint.next else None
@@ -227,6 +233,7 @@ class Paginator:
         """Count what a page adds to the entries so far. Numbered pages may be read twice, in whole or in part."""
         if self.kind not in ("page", "offset"):
             return page.content.count
+
         if following is not None and self.kind == "offset":
             return int(following["offset"] - page.state.get("offset", self._first))
         if following is None or "short" in page.state:
@@ -244,7 +251,7 @@ class Paginator:
 
         if self.kind == "offset":
             taken, following = self._advance_offset(state, page.content)
-        elif "short" in state:
+        elif "short" in state:  # records follow a short page, so that page is read again
             return [], {"page": state["page"] - 1, "seen": state["short"], "full": state.get("full", 0)}
         else:
             taken, following = self._advance_page_number(state, page.content)
@@ -256,6 +263,7 @@ class Paginator:
         return taken, following
 
     def _advance_offset(self, state: PageState, content: PageContent) -> tuple[list[Any], PageState]:
+        """Return the items to take and the next state. With nested records, find out what the offset counts."""
         offset = state.get("offset", self._first)
         items = content.items
         step = len(content.entries)
@@ -264,7 +272,8 @@ class Paginator:
 
         if "overlap" in state:
             length, checksum, last_entry = state["overlap"]
-            if _compute_checksum(items[:length]) == checksum and last_entry in map(_identify_entry, content.entries):
+            repeats_records = _compute_checksum(items[:length]) == checksum
+            if repeats_records and last_entry in map(_identify_entry, content.entries):
                 return items[length:], {"offset": offset + len(items), "unit": "records"}
             return items, {"offset": offset + step, "unit": "entries"}
 
@@ -279,7 +288,9 @@ class Paginator:
         number = state.get("page", self._first) + 1
         full = state.get("full", 0)
         taken = content.items[state.get("seen", 0) :]
-        if self._more is not None or state.get("steady") or len(content.items) == state.get("seen"):
+
+        is_reread_unchanged = len(content.items) == state.get("seen")
+        if self._more is not None or state.get("steady") or is_reread_unchanged:
             return taken, {"page": number, "steady": True}
         if content.count < full:
             return taken, {"page": number, "short": len(content.items), "full": full}
@@ -301,20 +312,7 @@ class Paginator:
                 code="paging",
             )
 
-        passed = number - min(self._first, 1)
-        if self.kind == "offset" and self._first > 1:  # the task skips rows; most offsets count from 0
-            passed = number
-        size = 1 if self.kind == "offset" or not state else state.get("full")
-        if self._more is not None:
-            hints = [self._read_more_flag(page.response)]
-        else:
-            hints = [page.envelope.find_flag(Kind.MORE)]
-            if size is not None:
-                hints.append(page.envelope.find_total(above=passed * size))
-            if self.kind == "page":  # some APIs count an empty result as one page
-                hints.append(page.envelope.find_page_count(above=max(passed, 1)))
-
-        if hint := _choose_hint(hints):
+        if hint := self._find_hint_of_more(page, number):
             page.report_loss(
                 f"the page {'repeats the one before' if count else 'is empty'}, but the response says that there is "
                 f"more ({hint}); ask for less at once, for example with window, or say with the option has_more when "
@@ -322,7 +320,25 @@ class Paginator:
                 certain=hint.certain,
             )
 
+    def _find_hint_of_more(self, page: _Page, number: int) -> Hint | None:
+        """Return a hint that there are more records than the pages before this number or offset can hold."""
+        if self._more is not None:
+            return self._read_more_flag(page.response)
+
+        passed = number - min(self._first, 1)
+        if self.kind == "offset" and self._first > 1:  # the task skips rows; most offsets count from 0
+            passed = number
+        size = 1 if self.kind == "offset" or not page.state else page.state.get("full")
+
+        hints = [page.envelope.find_flag(Kind.MORE)]
+        if size is not None:
+            hints.append(page.envelope.find_total(above=passed * size))
+        if self.kind == "page":  # some APIs count an empty result as one page
+            hints.append(page.envelope.find_page_count(above=max(passed, 1)))
+        return _choose_hint(hints)
+
     def _advance_by_link(self, page: _Page) -> PageState | None:
+        """Return the state of the page that this one names with a cursor or a URL; None at the end."""
         envelope = page.envelope
         next_value = envelope.next_url if self._next is None else self._next.extract_value(page.response)
         promised = self._more is not None or envelope.find_flag(Kind.MORE) is not None
@@ -330,9 +346,13 @@ class Paginator:
         if next_value and self.kind != "cursor":
             following = {"url": _rebase_next_url(str(next_value), page.response)}
 
-        if not next_value or following.items() <= page.state.items():
-            if page.content.entries or not next_value:
-                self._check_no_more_pages(page, repeats=bool(next_value))
+        if not next_value:
+            self._check_no_more_pages(page, repeats=False)
+            return None
+        names_itself = following.items() <= page.state.items()
+        if names_itself:
+            if page.content.entries:
+                self._check_no_more_pages(page, repeats=True)
             return None
         if self._more is None and envelope.is_last_page:
             return None
@@ -394,6 +414,7 @@ class Paginator:
         hint = _choose_hint(hints)
         if hint is None:
             return
+
         path = self._next.path if self._next is not None else ""
         lacking = repr(path) if first else f"new {path!r}"
         problem = f"it has no {lacking}; correct next" if path else "not where; set next, or place {page} or {offset}"
@@ -462,5 +483,6 @@ def _rebase_next_url(target: str, response: HttpResponse) -> str:
     except ValueError:
         raise Permanent(f"the address of the next page, {target[:200]!r}, is not a URL", code="paging") from None
     request_url = response.request.url
-    path = request_url.raw_path if request_url.raw_path.endswith(url.raw_path) and url.raw_path != "/" else url.raw_path
+    lacks_proxy_prefix = request_url.raw_path.endswith(url.raw_path) and url.raw_path != "/"
+    path = request_url.raw_path if lacks_proxy_prefix else url.raw_path
     return str(URL.build(path=path, query_string=url.raw_query_string, encoded=True))

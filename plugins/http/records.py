@@ -76,7 +76,7 @@ def extract_content(
 
     ancestors = origin.ancestors
     entries = items
-    if origin.members and not header and not isinstance(selected, dict):
+    if origin.members and not header and not isinstance(selected, dict):  # the path iterates, as in `orders[].lines[]`
         entries = origin.members
     if entries is not items and _is_wrapped_envelope(entries, items):
         ancestors = [*ancestors, origin.value, entries[0]]
@@ -96,6 +96,7 @@ def extract_content(
 
 
 def _is_wrapped_envelope(entries: list[Any], items: list[Any]) -> bool:
+    """Check whether the only entry is an envelope, as in `[{"page": 1, "rows": […]}]`."""
     if len(entries) != 1 or not isinstance(entries[0], dict) or "id" in entries[0]:
         return False
     is_record = bool(items) and items[0] is entries[0]
@@ -143,6 +144,7 @@ def _require_single_record(response: HttpResponse, document: dict[str, Any], lis
     columns = next((value for key, value in document.items() if key in _COLUMN_KEYS and _is_header(value)), None)
     if columns is None and all(items and isinstance(items[0], list) for items in lists.values()):
         return
+
     best = max(lists, key=lambda name: len(lists[name]))
     setting = f'records = "{best}"'
     if columns is not None and lists[best] and isinstance(lists[best][0], list):
@@ -172,6 +174,7 @@ def _rows_to_records(rows: list[list[Any]], columns: list[str], *, text: bool) -
     names = columns or _parse_header(rows[0])
     if rows[0] == names or not columns:
         rows = rows[1:]
+
     min_width = len(names) if text else 0  # in JSON, the last cells of a row are left out if they are empty
     records = []
     rejected = []
@@ -206,9 +209,12 @@ def _is_error_body(document: Any, records: Any, *, first: bool, whole: bool) -> 
     """
     if not isinstance(document, dict):
         return False
-    failed = any(document.get(key) is False for key in ("success", "ok")) or any(map(document.get, ("error", "errors")))
-    if failed and not whole and not records:
+
+    denies_success = document.get("success") is False or document.get("ok") is False
+    has_error = document.get("error") or document.get("errors")
+    if (denies_success or has_error) and not whole and not records:
         return True
+
     only_message = document.keys() <= _MESSAGE_KEYS | _STATUS_KEYS and any(map(document.get, _MESSAGE_KEYS))
     return not first and only_message and (whole or records is None)
 
@@ -218,9 +224,11 @@ def _check_path_exists(response: HttpResponse, path: Selector) -> None:
     stop = path.find_dead_end(response.document)
     if path.is_plain and not stop:
         return
-    inside = (
-        f"has {', '.join(sorted(stop))[:200]}" if isinstance(stop, dict) else f"begins with {response.excerpt[:100]}"
-    )
+
+    if isinstance(stop, dict):
+        inside = f"has {', '.join(sorted(stop))[:200]}"
+    else:
+        inside = f"begins with {response.excerpt[:100]}"
     raise Permanent(
         f"{response.request}: the response has no {path.path!r} (it {inside}); correct records. If the API leaves an "
         f'empty list out, set records = "{path.path} || `[]`"',

@@ -81,7 +81,9 @@ class TimeFilter:
         """Leave out the records of a batch that the run did not ask for."""
         if not self.field or not batch.records:
             return
-        self._filter = self._filter or self._build_filter(list(batch.records))
+        if self._filter is None:
+            self._filter = self._build_filter(list(batch.records))
+
         batch.max_cursor = self._filter.find_max_cursor(batch.records)
         if self.is_open_ended and not self._server_filters:
             values = get_column(batch.records, self.field) if batch.max_cursor is None else [batch.max_cursor]
@@ -112,7 +114,8 @@ class TimeFilter:
 
         older = [record for record, is_recent in zip(batch.records, recent, strict=True) if not is_recent]
         highest = self._filter.find_max_cursor(older)
-        highest = highest or ordering.MaxValue().include_values(get_column(older, self.field)).best
+        if not highest:  # prefer the API's own spelling of a time
+            highest = ordering.MaxValue().include_values(get_column(older, self.field)).best
         if not highest and since.value is None:  # a first run must leave a cursor
             # With a layout such as `epoch`, the cursor is a timestamp and not a number.
             is_unix_time = not self.layout and any(future.is_unix_time_ahead(value, now) for value in values)
@@ -142,7 +145,8 @@ class TimeFilter:
         record_filter = selection.build_record_filter(self._context, lambda field: get_column(records, field), layouts)
         assert record_filter is not None
         self.layout = record_filter.layout.name
-        if self._server_filters and (keep := record_filter.keep) is not None:
+        keep = record_filter.keep
+        if self._server_filters and keep is not None:
             record_filter.keep = lambda value: value is None or keep(value)
         return record_filter
 

@@ -43,7 +43,11 @@ class Selector:
 
     def __init__(self, path: str) -> None:
         self.path = path
-        self._prefix, _, self._name = path.partition(":") if path.startswith(("header:", "link:")) else ("", "", "")
+        self._prefix = ""
+        self._name = ""
+        if path.startswith(("header:", "link:")):
+            self._prefix, _, self._name = path.partition(":")
+
         self.is_plain = not self._prefix and (not path or _PLAIN_PATH.fullmatch(path) is not None)
         if not self.is_plain and len(path) > MAX_EXPRESSION_CHARS:
             raise ValueError(f"it is longer than {MAX_EXPRESSION_CHARS} characters")
@@ -110,6 +114,7 @@ def _split_expression(node: Any) -> tuple[list[str | int], str]:
             return [node["value"]], ""
         case "identity" | "current":
             return [], ""
+
         case "subexpression" | "index_expression" | "pipe":
             keys: list[str | int] = []
             for child in node["children"]:
@@ -118,7 +123,8 @@ def _split_expression(node: Any) -> tuple[list[str | int], str]:
                 if operation:
                     return keys, operation
             return keys, ""
-        case "or_expression":
+
+        case "or_expression":  # the right side is a default, as in items || `[]`
             return _split_expression(node["children"][0])
         case "projection" | "filter_projection" | "value_projection" | "flatten" | "function_expression":
             operands = [child for child in node["children"] if child["type"] != "expref"]
@@ -139,9 +145,11 @@ def _walk_path(document: Any, path: str, steps: list[tuple[Any, str]] | None = N
     `steps`: receives each object or list on the way, with the key that the path takes from it.
     """
     while path and path != "@" and document is not None:
-        key = path if isinstance(document, dict) and path in document else path.partition(".")[0]
+        is_single_key = isinstance(document, dict) and path in document  # it may have dots, as `@odata.nextLink`
+        key = path if is_single_key else path.partition(".")[0]
         if steps is not None:
             steps.append((document, key))
+
         if isinstance(document, dict) and key in document:
             document = document[key]
         elif isinstance(document, list) and re.fullmatch(r"-?\d+", key) and -len(document) <= int(key) < len(document):

@@ -78,7 +78,8 @@ class Auth(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     ] = ""
 
     def __post_init__(self) -> None:
-        if (field := _REQUIRED_FIELDS.get(self.type)) and not getattr(self, field):
+        field = _REQUIRED_FIELDS.get(self.type)
+        if field and not getattr(self, field):
             raise InvalidOption(
                 field,
                 "is missing",
@@ -88,6 +89,7 @@ class Auth(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             raise InvalidOption("password", "is missing", remedy="password = {secret = NAME}")
         if self.type == "oauth2" and self.client_secret is None and self.refresh_token is None:
             raise InvalidOption("client_secret", "is missing", remedy="client_secret = {secret = NAME}")
+
         for field in ("url", "token_url"):
             if getattr(self, field):
                 check_hosts(field, getattr(self, field))
@@ -145,10 +147,17 @@ class AuthSession:
             return _build_bearer(str(auth.token))
         if auth.type == "basic":
             return Credentials(headers={"Authorization": _format_basic_auth(auth.user, auth.password or "")})
+
         key = msgspec.json.encode(auth).decode()
-        if not refused and (hits := await cache.get("token", [key])):
-            return msgspec.msgpack.decode(hits[key], type=Credentials)
-        grant = await (self._log_in(send) if auth.type == "login" else self._fetch_token(send))
+        if not refused:  # otherwise the cache may hold the token that was just refused
+            hits = await cache.get("token", [key])
+            if hits:
+                return msgspec.msgpack.decode(hits[key], type=Credentials)
+
+        if auth.type == "login":
+            grant = await self._log_in(send)
+        else:
+            grant = await self._fetch_token(send)
         ttl = min(MAX_TOKEN_TTL, grant.until - RENEWAL_MARGIN - self._clock())
         await cache.put("token", {key: msgspec.msgpack.encode(grant)}, ttl=ttl)
         return grant
@@ -157,8 +166,9 @@ class AuthSession:
         auth = self._auth
         request = HttpRequest(method="POST", url=URL(auth.url), headers=auth.headers, body=auth.body, follow=False)
         response = await send(request)
-        if response.status >= 400:
+        if response.status >= 400:  # a login may succeed with a redirect
             classify_response(response, (), self._clock())
+
         cookies = "; ".join(f"{name}={value}" for name, value in response.cookies.items())
         sent = {"Cookie": cookies} if cookies else {}
         if auth.token_path:
@@ -177,6 +187,7 @@ class AuthSession:
         form = {"grant_type": "client_credentials", "scope": auth.scope, **(auth.body or {})}
         if self._refresh_token:
             form |= {"grant_type": "refresh_token", "refresh_token": self._refresh_token}
+
         client = {"client_id": auth.client_id, "client_secret": auth.client_secret or ""}
         headers = {"Content-Type": "application/x-www-form-urlencoded", "Accept": "application/json", **auth.headers}
         basic = {**headers, "Authorization": _format_basic_auth(*client.values())}
@@ -186,6 +197,7 @@ class AuthSession:
             if response.status not in (400, 401):
                 break
         classify_response(response, (), self._clock())
+
         token = self._extract_token(response, auth.token_path or "access_token")
         self._refresh_token = Selector("refresh_token").extract_value(response) or self._refresh_token
         lifetime = Selector("expires_in").extract_value(response)

@@ -123,7 +123,9 @@ class WebhookSink(AppendSink[WebhookOptions]):
 
     async def _post_records(self, records: list[Record]) -> None:
         options = self.options
-        values = {name: Selector(name[7:]).search_document(records[0]) for name in self._placeholders}
+        values = {
+            name: Selector(name.removeprefix("record.")).search_document(records[0]) for name in self._placeholders
+        }
         body = to_json(render_template(options.body, {"records": records, "record": records[0], **values})).decode()
         response = await self._client.send_request(
             lambda credentials: HttpRequest(
@@ -135,6 +137,7 @@ class WebhookSink(AppendSink[WebhookOptions]):
                 timeout=options.timeout,
             )
         )
+
         if response.status in REJECTION_STATUSES and len(records) == 1:
             reason = response.summary.removeprefix(f"{response.request}: ") if self.context.scope else response.summary
             raise RecordError(records[0], reason, code=f"http-{response.status}")

@@ -86,6 +86,7 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
         home: URL | None = None
         levels = []
         for endpoint in self.options.endpoints:
+            # A URL that comes from a response has no origin of its own, so that of its parent counts.
             home = parse_origin(endpoint.url) or home
             levels.append(EndpointReader(endpoint, self.options, client, home))
         self._levels = NestedEndpoints(
@@ -106,8 +107,10 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
         columns = transpose_records(records)
         fields = tuple(Field(name, infer_type(values), inferred=True) for name, values in columns.items())
         name = self.options.stream or URL(self.options.url).path.rstrip("/").rpartition("/")[2]
+
         ids = {to_text(record["id"]) for record in records if record.get("id") is not None}
-        return [Stream(name=name, schema=Schema(fields, ("id",) if 0 < len(ids) == len(records) else ()))]
+        has_unique_ids = bool(records) and len(ids) == len(records)
+        return [Stream(name=name, schema=Schema(fields, ("id",) if has_unique_ids else ()))]
 
     async def _sample_records(self) -> list[Record]:
         """Return the first records of the source. Requests that name a time ask for the last 24 hours."""
@@ -135,6 +138,7 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
         rest = dict(position or {})
         if rest.get("done"):
             return
+
         selection = TimeFilter(
             context,
             self.options.formats,
@@ -142,6 +146,7 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
             layout=rest.pop("as", ""),
         )
         began = rest.pop("began", format_timestamp(self.context.clock()))
+
         async with contextlib.aclosing(self._read_in_own_spelling(selection, rest)) as batches:
             async for batch in batches:
                 is_snapshot = position is None and batch.end is DONE  # the run has only one page
@@ -150,13 +155,18 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
                     began = min(began, format_timestamp(now))
                 if selection.is_open_ended:
                     selection.cap_cursor(batch, None if is_snapshot else began, now)
-                    batch.end = DONE if batch.end is DONE else {**batch.end, "began": began}
-                if selection.layout and batch.end is not DONE:
-                    batch.end = {**batch.end, "as": selection.layout}
-                batch.start, position = position, batch.end
+
+                if batch.end is not DONE:  # a run that resumes here needs the same bound and layout
+                    if selection.is_open_ended:
+                        batch.end = {**batch.end, "began": began}
+                    if selection.layout:
+                        batch.end = {**batch.end, "as": selection.layout}
+                batch.start = position
+                position = batch.end
                 yield batch
+
         self.shares_cursor = self._levels.has_parent_list
-        if context.resume is None:
+        if context.resume is None:  # a resumed run has not seen the earlier pages
             self.highest_cursor = selection.get_highest_value()
         self._warn_of_cursor_ahead(context.request.since, selection)
         self._warn_of_times(selection)
@@ -219,7 +229,7 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
         now = format_timestamp(self.context.clock())
         for window in self._list_windows(selection, now, position):
             inner = omit_keys(position, "from", "until")
-            position = {}
+            position = {}  # the following windows begin at their first page
             values = {"now": now, "since": window.since, "until": window.until}
             async with contextlib.aclosing(self._levels.iter_pages(inner, values)) as page_steps:
                 async for page, page_values, _, after in page_steps:
@@ -244,11 +254,12 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
         since = position.get("from", unwrap_cursor(selection.since))
         until = selection.until
         length = self.options.window
-        if selection.is_open_ended and (length is not None or "until" in self.options.all_placeholders):
+        needs_end = length is not None or "until" in self.options.all_placeholders
+        if selection.is_open_ended and needs_end:
             until = _format_now_as_cursor(since, now, self.context.clock())
             if self._sends_unformatted("until"):
                 until = _spell_end_of_run(until, since, self.context.clock())
-            until = position.get("until", until)
+            until = position.get("until", until)  # a resumed run keeps its end
         elif length is None:
             shared_state = {"from": since} if "from" in position else {}
             yield TimeWindow(since, until, shared_state, DONE)

@@ -60,7 +60,8 @@ def find_unknown_formats(template: Any) -> Iterator[str]:
 def find_misspelling(template: Any) -> str | None:
     """Describe a text that looks like a placeholder but is not one, or return None if there is no such text."""
     for _, text in walk_texts(template):
-        if (match := _LOOKS_LIKE_PLACEHOLDER.fullmatch(text)) and not _PLACEHOLDER.fullmatch(text):
+        match = _LOOKS_LIKE_PLACEHOLDER.fullmatch(text)
+        if match and not _PLACEHOLDER.fullmatch(text):
             near = find_nearest_name(match[1], PLACEHOLDER_NAMES)
             return f"{text} is not a placeholder" + (f"; did you mean {{{near}}}?" if near else "")
     return None
@@ -81,14 +82,14 @@ def render_template(template: Any, values: TemplateValues) -> Any:
     if isinstance(template, str):
         whole = _PLACEHOLDER.fullmatch(template)
         return _format_value(whole, values) if whole else _render_text(template, values, str)
+
+    # A null that the template itself contains is kept.
     if isinstance(template, dict):
-        return {
-            key: new
-            for key, old in template.items()
-            if (new := render_template(old, values)) is not None or old is None
-        }
+        entries = ((key, old, render_template(old, values)) for key, old in template.items())
+        return {key: new for key, old, new in entries if new is not None or old is None}
     if isinstance(template, list):
-        return [new for old in template if (new := render_template(old, values)) is not None or old is None]
+        items = ((old, render_template(old, values)) for old in template)
+        return [new for old, new in items if new is not None or old is None]
     return template
 
 
@@ -97,13 +98,12 @@ def render_url(template: str, values: TemplateValues) -> str:
     start = _PLACEHOLDER.match(template)
     first = "" if start is None else to_text(_format_value(start, values))
     rest = _render_text(template[start.end() if start else 0 :], values, lambda text: quote(text, safe=""))
-    if rest is None or (start is not None and not first):
+
+    lacks_start = start is not None and not first
+    if rest is None or lacks_start:
         lacking = next(name for name in find_placeholders(template) if values.get(name) is None)
-        raise Permanent(
-            f"url: {{{lacking}}} has no value in this request; "
-            + ("set incremental.start" if lacking == "since" else "leave it out, or move it to params"),
-            code="url",
-        )
+        remedy = "set incremental.start" if lacking == "since" else "leave it out, or move it to params"
+        raise Permanent(f"url: {{{lacking}}} has no value in this request; {remedy}", code="url")
     return first + rest
 
 
@@ -119,20 +119,27 @@ def _render_text(template: str, values: TemplateValues, escape: Callable[[str], 
 
 
 def _format_value(match: re.Match[str], values: TemplateValues) -> Any:
+    """Return the value of one placeholder in its format, or None if it has no value."""
     name, form = match.groups()
-    if name[:5] == "utf8.":
-        return bytes.fromhex(name[5:]).decode(errors="replace")
+    if name.startswith("utf8."):  # see `escape_text`
+        return bytes.fromhex(name.removeprefix("utf8.")).decode(errors="replace")
+
     value = values.get(name)
     if name == "cursor" and form is not None and not is_time_format(form):
         first = int(form) if re.fullmatch(r"0|-?[1-9][0-9]{0,17}", form) else form
         return first if value is None else value
     if value is None or form is None or name in ("page", "offset"):  # there the format is the first number
         return value
+    return _format_time(value, form, placeholder=match[0])
+
+
+def _format_time(value: Any, form: str, *, placeholder: str) -> int | str:
     key = ordering.to_sort_key(value)
     if key is not None and key[0] == ordering.NUMBER:  # seconds or milliseconds since 1970
         key = next(filter(None, (compile_layout(unit).read(value) for unit in EPOCHS)), None)
     if key is None or key[0] != ordering.INSTANT:
-        raise Permanent(f"{match[0]}: {value!r} is not a time; leave out the format", code="format")
+        raise Permanent(f"{placeholder}: {value!r} is not a time; leave out the format", code="format")
+
     if form in ("epoch", "epoch_ms"):
         return key[1] // (10**9 if form == "epoch" else 10**6)
     return (EPOCH + timedelta(microseconds=key[1] // 1000)).strftime(form)
