@@ -128,8 +128,10 @@ def negotiate_protocol(metas: Collection[Meta], own: int = PROTOCOL) -> int:
 
 def describe_incompatible_members(metas: Iterable[Meta]) -> list[str]:
     """Return one message for each member that shares no protocol with this node."""
-    return [
-        f"{meta.name} speaks protocols {meta.oldest} to {meta.protocol}, this version {OLDEST_PROTOCOL} to {PROTOCOL}"
-        for meta in metas
-        if meta.protocol < OLDEST_PROTOCOL or meta.oldest > PROTOCOL
-    ]
+    messages = []
+    for meta in metas:
+        if meta.protocol < OLDEST_PROTOCOL or meta.oldest > PROTOCOL:
+            member = f"{meta.name} (collect-node {meta.version})" if meta.version else meta.name
+            own = f"this version {OLDEST_PROTOCOL} to {PROTOCOL}"
+            messages.append(f"{member} speaks protocols {meta.oldest} to {meta.protocol}, {own}")
+    return messages

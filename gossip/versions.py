@@ -23,10 +23,15 @@ Rules for changing a format that is sent or stored:
 7.  Rules 1 and 3 also hold on disk. Any other change raises `node.files.FORMAT` or the version in the file's
     header. An older program then refuses the file, says why and changes nothing.
 
-Protocol 4 is that of version 3.0.0. Nodes of earlier versions cannot enter a mesh: their join protocol is refused
-(`node.membership.join_server.VERSION`). Protocol 5 is that of version 3.1.0. It has no new message, but an older
-steward would ignore parts of a task, such as its targets, and an older executor cannot read an encrypted checkpoint.
+Only neighbouring versions share a mesh. Protocol 5 is that of version 3.1.0 and of this one. Version 3.0.0 speaks
+protocol 4: it would ignore parts of a task, such as its targets, and cannot read an encrypted checkpoint. Such a node
+stops when it joins and sees our `oldest`, and so does this node when it joins a mesh that has one
+(`node.runtime.health.StopConditions`). Still earlier versions fail at the join protocol
+(`node.membership.join_server.VERSION`).
+
+A feature that the previous version would mishandle raises `PROTOCOL`, `node.files.FORMAT` and `FORMAT_PROTOCOL`, and is
+refused while `SpecContext.outdated_nodes` names a node.
 """
 
 PROTOCOL = 5
-OLDEST_PROTOCOL = 4
+OLDEST_PROTOCOL = 5

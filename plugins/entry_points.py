@@ -7,16 +7,6 @@ from pathlib import Path
 
 OWN_PACKAGE = "collect-node"
 GROUP_PREFIX = "collect_node."
-_MOVED_MODULES = {
-    "definitions": "tables.definitions",
-    "table_names": "tables.names",
-    "row_security": "reading.row_security",
-    "snapshots": "reading.snapshots",
-    "mysql_json": "records.mysql_json",
-    "net": "network.net",
-    "tls": "network.tls",
-    "tunnel": "network.tunnel",
-}
 
 
 def read_entry_points(group: str) -> list[importlib.metadata.EntryPoint]:
@@ -48,16 +38,7 @@ def _scan_packages(_path: tuple[tuple[str, int], ...]) -> tuple[importlib.metada
         if GROUP_PREFIX in (package.read_text("entry_points.txt") or ""):
             packages.setdefault(read_name_and_version(package)[0], package)
     points = [point for package in packages.values() for point in package.entry_points]
-    if len({point.dist for point in points if point.group == f"{GROUP_PREFIX}sql_dialects"}) > 1:
-        _alias_moved_modules()
     return tuple(sorted((point for point in points if point.group.startswith(GROUP_PREFIX)), key=lambda p: p.group))
-
-
-def _alias_moved_modules() -> None:
-    """Let another package's SQL dialect import the modules that ours use by their names of version 3.0."""
-    for old, new in _MOVED_MODULES.items():
-        module = sys.modules[f"plugins.{old}"] = importlib.import_module(f"plugins.{new}")
-        setattr(sys.modules["plugins"], old, module)
 
 
 def read_own_version() -> str:

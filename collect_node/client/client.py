@@ -519,7 +519,8 @@ class AsyncClient(Connection):
 
         """
         body = {"quick": quick, "repair": repair, "streams": _list_strings(streams), "rate": rate, "site": site}
-        body |= {"target": target} if target else {}  # version 3.0.0 refuses the key
+        if target:
+            body["target"] = target
         return await self._change(
             "POST", DiffResult, "tasks", ref, "diff", tenant=tenant, json=body, query={"yes": yes}
         )

@@ -318,7 +318,7 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
         stopped   it has a fault; a new load is tried later, unless it `waits`
         dropped   the source no longer has it
 
-    The phase is stored as `status`, `load` and `live`, because nodes of version 3.0 read and write these fields.
+    The phase is stored as `status`, `load` and `live`, the fields that checkpoints have had since version 3.0.
 
     Attributes:
         version: The definition of the table, in a form that only the source understands.

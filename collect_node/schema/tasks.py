@@ -71,7 +71,7 @@ class Run(msgspec.Struct, kw_only=True):
     - `held_back`: the new tables and columns that it has left out, because the task masks or drops a field.
     - `schema_changes`: the columns that it has added to the sinks, or widened there.
     - `error_code`: a short, stable word for the cause of `error`, once the run has ended.
-    - `fault`: `error` as a value. It is null if a node of version 3.0.0 has reported the error.
+    - `fault`: `error` as a value. It is null if the run has failed under version 3.0.0.
     - `warnings`: what to know about its result, for example that it was not read from one snapshot.
     - `sink_bytes_per_day`: the bytes of data files that the task has written into lake tables in the last 24 hours, as
       of this run.

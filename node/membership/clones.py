@@ -3,8 +3,8 @@
 A search says hello at some join sockets, and then at the addresses that their rosters have for this id.
 
 Before it listens, a node searches at its own last address. If it was on another host, it also asks some members, since
-the original may have moved. Any answer with the cluster key and this node's id refuses the start, so an original of
-version 3.0 is protected too. Without one the node starts: its folder was moved or restored, or it is cut off.
+the original may have moved. Any answer with the cluster key and this node's id refuses the start.
+Without one the node starts: its folder was moved or restored, or it is cut off.
 
 The hellos of a running node carry a challenge, and `clone_guard` decides. Only the node's own key can stop it: the
 connection proves the key of a challenge, and a keyed hash proves that of an answer.

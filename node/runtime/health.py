@@ -484,7 +484,8 @@ class StopConditions:
                 self._core.ownership.members[node].meta for node in others
             ):
                 self._stop_node(
-                    f"no common protocol with the mesh: {incompatible[0]}; first use a version that speaks both"
+                    f"no common protocol with the mesh: {incompatible[0]}; first use a version that speaks both, "
+                    "because a mesh is upgraded one release at a time"
                 )
         return self.failure is not None
 

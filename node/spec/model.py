@@ -37,7 +37,7 @@ class SpecContext(msgspec.Struct, kw_only=True):
     voters_in: Mapping[str, int] = {}
     """The same for each region."""
     outdated_nodes: Sequence[str] = ()
-    """Names of the nodes that run version 3.0.0, or may return with it."""
+    """Names of the nodes that run the previous protocol, or may return with it; see `gossip.versions`."""
     as_caller: bool = False
     """The task runs in `collect copy`, where its SQL steps need no permission."""
     tenant: str | None = None

@@ -64,8 +64,6 @@ def check_target_rules(spec: TaskSpec, plugins: PluginChecker, problems: SpecPro
         problems.add("/sink", "a task with targets has one sink", remedy="write each as [sinks.NAME]")
     if has_placed_sides(spec):
         problems.add("/targets", "needs source and sink on the same node", remedy="use one [placement] for the task")
-    if outdated := plugins.context.outdated_nodes:
-        problems.add("/targets", f"is unknown to version 3.0.0, which {outdated[0]} runs", remedy="upgrade all nodes")
     if not list_used_fields(spec.source):
         problems.hints.append(_SAME_SOURCE)
     if (section.source is None) == (section.values is None):

@@ -10,7 +10,6 @@
     catalog      builds the definitions of a database from its catalogue, for the report of a copy
     state_place  decides in which schema the sink keeps its state tables
     database     the interface that source and sink use: a connection with its catalogue, reader, editor and writer
-    legacy_dialect converts a dialect that was written for version 3.0
     server       deadlines and keepalive for the connections to servers
     declarations looks up a declaration, such as `numeric(10,2)`, in the type table of a dialect
     tokens       splits the SQL of MySQL and SQLite into tokens, for the binary log and for migrations

@@ -11,7 +11,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 import msgspec
 
-from collect_node.plugin import CollectError, Retryable
+from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.context import RaiseAlert, RenewedSecret
 from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.types import Field
@@ -19,8 +19,15 @@ from collect_node.schema.connections import TlsFiles
 from plugins.entry_points import read_entry_points
 from plugins.network.net import CA_REMEDY, DIRECT, Route, describe_os_error, explain_certificate_error
 from plugins.network.tls import load_tls_files
-from plugins.sql.database import ALIAS, Database
-from plugins.sql.legacy_dialect import supply_roles
+from plugins.sql.database import (
+    ALIAS,
+    Database,
+    DatabaseCatalog,
+    DatabaseEditor,
+    DatabaseReader,
+    DatabaseRole,
+    DatabaseWriter,
+)
 
 ENTRY_POINTS = "collect_node.sql_dialects"
 SUBQUERY_SUFFIX = f") AS {ALIAS}"
@@ -280,7 +287,23 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     def create_database(self) -> Database:
         """Create a connection that is not open yet."""
-        return supply_roles(self.url.dialect.create_database(self))
+        db = self.url.dialect.create_database(self)
+        if misplaced := _find_misplaced_methods(type(db)):
+            raise Permanent(
+                f"the SQL dialect {db.name} was written for version 3.0: `{misplaced[0]}` now belongs to the catalog, "
+                "reader, editor or writer of a connection",
+                remedy="upgrade its package",
+                code="plugin",
+            )
+        return db
+
+
+@functools.cache
+def _find_misplaced_methods(dialect: type) -> list[str]:
+    """List the methods that a connection class has in place of its roles. They would never be called."""
+    roles = (DatabaseCatalog, DatabaseReader, DatabaseEditor, DatabaseWriter)
+    names = {name for role in roles for name in dir(role)} - set(dir(DatabaseRole))
+    return sorted(name for name in names if hasattr(dialect, name))
 
 
 class _NamedContext(ssl.SSLContext):

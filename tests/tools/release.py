@@ -180,9 +180,6 @@ async def test_upgrade(
                 await tasks.check_progress()
                 if step == 1:
                     await check_other_clients(a, c)
-                    if "3.0.0" in {member.version for member in (await fetch_cluster(a)).nodes}:
-                        with pytest.raises(AssertionError, match="upgrade all nodes"):
-                            await run_collect(a, "state set nightly 1 --stream orders --yes")
         await tasks.finish()
         await load.check()
         assert {member.version for member in (await fetch_cluster(a)).nodes} == {VERSION}

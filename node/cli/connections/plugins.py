@@ -46,7 +46,7 @@ def list_plugins(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPO
 
 
 def _build_plugin_row(plugin: dict[str, Any], *, is_table: bool) -> dict[str, Any]:
-    """A table has no room for the options. A node of version 3.0.0 sends no maturity."""
+    """A table has no room for the options."""
     options = " ".join(sorted((plugin.get("options") or {}).get("properties", {}))) or "-"
     error = f"does not load: {plugin['error']}" if plugin.get("error") else None
     return {

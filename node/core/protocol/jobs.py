@@ -158,8 +158,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `earlier_tables`: only for a change stream that starts over: the `ChangePosition.tables` of its last checkpoint.
     `is_first_run`: the task has had no other run and takes over no sink, so its sinks have none of its rows.
     `related`: only for a job that publishes a stream together with others: the jobs that publish these.
-    `checkpoint_key`: see `node.execution.host.checkpoints`. Empty while the mesh has a node of version 3.0.0,
-    and for bulk tasks without a transform.
+    `checkpoint_key`: see `node.execution.host.checkpoints`. Empty for bulk tasks without a transform.
     `bookmarks`: by stream. Only `collect copy` sets it, if its sink keeps them.
     `targets`: the run collects only those with these ids. `target_resets`: like `stream_resets`, by id.
     `target`: the one to which a worker has narrowed the job; see `node.targets.scope`.

@@ -543,8 +543,6 @@ class Leasing:
 
     def _choose_checkpoint_key(self, group: TaskGroup, edit_key: str = "") -> str:
         """A task of version 3.0.0 has only its Idempotency-Key, which clients choose at random."""
-        if self.scheduler.outdated_nodes:
-            return ""  # such a node may have to continue the shard
         return group.checkpoint_key or edit_key or group.key
 
     def _route_job(self, job: Job, needs: TaskRequirements, node: NodeId) -> Job:

@@ -24,10 +24,6 @@ from collect_node.plugin.runs import encode_position
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
-UNENCRYPTED_WARNING = (
-    "the checkpoints in the sink may show a key or cursor that the task masks or drops, because they cannot be "
-    "encrypted while a node has version 3.0.0; upgrade all nodes, and copy to a new sink if that matters"
-)
 _FIELD = "_collect_encrypted"
 _PADDING = 32
 """A position is padded to a multiple of this many bytes, so that its size does not tell the length of a value."""

@@ -103,11 +103,6 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return hides_values(self.task_spec) and not self.writes_to_buffer
 
     @property
-    def is_mesh_upgraded(self) -> bool:
-        """Whether all nodes are newer than version 3.0.0. Until then, the steward withholds the checkpoint key."""
-        return bool(self.job.checkpoint_key)
-
-    @property
     def checkpoints(self) -> CheckpointCipher:
         if not (key := self.job.checkpoint_key):
             return NO_CIPHER

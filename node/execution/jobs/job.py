@@ -45,7 +45,6 @@ from node.core.protocol.jobs import (
 )
 from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
-from node.execution.host.checkpoints import UNENCRYPTED_WARNING
 from node.execution.host.job_calls import EraseJob, EraseResult, SlotJob
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugin_host import PluginHost
@@ -172,7 +171,6 @@ class JobRun:
             return {**await load_extension("targets:job")(self.plugins, self.control, self._emit)}
         if self.job.key.kind in ("solo", "shard", "publish") and self.job.stream is None:
             await self._adopt_source_key()
-        self._warn_of_plain_checkpoints()
         match self.job.key.kind:
             case "plan":
                 return await self._plan_shards()
@@ -227,11 +225,6 @@ class JobRun:
         if "sink-foreign" in codes:
             with contextlib.suppress(Permanent, Refused):
                 await take_over_copy(self.plugins)
-
-    def _warn_of_plain_checkpoints(self) -> None:
-        job = self.job
-        if job.key.kind in ("plan", "solo", "shard") and not job.checkpoint_key and self.plugins.facts.needs_encryption:
-            self.plugins.notices.warn(UNENCRYPTED_WARNING)
 
     async def _compare_task(self) -> dict[str, Any]:
         from node.execution.jobs.diff_job import DiffJob

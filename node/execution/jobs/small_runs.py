@@ -99,12 +99,9 @@ def find_group_sink(facts: JobFacts) -> type[CommitsGroups] | None:
 
 
 def stages_files(facts: JobFacts) -> bool:
-    """Check whether the job is one of several streams that `commit_in_steps` can store.
-
-    A node of version 3.0.0 would not call `finish_steps`.
-    """
+    """Check whether the job is one of several streams that `commit_in_steps` can store."""
     is_local = len(facts.spec.sink) == 1 and not facts.job.sink_nodes
-    if not (is_local and facts.stream_name and facts.is_mesh_upgraded):
+    if not (is_local and facts.stream_name):
         return False
     sink = facts.registry.get_sink(str(facts.spec.sink[0]["plugin"]))
     is_staged = issubclass(sink, WritesFiles) and sink.stages_runs and sink.effect is Effect.EXACTLY_ONCE

@@ -80,14 +80,13 @@ def _may_copy_stream(facts: JobFacts) -> bool:
     """Only the steward applies the limits of a whole run.
 
     The mesh learns the new cursors when the plan is done. If the run ends before that, the next one must not store the
-    same rows again. So a stream with a cursor must upsert, or leave that cursor in a bookmark. A steward of version
-    3.0.0 would drop these cursors.
+    same rows again. So a stream with a cursor must upsert, or leave that cursor in a bookmark.
     """
     job = facts.job
     is_limited = facts.spec.limit or job.min_records or facts.byte_quota is not None
     draft = get_draft(job)
     stores_once = facts.spec.sink[0].get("mode") == "upsert" or (draft is not None and not draft.is_hidden)
-    is_repeatable = job.mode == "full" or (stores_once and facts.is_mesh_upgraded)
+    is_repeatable = job.mode == "full" or stores_once
     return is_repeatable and not is_limited and may_run_in_plan(facts)
 
 

@@ -224,9 +224,8 @@ class ClusterOverview:
 
 
 def sum_record_rates(loads: Collection[Mapping[str, float]]) -> float:
-    """Add up the rates that the nodes show. Version 3.0.0 knows only its rate as a steward, so then all use that."""
-    name = "written_per_s" if all("written_per_s" in load for load in loads) else "records_per_s"
-    return round(sum(load.get(name, 0.0) for load in loads), 1)
+    """Add up the rows per second that the nodes copy."""
+    return round(sum(load.get("written_per_s", 0.0) for load in loads), 1)
 
 
 def sum_histories(histories: Iterable[list[float]]) -> list[float]:

@@ -336,7 +336,7 @@ class TaskControls:
     async def change_task(self, change: Change) -> Reply[Task]:
         """Change priority, limits or retry. Fields that the body omits keep their values."""
         body, table = await read_typed_body(change.request, PatchBody)
-        if body.retry and body.retry.attempts is None and "attempts" in table["retry"]:  # version 3.0.0 cannot read it
+        if body.retry and body.retry.attempts is None and "attempts" in table["retry"]:
             raise build_refusal(
                 422,
                 "invalid",
@@ -361,9 +361,6 @@ class TaskControls:
         """Move the cursor. The next run continues from there."""
         if (body.cursor is msgspec.UNSET) != bool(body.streams):
             raise build_refusal(409, "cursor", "give either `cursor`, or `streams` for a task with several tables")
-        if body.streams and (outdated := self._replicas.core.scheduler.outdated_nodes):
-            detail = f"{outdated[0]} runs version 3.0.0, which cannot set the cursor of one table; upgrade all nodes"
-            raise build_refusal(409, "cursor", detail)
         options = ControlOptions(cursor=ENCODER.encode(body.streams or body.cursor), streams=list(body.streams))
         return await self._apply_change(change, "state", options)
 

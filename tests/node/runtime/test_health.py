@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from gossip.effects import Conflict
@@ -214,6 +215,32 @@ def test_other_key_conflicts_are_logged_and_no_more(conditions: StopConditions, 
     assert stopped == []
 
 
+def test_a_node_of_version_3_0_and_this_one_do_not_share_a_mesh(tmp_path: Path, stopped: list[int]) -> None:
+    harness = CoreHarness()
+    old = Meta(name="b", version="3.0.0", protocol=4, oldest=4, ready=True)
+    harness.set_members(make_member("a"), replace(make_member("b"), meta=old))
+    conditions = StopConditions(harness.core, tmp_path)
+
+    assert not conditions.should_stop(joining=False), "only the newcomer stops"
+    assert conditions.should_stop(joining=True)
+    assert "b (collect-node 3.0.0) speaks protocols 4 to 4" in (conditions.failure or "")
+    assert len(stopped) == 1
+
+
+async def test_a_directory_of_version_3_0_does_not_let_that_version_join(tmp_path: Path) -> None:
+    """Version 3.0.0 stops when it joins a member whose oldest protocol is above 4."""
+    (tmp_path / ".a").mkdir()
+    (tmp_path / ".a/format").write_text("format = 4\nversion = 3.0.0\n")
+    async with open_host(CoreHarness(), tmp_path) as host:
+        assert host.health.build_gossip_meta().oldest > 4
+
+
+@pytest.fixture
+def new_protocol(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Act as a release that has brought `FORMAT_PROTOCOL`, and still speaks the protocol before it."""
+    monkeypatch.setattr("node.runtime.health.OLDEST_PROTOCOL", FORMAT_PROTOCOL - 1)
+
+
 def check_upgrade(host: ServiceHost) -> tuple[list[str], bool]:
     """Return the nodes that hold back new features, and whether this node keeps the previous version out."""
     host.health.synced = True
@@ -221,6 +248,7 @@ def check_upgrade(host: ServiceHost) -> tuple[list[str], bool]:
     return [*host.health.build_spec_context().outdated_nodes], meta.oldest == FORMAT_PROTOCOL
 
 
+@pytest.mark.usefixtures("new_protocol")
 @pytest.mark.parametrize("state", MemberState)
 async def test_an_older_node_is_kept_out_only_when_none_may_return(tmp_path: Path, state: MemberState) -> None:
     harness = CoreHarness()
@@ -235,6 +263,7 @@ async def test_an_older_node_is_kept_out_only_when_none_may_return(tmp_path: Pat
         assert check_upgrade(host) == ([], True)
 
 
+@pytest.mark.usefixtures("new_protocol")
 async def test_a_restarted_node_waits_for_the_versions_of_absent_members(tmp_path: Path) -> None:
     (tmp_path / ".a").mkdir()
     (tmp_path / ".a/format").write_text(f"format = {OLDEST_FORMAT}\nversion = 3.0.0\n")

@@ -98,7 +98,6 @@ def render_hostile_values(source: dict[str, Any], count: int = 1500) -> dict[str
         (API, {"steps": [{"sql": "DROP TABLE {target.v}"}]}, "/steps/0/sql: .* only in"),
         (API, {"transform": [{"plugin": "fields", "where": "a = '{target.v}'"}]}, "/transform/0/where: .* only in"),
         (API, {"sites": {}, "name": "a"}, "/sites: cannot be used"),
-        (API, {"context": {"outdated_nodes": ["berlin"]}}, "version 3.0.0, which berlin runs"),
         (API | {"records": "{target.v}"}, {}, "/source/records: cannot have"),
         (API | {"params": {"{target.v}": 1}}, {}, "not in its name"),
         (API | {"params": {"a": "{target.v:%Y}"}}, {}, "invalid placeholder"),

@@ -9,20 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.plugin import Permanent, SinkContext
-from collect_node.plugin.testing import FolderRoots, make_context
+from collect_node.plugin import Permanent
 from plugins.sql.reading.source import SqlSource
 from plugins.sql.url import load_dialects, parse_database_url
-from plugins.sql.writing.sink import SqlSink
 from tests.plugins.sample_data import collect_run
-from tests.plugins.sqlite.test_sink import R1, commit_rows
 
 MODULE = """
-import abc, operator
-from plugins import row_security
-from plugins.definitions import Definitions
-from plugins.sql.database import Database
-from plugins.sql.legacy_dialect import ROLES
 from plugins.sqlite.dialect import Sqlite
 from plugins.sql.url import Dialect
 
@@ -35,40 +27,18 @@ def create(settings):
 FILE = Dialect(schemes=("acme",), create_database=create)
 SERVER = Dialect(schemes=("acmed", "postgres"), port=4711, create_database=create)
 
-class Old(Database):
-    "One class with all abstract methods, as version 3.0 asked for. SQLite does the work."
-    name, typed, types, for_update, for_share = "Old", False, Sqlite.types, "", ""
-
-    def __init__(self, settings):
-        self.label, self.inner = "old", create(settings)
-
-    async def connect(self):
-        await self.inner.connect()
-        return self
-
-    async def read_table_version(self, schema, name):
-        return await self.inner.catalog.read_table_version(schema, name)
+class Old(Sqlite):
+    "Overrides a method on the connection, as version 3.0 asked for."
 
     def format_column(self, column):
-        return super().format_column(column) + self.build_row_difference([], []) + " /* old */"
+        return "never called"
 
-for path, base in {"inner": Database, **{f"inner.{role}": base for role, base in ROLES.items()}}.items():
-    for method in base.__abstractmethods__ - {"connect"}:
-        setattr(Old, method, property(operator.attrgetter(f"{path}.{method}")))
-abc.update_abstractmethods(Old)
-
-class Clash(Old):
-    async def connect(self):
-        self.catalog = "hive"
-
-OLD = Dialect(schemes=("old",), create_database=Old)
-CLASH = Dialect(schemes=("clash",), create_database=Clash)
+OLD = Dialect(schemes=("old",), create_database=lambda settings: Old(settings.file, "old", 1.0, writes=False))
 """
 POINTS = """
 [collect_node.sql_dialects]
 acme = acme_sql:FILE
 acmed = acme_sql:SERVER
-clash = acme_sql:CLASH
 old = acme_sql:OLD
 absent = acme_missing:DIALECT
 wrong = acme_sql:Acme
@@ -94,7 +64,7 @@ def acme(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def test_a_third_party_dialect_adds_its_schemes_and_port() -> None:
     assert parse_database_url("acmed://user@host/shop").port == 4711
     assert parse_database_url("postgres://user@host/shop").port == 5432, "it cannot take over one of our schemes"
-    with pytest.raises(ValueError, match="sqlite:, acme:, acmed://, clash: or old:"):
+    with pytest.raises(ValueError, match="sqlite:, acme:, acmed:// or old:"):
         parse_database_url("oracle://user@host/shop")
 
 
@@ -107,17 +77,10 @@ async def test_the_source_reads_through_a_third_party_dialect(tmp_path: Path) ->
 
 
 @pytest.mark.usefixtures("acme")
-async def test_a_dialect_of_version_3_0_writes_and_reads(tmp_path: Path) -> None:
-    rows = [{"id": 1}, {"id": 2}]
-    sink = SqlSink()
-    await sink.initialize(make_context(SqlSink.Options(url="old:shop.db", table="t"), roots=FolderRoots(tmp_path)))
-    await sink.open(SinkContext(task="t", run=R1, shard="0", key=("id",), mode="upsert"))
-    await commit_rows(sink, rows)
-    with closing(sqlite3.connect(tmp_path / "shop.db")) as db:
-        assert "/* old */" in db.execute("SELECT sql FROM sqlite_master WHERE name = 't'").fetchone()[0]
-    assert (await collect_run(SqlSource, SqlSource.Options(url="old:shop.db", table="t"), tmp_path))[1] == rows
-    with pytest.raises(Permanent, match=r"has an attribute `catalog`.*rename it"):
-        await collect_run(SqlSource, SqlSource.Options(url="clash:shop.db", table="t"), tmp_path)
+async def test_a_dialect_of_version_3_0_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "shop.db").touch()
+    with pytest.raises(Permanent, match=r"`format_column`.*upgrade its package"):
+        await collect_run(SqlSource, SqlSource.Options(url="old:shop.db", table="t"), tmp_path)
 
 
 def test_checking_options_imports_no_driver() -> None:

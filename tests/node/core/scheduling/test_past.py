@@ -113,10 +113,6 @@ def test_a_task_that_two_nodes_accepted_has_both_identities(harness: CoreHarness
     assert past.created_ms == (first - 5, first)
 
 
-@pytest.mark.parametrize("is_upgraded", [False, True])
-def test_checkpoints_are_encrypted_only_if_all_nodes_can_decrypt_them(
-    harness: CoreHarness, *, is_upgraded: bool
-) -> None:
-    harness.core.scheduler.outdated_nodes = [] if is_upgraded else ["old"]
+def test_a_job_has_the_key_of_its_checkpoints(harness: CoreHarness) -> None:
     harness.submit(make_spec("many"))
-    assert bool(harness.only_job("plan").checkpoint_key) == is_upgraded
+    assert harness.only_job("plan").checkpoint_key

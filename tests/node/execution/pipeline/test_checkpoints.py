@@ -17,7 +17,6 @@ from tests.node.execution.pipeline.test_lost_mask_keys import COPY, PAST, create
 async def test_a_shard_continues_from_the_checkpoint_of_its_sink(tmp_path: Path, first_key: str) -> None:
     task = create_file_task(tmp_path, COPY)
     planned = await task.run_job("plan", checkpoint_key=first_key)
-    assert ("upgrade all nodes" in str(planned.counts.warnings)) == (not first_key)
     [plan] = planned.plans
     assert (await task.run_job("plan", checkpoint_key="own")).plans[0].key == plan.key
     fields = {"plan": plan, "past": PAST, "replaces": True, "attempt": 2}

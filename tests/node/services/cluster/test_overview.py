@@ -87,7 +87,7 @@ async def test_slots_without_a_node_are_a_failure(tmp_path: Path) -> None:
 
 
 async def test_a_node_shows_the_rows_that_it_copies_for_another_steward(tmp_path: Path) -> None:
-    """They are no part of `records_per_s`, which gives the total of a mesh with a node of version 3.0.0."""
+    """They are no part of `records_per_s`, which counts the rows of the tasks that it manages."""
     harness = CoreHarness("a")
     harness.set_members(make_member("a"))
     job = Job(key=JobKey("t", "run", "shard", "0"), tenant="t", spec=b"{}", token=(1, "b", 1))
@@ -100,7 +100,6 @@ async def test_a_node_shows_the_rows_that_it_copies_for_another_steward(tmp_path
         load = view.measure_load()
     assert load["written_per_s"] > load["records_per_s"] == 0
     assert sum_record_rates([load, {"records_per_s": 7, "written_per_s": 0}]) == load["written_per_s"]
-    assert sum_record_rates([load, {"records_per_s": 7}]) == 7
 
 
 async def test_the_history_of_all_nodes_is_added_up(tmp_path: Path) -> None:
