@@ -31,7 +31,14 @@ from node.calls import Call, handles
 from node.clock import read_wall_ms
 from node.core.scheduling.task import LiveTask
 from node.execution.jobs.probe import PROBE_TIMEOUT, build_probe_job
-from node.problems import Refused, build_not_found, build_refusal, build_validation_error, require_confirmation
+from node.problems import (
+    Refused,
+    build_not_found,
+    build_problem,
+    build_refusal,
+    build_validation_error,
+    require_confirmation,
+)
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.secrets.distribution import SecretDistribution, SecretValue
@@ -385,7 +392,8 @@ class ConnectionRoutes:
         finally:
             self._running -= Counter([tenant])
         if report.state != "done":
-            raise build_refusal(422, "connection-failed", report.error or "the test was interrupted; try again")
+            problem = build_problem(422, "connection-failed", report.error or "the test was interrupted; try again")
+            raise Refused(replace(problem, fault=report.fault))
         return replace(msgspec.convert(report.result, ConnectionTest), node=self._host.config.node.name)
 
 

@@ -8,6 +8,7 @@ export class Problem extends Error {
     this.status = told.status;
     this.errors = told.errors ?? [];
     this.losses = told.losses ?? [];
+    this.code = told.fault?.code;
     this.remedies = told.fault?.remedies ?? [];
   }
 }

@@ -252,7 +252,7 @@ export function drawSkipTest(form) {
 /** Draw a refusal. If the network rules of a tenant have caused it, also say who can help. */
 export function drawConnectionProblem(problem, title, tenant) {
   const notice = drawProblem(problem, title);
-  if (tenant && problem.message.includes('[network]')) {
+  if (tenant && problem.code === 'network') {
     notice.append(h('p', null, prose('Your tenant may reach only public addresses and its own networks. An admin '
       + `of the whole mesh can add it for you: \`collect connections add NAME URL --tenant ${tenant}\``)));
   }
