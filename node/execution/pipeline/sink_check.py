@@ -56,11 +56,7 @@ from state.facts import FIRST_RUN, Millis
 
 RESUBMIT_WINDOW_MS = 86_400_000
 """How long after a submit the same request, sent to the same mesh again, still means the same task."""
-_OTHER_TASK = "it was written by another task with the same name"
-_LATER_VERSION = "it was written by a later version of this task"
 _TAKE_OVER = "take it over and replace its records"
-_DELETE_OLDER = "accept the gap and delete its older records"
-"""A node of version 3.0.0 searches for these four phrases, to ask before rows are replaced. Do not reword them."""
 
 
 class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -127,12 +123,18 @@ class SinkFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ConflictReason(msgspec.Struct, frozen=True):
-    """Why a run must stop. `acceptance`: what the user accepts by continuing; "" if the task cannot continue."""
+    """Why a run must stop.
+
+    `acceptance`: what the user accepts by continuing; "" if the task cannot continue.
+    `deletes_rows`: continuing deletes rows of the sink. `takes_over`: it replaces all of them, as a full refresh does.
+    """
 
     code: str
     reason: str
     acceptance: str = ""
     cause: str = ""
+    deletes_rows: bool = False
+    takes_over: bool = False
 
 
 class SinkConflict(Permanent):
@@ -166,9 +168,11 @@ def find_sink_conflict(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     if replaces and past.last_run and job.mode != "full":
         if sink.replayable:
             return msgspec.structs.replace(conflict, acceptance="")
-        conflict = msgspec.structs.replace(conflict, acceptance=_DELETE_OLDER)
+        conflict = msgspec.structs.replace(
+            conflict, acceptance="accept the gap and delete its older records", deletes_rows=True
+        )
     elif conflict.acceptance and (replaces or job.mode == "full"):
-        conflict = msgspec.structs.replace(conflict, acceptance=_TAKE_OVER)
+        conflict = msgspec.structs.replace(conflict, acceptance=_TAKE_OVER, deletes_rows=True, takes_over=True)
     return None if past.accept_sink and conflict.acceptance else conflict
 
 
@@ -224,15 +228,16 @@ def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     if foreign or (is_task and job.is_command):  # a task that takes over a change stream adopts its identity
         submitted = f", submitted at {_format_time(identity.created_ms)}" if identity else ""
         reason = (
-            f"{_OTHER_TASK}{submitted}: `collect copy`, a task of another mesh, "
+            f"it was written by another task with the same name{submitted}: `collect copy`, a task of another mesh, "
             "or one that was deleted. If that task is still in use, choose another sink"
         )
         acceptance = "keep its rows and add all rows of the source to them, which doubles rows that have no key"
         return ConflictReason("sink-foreign", reason, "" if superseded else acceptance, OTHER_WRITER)
     went_back = "the mesh was probably restored from an older backup, or has lost data"
     if superseded:
+        is_stream = job.stream and job.stream.name
         undone = "perhaps a run was cancelled after it had copied this table with other settings; if not, "
-        reason = f"{_LATER_VERSION}; {undone if job.stream and job.stream.name else ''}{went_back}"
+        reason = f"it was written by a later version of this task; {undone if is_stream else ''}{went_back}"
         return ConflictReason("sink-ahead", reason, cause=OTHER_WRITER)
     if unknown and identity and _has_missed_edit(job, spec, past, identity):
         reason = f"it has rows with other transforms from run {history.run}, which ended before the mesh recorded them"
@@ -678,8 +683,9 @@ def _build_conflict_error(facts: JobFacts, conflict: ConflictReason, generation:
     spec = facts.spec
     sentences = [conflict.reason]
     remedies = [FULL_REFRESH] * facts.replayable + ["accept-sink"] * bool(conflict.acceptance)
-    remedies += [REPLACE_SINK] * (conflict.acceptance in (_TAKE_OVER, _DELETE_OLDER))
-    is_same_remedy = conflict.acceptance == _TAKE_OVER and facts.replayable and spec.mode == "full" and not spec.sites
+    if conflict.deletes_rows:
+        remedies.append(REPLACE_SINK)
+    is_same_remedy = conflict.takes_over and facts.replayable and spec.mode == "full" and not spec.sites
     if facts.replayable:
         refresh = _TAKE_OVER if is_same_remedy else "delete its rows and collect everything again"
         if spec.mode == "range":
