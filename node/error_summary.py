@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterable
 
 from collect_node.grouping import group_by
+from collect_node.plugin.faults import REMEDY_SEPARATOR
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import ErrorEntry, explain_reload
 
@@ -11,8 +12,11 @@ VARIABLE_PARTS = re.compile(r"'[^']*'|\"[^\"]*\"|(?<![:/])/[^\s/][^\s:;,]*|\d+(?
 
 
 def normalize_error(error: str) -> str:
-    """Remove the parts that vary between errors with one cause: quoted names, paths, numbers, and the remedy."""
-    return VARIABLE_PARTS.sub("…", error).partition("; ")[0]
+    """Remove the parts that vary between errors with one cause: quoted names, paths, numbers, and the remedy.
+
+    The result is only compared with other results, so errors are grouped in the same way however they are worded.
+    """
+    return VARIABLE_PARTS.sub("…", error).partition(REMEDY_SEPARATOR)[0]
 
 
 def describe_dead_letters(count: int, ref: str, *, captures_changes: bool = False, has_targets: bool = False) -> str:

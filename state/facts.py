@@ -26,6 +26,7 @@ import msgspec
 import xxhash
 
 from collect_node.plugin.faults import Fault
+from collect_node.plugin.notices import Notices, convert_old_notices, merge_notices
 from sharding.ownership import NonNegativeInt, Token
 from state.envelope import Writer
 
@@ -250,6 +251,7 @@ class Totals(Fact, frozen=True, array_like=True):
     warnings: what the plugins have to say about the run, for example that it was not read from one snapshot.
     names: what the run has added to the task's `BoundNames`.
     writes: None unless a sink reports them. targets: None unless the task has some.
+    notices: some texts of `changed`, `schema_changes` and `warnings` as values. None if there are no texts.
     """
 
     read: BoundedInt = 0
@@ -265,6 +267,12 @@ class Totals(Fact, frozen=True, array_like=True):
     names: BoundNames | None = None
     writes: SinkWrites | None = None
     targets: TargetTotals | None = None
+    notices: Notices | None = None
+
+    def __post_init__(self) -> None:
+        if self.notices is None and (self.warnings or self.schema_changes or self.changed):  # from version 3.1.0
+            notices = convert_old_notices(self.warnings, self.schema_changes, self.changed)
+            msgspec.structs.force_setattr(self, "notices", notices)
 
     @property
     def lacks_targets(self) -> bool:
@@ -272,6 +280,9 @@ class Totals(Fact, frozen=True, array_like=True):
         return self.targets is not None and self.targets.succeeded < self.targets.listed
 
     def add(self, other: "Totals") -> "Totals":
+        changed = merge_drop_counts(self.changed, other.changed)
+        schema_changes = merge_schema_changes(self.schema_changes, other.schema_changes)
+        warnings = merge_schema_changes(self.warnings, other.warnings)
         return Totals(
             self.read + other.read,
             self.written + other.written,
@@ -280,12 +291,13 @@ class Totals(Fact, frozen=True, array_like=True):
             self.bytes + other.bytes,
             merge_drop_counts(self.drops, other.drops),
             merge_fields(self.fields, other.fields),
-            merge_drop_counts(self.changed, other.changed),
-            merge_schema_changes(self.schema_changes, other.schema_changes),
-            merge_schema_changes(self.warnings, other.warnings),
+            changed,
+            schema_changes,
+            warnings,
             self.names.add(other.names) if self.names else other.names,
             self.writes.add(other.writes) if self.writes else other.writes,
             self.targets.add(other.targets) if self.targets else other.targets,
+            merge_notices(self.notices, other.notices, changed, schema_changes, warnings),
         )
 
 
@@ -456,7 +468,7 @@ class RunPlan(Fact, frozen=True, array_like=True):
 
     notes: values that later runs pass to the source, by name.
     schema: the types that the plan has inferred for its shards.
-    warnings: what the plugins had to say while they planned.
+    warnings: what the plugins had to say while they planned. notices: see `Totals`.
     """
 
     token: Token
@@ -467,6 +479,7 @@ class RunPlan(Fact, frozen=True, array_like=True):
     streams: list[StreamPlan] = []
     warnings: tuple[str, ...] = ()
     names: BoundNames | None = None
+    notices: Notices | None = None
 
 
 class ShardProgress(Fact, frozen=True, array_like=True):

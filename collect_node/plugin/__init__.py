@@ -15,6 +15,7 @@
     context       what the node provides to a plugin
     errors        what a plugin raises; `remedies` has the actions that an error can offer
     faults        an error as a value, as reports and the API carry it
+    notices       a warning or a schema change as a value
     options       declaring and checking options
     state_format  refuses the state that another version has left in a destination
     system        the URLs of your system, for commands, connections and the page

@@ -312,6 +312,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         count_changed_values: `(field, reason, count)` tells the user that values were not stored exactly, for example
             `("born", "a zero date was stored as null", 3)`.
         report_schema_change: Tells the user of a change to the destination, such as "column price was added as date".
+            Name its kind, table and column with `notices.Notice.attach`.
         report_writes: For a sink: takes a `WriteReport` for `collect show`. It replaces the last one for its place.
         refresh: The remedy of replacing the copy of this task or stream, for an error or a warning.
         warn: Adds a warning to the run, which `collect show` and `collect copy` print. Equal texts are shown once.

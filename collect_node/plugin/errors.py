@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from collect_node.plugin.data import Position, Record
-from collect_node.plugin.faults import NO_FAULT, Fault
+from collect_node.plugin.faults import NO_FAULT, REMEDY_SEPARATOR, Fault
 from collect_node.plugin.remedies import Remedy, RemedyPart, Rerun, format_remedy
 
 
@@ -31,7 +31,7 @@ class CollectError(Exception):
         self.remedy = format_remedy(self.remedy_parts)
         self.code = code or type(self).code
         self.fault = fault
-        separator = " " if str(message).endswith(".") else "; "
+        separator = " " if str(message).endswith(".") else REMEDY_SEPARATOR
         super().__init__(f"{message}{separator}{self.remedy}" if self.remedy else message)
 
     def to_fault(self) -> Fault:

@@ -1,12 +1,15 @@
 """The parts of an error that programs act on. They travel beside its text, which is only for people."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import msgspec
 
 MAX_NAME_LENGTH = 300
 """Characters of a name that are kept, because every replica stores it."""
+
+REMEDY_SEPARATOR = "; "
+"""Stands between the problem and the remedy in every message. Programs may rely on this mark, but on no word."""
 
 FULL_REFRESH = "full-refresh"
 REPLACE_SINK = "replace-sink"
@@ -66,40 +69,24 @@ _OLD_REMEDIES = {
     "take it over and replace its records": REPLACE_SINK,
     "accept the gap and delete its older records": REPLACE_SINK,
 }
-_OLD_REASONS = {
-    "no-node": "no node can run it",
-    "quarantined": "quarantined",
-    "stopping": "paused.*; shards still committing",
-    "last-run": "last run ",
-    "retrying": r"(?s).*\(attempt \d+\)$",
-    "waiting": "waits|waiting|paused: ",
-    "log-risk": "the (log|queue) of the source|the source keeps its log",
-}
-_STORED_NOTICES = {
-    "added-column": r"(?:^|: )column (?P<column>.+?) was added as ",
-    "changed-table": r"\btable (?P<table>\S+)",
-    "comparison": r"(?s)^(?:(?P<stream>.*): )?(?P<cause>.*)",
-    "rewind": r"^(?P<finding>the source went back(?: in (?P<stream>.*))?: [^;]*; to dismiss [^;]*;)",
-    "table-warning": r"(?s)^table (?P<table>.+?): ",
-}
-"""Nodes store and send notices only as texts, as version 3.0.0 did. So these words are a format: do not change them."""
+_OLD_LOG_RISK = "the (log|queue) of the source|the source keeps its log"
 
 
-def convert_old_reason(text: str) -> str:
-    """Return the code of a task's reason or a site's warning of version 3.0.0. These patterns are frozen too."""
-    return next((code for code, pattern in _OLD_REASONS.items() if re.match(pattern, text)), "")
-
-
-def parse_notice(kind: str, text: str) -> dict[str, str]:
-    """Return the parts of a notice of this kind; nothing if the text is of another kind."""
-    return match.groupdict("") if (match := re.search(_STORED_NOTICES[kind], text)) else {}
+def find_old_log_risk(warnings: Iterable[str]) -> str:
+    """Return the `log_risk` of a site of version 3.0.0, which has it only among its warnings. The pattern is frozen."""
+    return next((text for text in warnings if re.match(_OLD_LOG_RISK, text)), "")
 
 
 def split_remedy(text: str, fault: Fault | None) -> tuple[str, str]:
-    """Return the problem and the remedy. A text that was raised in one piece or was cut is split at its first "; "."""
-    length = fault.remedy_length if fault else 0
-    problem = text[:-length]
-    return (problem[:-2], text[-length:]) if problem.endswith(("; ", ". ")) else text.partition("; ")[::2]
+    """Return the problem and the remedy of an error."""
+    if fault and fault.remedy_length:
+        problem, remedy = text[: -fault.remedy_length], text[-fault.remedy_length :]
+        if problem.endswith((REMEDY_SEPARATOR, ". ")):
+            return problem[:-2], remedy
+
+    # The error was raised in one piece, or its text was cut or extended since.
+    problem, _, remedy = text.partition(REMEDY_SEPARATOR)
+    return problem, remedy
 
 
 def convert_old_error(text: str | None) -> Fault:

@@ -5,6 +5,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from collect_node.plugin import SinkTraits
+from collect_node.plugin.faults import find_old_log_risk
 from collect_node.schema.tasks import SiteSummary as SiteSummary  # noqa: PLC0414 -- version 3.0 had it here
 
 SiteState = Literal["invited", "online", "offline", "revoked"]
@@ -128,6 +129,10 @@ class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     held_back: int = 0
     log_risk: str = ""
     backlog: Backlog = msgspec.field(default_factory=Backlog)
+
+    def __post_init__(self) -> None:
+        """Complete the report of a site of version 3.0.0. A site is upgraded apart from the main mesh."""
+        self.log_risk = self.log_risk or find_old_log_risk(self.warnings)
 
 
 class SiteReport(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -253,11 +258,13 @@ class SiteProblem(msgspec.Struct, kw_only=True):
       "refused" or "failing" for its collection, "dead letters", or "warning".
     - `text`: what is wrong, and what to do. It may quote the site, so never treat it as markup.
     - `task`: the id of the task, or null if it concerns all tasks of the site.
+    - `is_clone`: the warning is about a second computer with the identity of the site.
     """
 
     status: str
     text: str
     task: str | None = None
+    is_clone: bool = False
 
 
 class Site(msgspec.Struct, kw_only=True):

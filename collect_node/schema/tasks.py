@@ -6,7 +6,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from collect_node.plugin.faults import Fault, convert_old_reason
+from collect_node.plugin.faults import Fault
+from collect_node.plugin.notices import Notice, convert_old_notices
 from collect_node.schema.losses import Loss
 
 TASK_STATES = ("pending", "scheduled", "running", "paused", "succeeded", "partial", "failed", "cancelled")
@@ -76,6 +77,7 @@ class Run(msgspec.Struct, kw_only=True):
     - `sink_bytes_per_day`: the bytes of data files that the task has written into lake tables in the last 24 hours, as
       of this run.
     - `sink_wait`: why changes are not in a lake table yet, and until when.
+    - `notices`: some of the `warnings` and `schema_changes` as values, by their text.
     """
 
     id: str
@@ -99,6 +101,16 @@ class Run(msgspec.Struct, kw_only=True):
     sink_bytes_per_day: int | None = None
     sink_wait: str | None = None
     fault: Fault | None = None
+    notices: dict[str, Notice] | None = None
+
+    def __post_init__(self) -> None:
+        """Complete the answer of a node of version 3.1.0."""
+        if self.notices is None:
+            self.notices = convert_old_notices(self.warnings, self.schema_changes)
+
+    def find_notice(self, text: str) -> Notice | None:
+        """Return one of the `warnings` or `schema_changes` as a value, if it has a kind."""
+        return (self.notices or {}).get(text)
 
 
 def is_same_run(first: str, second: str) -> bool:
@@ -307,13 +319,8 @@ class Task(msgspec.Struct, kw_only=True):
     status: str = ""
     copied_at: str | None = None
     last_fault: Fault | None = None
-    reason_code: str | None = None
+    reason_code: str | None = ""
     targets: TargetSummary | None = None
-
-    def __post_init__(self) -> None:
-        """Complete the answer of an older node."""
-        if self.reason_code is None:
-            self.reason_code = convert_old_reason(self.reason or "")
 
 
 def explain_reload(ref: str, *, has_targets: bool = False) -> str:

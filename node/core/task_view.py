@@ -306,6 +306,7 @@ class TaskReader:
             held_back=self._list_held_names(name, totals),
             schema_changes=list(totals.schema_changes),
             warnings=list(totals.warnings),
+            notices=totals.notices or {},
             sink_bytes_per_day=totals.writes.day_bytes if totals.writes else None,
             sink_wait=(totals.writes.wait or None) if totals.writes and state == "running" else None,
             error=error or None,

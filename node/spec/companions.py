@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Comparable, Repairable, Source
 from collect_node.plugin.copies import HISTORY_OBSTACLE
+from collect_node.plugin.notices import ROWS_DIFFER, ROWS_NOT_COMPARED, ROWS_REPAIRED
 from collect_node.schema.spec import DiffSpec, Expectations, Limits, PluginTable, Retry, TaskSpec
 from node.spec.effective import get_placement
 from node.spec.target_templates import MARK
@@ -25,7 +26,8 @@ SCHEDULED = "scheduled-diff"
 DIFFERENT = "rows differ from the source"
 REPAIRED = "rows were repaired"
 NOT_COMPARED = "a comparison is incomplete"
-"""The causes of alerts. A shard reports them among its changed values, so that the run has their totals."""
+FINDINGS = {ROWS_DIFFER: DIFFERENT, ROWS_REPAIRED: REPAIRED, ROWS_NOT_COMPARED: NOT_COMPARED}
+"""The cause of an alert for each kind of notice. A shard counts them as changed values, so the run has their totals."""
 _RETRY = Retry(attempts=5)
 _CONCURRENCY = 8
 """Shards that run at once by default. Each has a connection to the source and one to the sink."""

@@ -153,10 +153,12 @@ class FollowedTarget:
 
 def _name_target(name: str, counts: Totals) -> Totals:
     """The mesh learns the columns, which are accepted once for all targets. Other names must match in each."""
+    prefix = f"target {name}: "
     return replace(
         counts,
-        warnings=tuple(f"target {name}: {text}" for text in counts.warnings),
-        schema_changes=tuple(f"target {name}: {text}" for text in counts.schema_changes),
+        warnings=tuple(prefix + text for text in counts.warnings),
+        schema_changes=tuple(prefix + text for text in counts.schema_changes),
+        notices=counts.notices and {prefix + text: notice for text, notice in counts.notices.items()},
         names=counts.names and BoundNames(counts.names.columns, held_back=counts.names.held_back),
     )
 

@@ -9,7 +9,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from collect_node.plugin import ShardPlan
-from node.core.protocol.jobs import JobCounts
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import build_failure_fields
@@ -88,7 +87,7 @@ async def plan_targets(plugins: JobPlugins) -> dict[str, Any]:
     if list_error:
         plugins.notices.warn(f"the run uses the previous list of targets: {list_error}")
         shards[0] = replace(shards[0], snapshot=list_error)
-    return {"state": "planned", "plans": tuple(shards), "counts": JobCounts(warnings=plugins.notices.pending.warnings)}
+    return {"state": "planned", "plans": tuple(shards), "counts": plugins.notices.pending.select_warnings()}
 
 
 def hash_list(targets: Iterable[Target]) -> str:

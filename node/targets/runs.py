@@ -195,7 +195,8 @@ class TargetRun:
                 self._record_failure(stream.name, ended.report)
         names = plugins.binder.found
         names = BoundNames(names.columns, held_back=names.held_back)  # the others must match in each target
-        self.totals = self.totals.add(Totals(warnings=plugins.notices.pending.warnings, names=names or None))
+        pending = plugins.notices.pending.select_warnings()
+        self.totals = self.totals.add(Totals(warnings=pending.warnings, names=names or None, notices=pending.notices))
         return not (self.failures or all(table.state.stream.run for table in planner.tables))
 
     def _record_failure(self, name: str, report: JobReport) -> None:

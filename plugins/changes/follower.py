@@ -54,6 +54,7 @@ from collect_node.plugin.changes import (
     is_markable,
 )
 from collect_node.plugin.faults import FULL_REFRESH, NO_FAULT, WAITING, Fault
+from collect_node.plugin.notices import SCHEMA_CHANGE, Notice
 from collect_node.plugin.types import INT64, MAX_COMMON_PRECISION, TEXT
 from plugins.changes.loads import TableLoads
 from plugins.changes.log import (
@@ -638,7 +639,7 @@ class LogFollower:
         if self._task.mirrors or has_rows:
             self._add_action(name, "begin", load)
         if reload.reason and not state.code:
-            context.report_schema_change(f"table {name} is loaded again, because {reload.reason}")
+            self._report_change(name, f"table {name} is loaded again, because {reload.reason}")
             context.log("a table is loaded again", table=name, reason=reload.reason)
         if info.warning:
             await context.alert(f"table {name}: {info.warning}")
@@ -704,7 +705,7 @@ class LogFollower:
         for name in names[:1] if self._stops.swaps_singly else names:
             state = self._position.tables[name]
             if state.code:
-                self._source.context.report_schema_change(f"table {name} is loaded again, because it was stopped")
+                self._report_change(name, f"table {name} is loaded again, because it was stopped")
             if self._task.mirrors:
                 self._add_action(name, "swap", state.load)
             self._loads.cancel_load(name)
@@ -764,10 +765,13 @@ class LogFollower:
             return
         keeps_names = not alteration.renamed
         if keeps_names and not alteration.filled and self._has_published_rows(name):
-            self._source.context.report_schema_change(f"table {name}: {alteration.describe()}")
+            self._report_change(name, f"table {name}: {alteration.describe()}")
             return
         reason = alteration.describe() + (f", and {obstacle}" if obstacle else "")
         await self._handle_event(Reload(name, reason, alteration.is_compatible, only_adds_or_drops=keeps_names))
+
+    def _report_change(self, table: str, text: str) -> None:
+        self._source.context.report_schema_change(Notice(SCHEMA_CHANGE, table).attach(text))
 
     async def _alter_copies(self) -> bool:
         """Apply the alterations whose marks were just committed. Returns whether there were any."""

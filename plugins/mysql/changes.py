@@ -27,7 +27,6 @@ from collect_node.plugin.changes import (
     TableOrigin,
     TableState,
 )
-from collect_node.plugin.faults import parse_notice
 from collect_node.plugin.options import InvalidOption, about
 from plugins.changes.log import (
     Alter,
@@ -92,6 +91,8 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         """What remains of the events that were received."""
         self._decoders: dict[TableMap, tuple[TableDefinition, ChangeDecoder]] = {}
         self._file_sizes: dict[int, int] = {}
+        self._table_warnings: list[str] = []
+        """The warnings of the position that come from the last listing of the tables."""
         self._label = ""
         self._mirrors = False
 
@@ -467,10 +468,9 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         async with self.borrow_connection() as db:
             names = list(filter(selects, await self.list_table_names(db)))
             tables = await self._catalog.list_tables(db, names, known, self._position.log.offset)
-        others = [text for text in self._position.warnings if not parse_notice("table-warning", text)]
-        self._position.warnings = others + [
-            f"table {name}: {table.warning}" for name, table in tables.items() if table.warning
-        ]
+        others = [text for text in self._position.warnings if text not in self._table_warnings]
+        self._table_warnings = [f"table {name}: {table.warning}" for name, table in tables.items() if table.warning]
+        self._position.warnings = [*others, *self._table_warnings]
         remedy = "" if self._server.logs_whole_rows else "run `SET GLOBAL binlog_row_image = 'FULL'`"
         return {name: table._replace(old_rows_remedy=remedy) for name, table in tables.items()}
 

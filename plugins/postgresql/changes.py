@@ -53,6 +53,7 @@ from collect_node.plugin.changes import (
     TableState,
 )
 from collect_node.plugin.errors import LogAhead
+from collect_node.plugin.notices import SCHEMA_CHANGE, Notice
 from collect_node.plugin.options import InvalidOption, about
 from plugins.capabilities import CountsSlots, FreeSlots
 from plugins.changes.log import (
@@ -304,7 +305,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         if self.options.temporary_slot:
             position = None
         if position is None and (omitted := await self.list_extension_tables()):
-            self.context.report_schema_change(describe_omitted_tables(omitted))
+            self.context.report_schema_change(Notice(SCHEMA_CHANGE).attach(describe_omitted_tables(omitted)))
         self._slot = slot = self._name_slot(context.changes.owner, position.origin["slot"] if position else "")
         async with self.borrow_connection() as db:
             await self._withdraw_unsafe_tables(db, slot)  # first, because the checks below may end the run

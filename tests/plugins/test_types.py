@@ -30,7 +30,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.exact_json import from_json, to_json
-from collect_node.plugin.faults import parse_notice
+from collect_node.plugin.notices import ADDED_COLUMN, Notice, read_schema_change
 from collect_node.plugin.testing import make_context
 from collect_node.plugin.types import widen_type
 from tests.plugins.generated_types import FLAT_TYPES, TYPES, generate_values
@@ -158,11 +158,11 @@ class Destination:
         return str(self.evolution.get_column("a").type)
 
 
-@pytest.mark.parametrize(("earlier", "added"), [("text", []), ("int64", [{"column": "a"}])])
-def test_a_column_of_the_replaced_rows_is_not_new(earlier: str, added: list[dict[str, str]]) -> None:
+@pytest.mark.parametrize(("earlier", "added"), [("text", []), ("int64", [Notice(ADDED_COLUMN, column="a")])])
+def test_a_column_of_the_replaced_rows_is_not_new(earlier: str, added: list[Notice]) -> None:
     destination = Destination(build_schema(b="text"), replaced=build_schema(a=earlier).fields)
     destination.write("x", declared="text")
-    assert [parse_notice("added-column", text) for text in destination.changes] == added
+    assert [read_schema_change(text) for text in destination.changes] == added
 
 
 def test_a_declared_type_widens_its_column_and_says_so() -> None:

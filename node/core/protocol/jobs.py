@@ -13,6 +13,7 @@ import msgspec
 from collect_node.plugin import Range, ShardPlan, Since
 from collect_node.plugin.data import Token
 from collect_node.plugin.faults import Fault
+from collect_node.plugin.notices import Notices, convert_old_notices, merge_notices
 from collect_node.plugin.remedies import SetOption
 from collect_node.plurals import format_count
 from collect_node.schema.access import TenantPolicy
@@ -26,6 +27,8 @@ from state.facts import (
     StreamProfile,
     StreamState,
     TargetTotals,
+    merge_drop_counts,
+    merge_schema_changes,
 )
 
 AFTER_ALL_TRANSFORMS = 1 << 16
@@ -301,6 +304,24 @@ class JobCounts(msgspec.Struct, array_like=True):
     names: BoundNames | None = None
     writes: SinkWrites | None = None
     targets: TargetTotals | None = None
+    notices: Notices | None = None
+
+    def __post_init__(self) -> None:
+        if self.notices is None and (self.warnings or self.schema_changes or self.changed):  # from version 3.1.0
+            self.notices = convert_old_notices(self.warnings, self.schema_changes, self.changed)
+
+    def add_notices(self, other: "JobCounts") -> None:
+        """Add the changed values, the schema changes and the warnings of `other`."""
+        self.changed = merge_drop_counts(self.changed, other.changed)
+        self.schema_changes = merge_schema_changes(self.schema_changes, other.schema_changes)
+        self.warnings = merge_schema_changes(self.warnings, other.warnings)
+        self.notices = merge_notices(self.notices, other.notices, self.changed, self.schema_changes, self.warnings)
+
+    def select_warnings(self) -> "JobCounts":
+        """Return counts that have only the warnings."""
+        if not self.warnings:
+            return JobCounts()
+        return JobCounts(warnings=self.warnings, notices=merge_notices(self.notices, {}, self.warnings))
 
 
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):

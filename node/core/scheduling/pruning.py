@@ -112,7 +112,9 @@ def _count_old_runs(old_runs: TaskFacts) -> PrunedRunsSummary:
         states[state] += 1
         due_ms = max(due_ms, fact.scheduled_ms)
         if fact.state in GOOD_STATES:
-            totals = totals.add(replace(fact.totals, fields={}, schema_changes=(), warnings=(), names=None))
+            totals = totals.add(
+                replace(fact.totals, fields={}, schema_changes=(), warnings=(), names=None, notices=None)
+            )
         if not is_scheduled_run(name):
             requested[name] = state
     return PrunedRunsSummary(states=dict(states), totals=totals, due_ms=due_ms, requested=requested)

@@ -6,6 +6,7 @@ from collections import Counter
 
 import msgspec
 
+from collect_node.plugin.notices import merge_notices
 from collect_node.plugin.ordering import advance_cursor, merge_reported
 from collect_node.plugin.remedies import Phrase
 from collect_node.plurals import format_count
@@ -249,8 +250,23 @@ class ResultRecorder:
             names = counts.names.subtract(run.shards.sum_totals().names).add(names) or None
         writes = counts.writes or before.writes
         targets = counts.targets or before.targets
+        known = merge_notices(base.notices, before.notices, changed, changes, warnings)
+        notices = merge_notices(known, counts.notices, changed, changes, warnings)
         shard.totals = Totals(
-            read, written, skipped, dead, size, drops, fields, changed, changes, warnings, names, writes, targets
+            read,
+            written,
+            skipped,
+            dead,
+            size,
+            drops,
+            fields,
+            changed,
+            changes,
+            warnings,
+            names,
+            writes,
+            targets,
+            notices,
         )
         shard.max_cursor = merge_reported(shard.max_cursor, report.max_cursor)
         shard.at_ms = self.scheduler.wall_ms
@@ -287,7 +303,7 @@ class ResultRecorder:
         pinned = (msgspec.structs.replace(p, affinity=run.step.node) if p.pinned else p for p in report.plans)
         shards = [PlannedShard(*msgspec.structs.astuple(plan)) for plan in pinned]
         node = run.step.node or ""
-        warnings = report.counts.warnings
+        warned = report.counts.select_warnings()
         plan = RunPlan(
             run.token,
             shards,
@@ -295,8 +311,9 @@ class ResultRecorder:
             report.notes,
             report.schema,
             list(report.stream_plans),
-            warnings,
+            warned.warnings,
             report.counts.names,
+            warned.notices,
         )
         self.scheduler.queue_plan(task, run.name, plan)
         for stream in report.stream_plans:
@@ -365,7 +382,8 @@ class ResultRecorder:
             return
         if shard is run.step:
             run.published = True
-            run.shards.add_totals(Totals(warnings=shard.totals.warnings, writes=shard.totals.writes))
+            own = shard.totals
+            run.shards.add_totals(Totals(warnings=own.warnings, writes=own.writes, notices=own.notices))
             if run.list_failed_shards():
                 self.finish_run(task, run, "failed", error=_describe_failure(run))
             elif (targets := run.shards.sum_totals().targets) and (targets.failed or targets.list_error):

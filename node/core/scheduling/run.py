@@ -6,6 +6,7 @@ from typing import Any
 
 from collect_node.plugin import Since
 from collect_node.plugin.faults import Fault
+from collect_node.plugin.notices import Notices
 from node.core.forecast.streams import trim_profiles
 from node.core.protocol.jobs import JobKey, JobReport, explain_missing_cursor, explain_unusable_run
 from node.core.scheduling.shards import LEASED_STATES, OPEN_STATES, LiveShard, ShardSet
@@ -113,7 +114,7 @@ class LiveRun:
             self.upstream = fact.upstream
         plan = merge.pick_plan(facts)
         if plan is not None and not self.solo:
-            self.adopt_plan(plan.shards, plan.schema, plan.streams, plan.warnings)
+            self.adopt_plan(plan.shards, plan.schema, plan.streams, plan.warnings, plan.notices)
         for key, ended in facts.ended.items():
             if key in self.shards:
                 self.shards[key].restore_outcome(ended)
@@ -143,11 +144,12 @@ class LiveRun:
         schema: Any = None,
         streams: Sequence[StreamPlan] = (),
         warnings: tuple[str, ...] = (),
+        notices: Notices | None = None,
     ) -> None:
         self.shards = ShardSet(shards)
         self.schema = schema
         if warnings:
-            self.shards.add_totals(Totals(warnings=warnings))
+            self.shards.add_totals(Totals(warnings=warnings, notices=notices))
         self.phase = "shards"
         if streams and streams[0].name:
             self.stream_runs = RunStreams(streams, self.shards, self.min_records)
@@ -181,7 +183,8 @@ class LiveRun:
         """
         before = self.shards
         self.shards = ShardSet(shard.plan for shard in self.shards.values())
-        self.shards.add_totals(Totals(warnings=before.sum_totals().warnings))
+        earlier = before.sum_totals()
+        self.shards.add_totals(Totals(warnings=earlier.warnings, notices=earlier.notices))
         for key, shard in self.shards.items():
             if key in lost:
                 shard.attempt = before[key].attempt + 1

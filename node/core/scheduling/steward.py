@@ -186,7 +186,7 @@ class Steward:
             if run.shards:  # restored: this node has stewarded the run before
                 run.phase = "shards"
             else:
-                run.adopt_plan(plan.shards, plan.schema, plan.streams, plan.warnings)
+                run.adopt_plan(plan.shards, plan.schema, plan.streams, plan.warnings, plan.notices)
             run.advance_phase()
             self.scheduler.unrecorded[task.id] = task
             self.results.finish_published_plan(task, run)
@@ -544,7 +544,7 @@ class Steward:
             set_starting_point(self.scheduler, task, run)
         if facts is not None and not run.solo and request.kind != "letters":
             if not facts.facts and (plan := merge.pick_plan(facts)):
-                run.adopt_plan(plan.shards, plan.schema, plan.streams, plan.warnings)
+                run.adopt_plan(plan.shards, plan.schema, plan.streams, plan.warnings, plan.notices)
                 run.advance_phase()
             self.results.await_own_plan(task, run, facts)
         self.scheduler.emit_notice(task, "running", run=run.name)

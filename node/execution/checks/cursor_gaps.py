@@ -10,7 +10,7 @@ A new parent of a source that `ReadsParents` may have old records. Parents are n
 import textwrap
 from collections.abc import Sequence
 
-from collect_node.plugin.faults import parse_notice
+from collect_node.plugin.notices import ADDED_COLUMN
 from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.tables import DELETED_AT
 from node.execution.checks.rewinds import check_gaps, format_gap
@@ -49,8 +49,9 @@ def _compare_columns(run: PlannedRun, columns: Sequence[str]) -> list[str]:
 
 def warn_of_added_columns(plugins: JobPlugins) -> None:
     """Warn of the columns that the sinks have added since the last commit. A run shows an equal warning only once."""
-    added = [parse_notice("added-column", text).get("column") for text in plugins.notices.pending.schema_changes]
-    for gap in _describe_new_columns(plugins, [name for name in added if name and name != DELETED_AT]):
+    notices = plugins.notices.pending.notices or {}
+    added = [notice.column for notice in notices.values() if notice.kind == ADDED_COLUMN]
+    for gap in _describe_new_columns(plugins, [name for name in added if name != DELETED_AT]):
         _warn_of_gap(plugins.facts, plugins.notices, gap, _suggest_filling(plugins.facts))
 
 

@@ -4,7 +4,7 @@ That happens when it is restored from a backup, and its new rows are then missed
 deleted, so it is a warning that the user can dismiss. The warning ends when the source reaches the cursor again, unless
 a run has seen it rise below the cursor: those rows are missing for good.
 
-The text has no values of records, so a site may pass it on. It finds the text with `parse_notice`.
+The text has no values of records, so a site may pass on its `Notice.summary`.
 
 A source that `ReadsOffsets` finds its gaps itself, and `cursor_gaps` finds others. Their warnings last and are
 dismissed in the same way.
@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import ordering
+from collect_node.plugin.notices import REWIND, Notice
 from collect_node.plugin.remedies import SetOption
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.facts import JobFacts
@@ -121,7 +122,6 @@ def _format_warning(facts: JobFacts, rewind: Rewind, name: str) -> str:
     finding = "its highest value is below the cursor, so it was restored, or its newest row was deleted"
     if rewind.has_missed:
         finding = "it has got new rows below the cursor, which the copy may lack"
-    return (
-        f"the source went back{place}: {finding}; to dismiss this, {SetOption('expect.dismiss', name)}; "
-        f"to copy all rows again, {facts.suggest_rerun(stream=facts.stream_name)}"
-    )
+    summary = f"the source went back{place}: {finding}; to dismiss this, {SetOption('expect.dismiss', name)}"
+    text = f"{summary}; to copy all rows again, {facts.suggest_rerun(stream=facts.stream_name)}"
+    return Notice(REWIND, table=facts.stream_name, summary=summary).attach(text)

@@ -6,6 +6,7 @@ from typing import Any
 from collect_node.plugin.context import WriteReport
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.faults import NO_FAULT, TABLE_STOPPED, Fault
+from collect_node.plugin.notices import NoticeText, read_schema_change
 from node.core.protocol.jobs import JobCounts
 from node.execution.host.facts import JobFacts
 from node.execution.host.letter_masks import list_cursor_texts, mask_message
@@ -13,7 +14,7 @@ from node.execution.host.plugin_calls import AlertEnd, RaiseAlert
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.secrets import mask_record, mask_secrets, replace_surrogates
 from node.spec.masks import hides_cursor, hides_values
-from state.facts import SinkWrites, merge_drop_counts, merge_schema_changes
+from state.facts import SinkWrites
 
 MAX_NOTICE_LENGTH = 300
 """Characters."""
@@ -39,17 +40,20 @@ class JobNotices:
             self.hidden_cursors.update(list_cursor_texts([job.since.value, job.cursor, job.max_cursor]))
 
     def warn(self, text: str) -> None:
-        self.pending.warnings = merge_schema_changes(self.pending.warnings, (self._mask_notice(text),))
+        masked = self._mask_notice(text)
+        notices = {masked: text.notice.mask(self.mask_text)} if isinstance(text, NoticeText) else {}
+        self.pending.add_notices(JobCounts(warnings=(masked,), notices=notices))
 
     def count_changed_values(self, field: str, reason: str, count: int) -> None:
         self.has_duplicate_keys |= reason == DUPLICATE_KEY
         field = f"{self._facts.stream_name}.{field}" if self._facts.stream_name else field
         changed = {self._mask_notice(f"{field}: {reason}"): (count, "", False)}
-        self.pending.changed = merge_drop_counts(self.pending.changed, changed)
+        self.pending.add_notices(JobCounts(changed=changed, notices={}))
 
     def report_schema_change(self, text: str) -> None:
-        text = f"{self._facts.stream_name}: {text}" if self._facts.stream_name else text
-        self.pending.schema_changes = merge_schema_changes(self.pending.schema_changes, (self._mask_notice(text),))
+        notice = read_schema_change(text).mask(self.mask_text)
+        masked = self._mask_notice(f"{self._facts.stream_name}: {text}" if self._facts.stream_name else text)
+        self.pending.add_notices(JobCounts(schema_changes=(masked,), notices={masked: notice}))
 
     def report_writes(self, report: WriteReport) -> None:
         since_ms = int(report.waits_since * 1000)
@@ -62,10 +66,7 @@ class JobNotices:
     def add_notices(self, index: int, remote: JobCounts) -> None:
         if remote.writes:
             self._writes[index] = remote.writes
-        notices = self.pending
-        notices.changed = merge_drop_counts(notices.changed, remote.changed)
-        notices.schema_changes = merge_schema_changes(notices.schema_changes, remote.schema_changes)
-        notices.warnings = merge_schema_changes(notices.warnings, remote.warnings)
+        self.pending.add_notices(remote)
 
     def take_notices(self) -> JobCounts | None:
         """Return the notices since the last call, if there are any."""

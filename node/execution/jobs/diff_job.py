@@ -17,6 +17,7 @@ import msgspec
 
 from collect_node.plugin import CollectError, Permanent, ShardPlan
 from collect_node.plugin.copies import RowSelection
+from collect_node.plugin.notices import ROWS_DIFFER, ROWS_NOT_COMPARED, ROWS_REPAIRED, Notice
 from collect_node.plurals import format_count
 from collect_node.schema.diff import RowDifference, StreamDiff
 from collect_node.schema.losses import Loss
@@ -30,9 +31,7 @@ from node.execution.jobs.repair_risk import find_repair_loss, require_current_st
 from node.extensions import load_extension
 from node.spec import streams
 from node.spec.companions import (
-    DIFFERENT,
-    NOT_COMPARED,
-    REPAIRED,
+    FINDINGS,
     explain_incomparable,
     format_part,
     parse_part,
@@ -95,11 +94,18 @@ class DiffJob:
                 await self._compare_shard(subject, rows, self._job.plan, result)
         except Permanent as error:
             result.error = self._describe_error(error, self.step)
-        findings = {DIFFERENT: result.remaining, REPAIRED: result.repaired, NOT_COMPARED: int(bool(result.error))}
+
         label = " at ".join(filter(None, (name, site)))
-        changed = {f"{label}: {cause}": (count, "", False) for cause, count in findings.items() if count}
+        findings = {
+            ROWS_DIFFER: result.remaining,
+            ROWS_REPAIRED: result.repaired,
+            ROWS_NOT_COMPARED: int(bool(result.error)),
+        }
+        notices = {f"{label}: {FINDINGS[kind]}": Notice(kind, label) for kind, count in findings.items() if count}
+        changed = {text: (findings[notice.kind], "", False) for text, notice in notices.items()}
+        counts = JobCounts(read=self._read, changed=changed, notices=notices or None)
         position = mask_record(msgspec.to_builtins(result), self._plugins.credentials.secret_values)
-        return {"state": "done", "position": position, "counts": JobCounts(read=self._read, changed=changed)}
+        return {"state": "done", "position": position, "counts": counts}
 
     def _create_subject(self, stream: str | None) -> Subject:
         is_target = read_comparison(self._plugins.facts.spec).target

@@ -35,6 +35,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.changes import SlotSize
 from collect_node.plugin.faults import NO_FAULT
+from collect_node.plugin.notices import merge_notices
 from collect_node.plugin.remedies import KEEP_SLOT, Phrase
 from node.core.protocol.jobs import (
     FixedPlan,
@@ -178,9 +179,8 @@ class JobRun:
                 return await self._run_shard(publish=kind == "solo")
             case "publish":
                 await self._publish_run(self.job.shards, JobCounts(written=self.job.records))
-                counts = JobCounts(
-                    warnings=self.plugins.notices.pending.warnings, writes=self.plugins.notices.sum_writes()
-                )
+                counts = self.plugins.notices.pending.select_warnings()
+                counts.writes = self.plugins.notices.sum_writes()
                 return {"state": "done", "counts": counts}
             case "steps":
                 return await self._run_steps()
@@ -310,7 +310,9 @@ class JobRun:
             self._step = planner.step
         await self._take_over_copy([stream.fault.code for stream in plan.streams if stream.fault])
         counts = planner.published.get("counts", JobCounts())
-        warnings = merge_schema_changes(self.plugins.notices.pending.warnings, counts.warnings)
+        pending = self.plugins.notices.pending.select_warnings()
+        warnings = merge_schema_changes(pending.warnings, counts.warnings)
+        notices = merge_notices(pending.notices, counts.notices, warnings, counts.schema_changes, counts.changed)
         return {
             "state": "planned",
             "plans": plan.shards,
@@ -320,7 +322,9 @@ class JobRun:
             "stream_plans": plan.streams,
             "streams": planner.profiles,
             **planner.published,
-            "counts": msgspec.structs.replace(counts, warnings=warnings, names=self.plugins.binder.found or None),
+            "counts": msgspec.structs.replace(
+                counts, warnings=warnings, notices=notices, names=self.plugins.binder.found or None
+            ),
         }
 
     async def _run_shard(self, *, publish: bool) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from collect_node.grouping import group_pairs
 from collect_node.plugin import CollectError, Source
+from collect_node.plugin.notices import SCHEMA_CHANGE, Notice
 from node.execution.host.facts import JobFacts
 from node.execution.host.job_calls import JobCall
 from node.execution.host.notices import JobNotices
@@ -60,7 +61,7 @@ async def report_omitted_tables(facts: JobFacts, notices: JobNotices, source: So
     if isinstance(source, OmitsTables) and not (facts.job.stream_states or source.captures_changes):
         reasons = _select_tables(facts, await source.list_extension_tables())
         if reasons:
-            notices.report_schema_change(describe_omitted_tables(reasons))
+            notices.report_schema_change(Notice(SCHEMA_CHANGE).attach(describe_omitted_tables(reasons)))
 
 
 def _select_tables(facts: JobFacts, reasons: Mapping[str, str]) -> dict[str, str]:

@@ -31,7 +31,6 @@ from state.facts import (
     StreamProfile,
     merge_drop_counts,
     merge_fields,
-    merge_schema_changes,
 )
 
 _LEDGER_TIMEOUT = 600.0
@@ -214,9 +213,7 @@ class ShardProgress:
         self._live.dead = self.letters.count
         self.committed_at = self._now()
         if notices := self._plugins.notices.take_notices():
-            self._live.changed = merge_drop_counts(self._live.changed, notices.changed)
-            self._live.schema_changes = merge_schema_changes(self._live.schema_changes, notices.schema_changes)
-            self._live.warnings = merge_schema_changes(self._live.warnings, notices.warnings)
+            self._live.add_notices(notices)
         self.counts = msgspec.structs.replace(self._live)
         self._max_cursor = self._pending_cursor
         if not stored:
@@ -273,20 +270,23 @@ class ShardProgress:
 
     def _complete_counts(self, counts: JobCounts) -> JobCounts:
         """Add what does not wait for a commit."""
-        return msgspec.structs.replace(
+        counts = msgspec.structs.replace(
             counts,
             written=self.counts.written,
-            warnings=self._list_warnings(),
             names=self._plugins.binder.found or None,
             writes=self._plugins.notices.sum_writes(),
         )
+        self._add_warnings(counts)
+        return counts
 
-    def _list_warnings(self) -> tuple[str, ...]:
-        """Return all warnings so far. They do not wait for a commit, because none may follow."""
+    def _add_warnings(self, counts: JobCounts) -> None:
+        """Add all warnings so far. They do not wait for a commit, because none may follow."""
         facts = self._plugins.facts
         if self.counts.dead and any(map(facts.sweeps_absent_rows, range(len(facts.spec.sink)))):
             self._plugins.notices.warn(DELETES_HELD_BACK)
-        return merge_schema_changes(self._live.warnings, self._plugins.notices.pending.warnings)
+        for source in (self._live, self._plugins.notices.pending):
+            if source.warnings:
+                counts.add_notices(source.select_warnings())
 
     def keep_uncommitted_letters(self) -> None:
         """Put the dead letters of uncommitted batches into the last report as well: they are why the shard fails."""

@@ -3,9 +3,10 @@
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from collect_node.plugin.faults import convert_old_reason, split_remedy
+from collect_node.plugin.faults import split_remedy
 from collect_node.schema.alerts import Alert, AlertGroup
 from collect_node.schema.cluster import Concern
+from collect_node.schema.tasks import QUARANTINED
 from node.core.task_view import format_timestamp
 from node.services.alerts.lifecycle import OTHER_CAUSES, REFRESH_INTERVAL
 from node.services.alerts.symptoms import hash_to_id
@@ -40,6 +41,9 @@ def to_concern(alert: Alert, *, name_tenant: bool) -> Concern:
     first = alert.examples[0]
     is_site = first.site is not None
     remedy = "" if several or is_site else split_remedy(first.text, first.fault)[1]
+    code = first.fault.code if first.fault else ""
+    if alert.rule == "quarantined":
+        code = QUARANTINED
     return Concern(
         id=f"alert {alert.id}",
         what=tenant + ("" if several or is_site else "task ") + summarize_alert(alert),
@@ -47,7 +51,7 @@ def to_concern(alert: Alert, *, name_tenant: bool) -> Concern:
         since=format_timestamp(int(alert.since.timestamp() * 1000)),
         failing=alert.severity == "critical" and not is_site,
         tenant=alert.tenant,
-        code=first.fault.code if first.fault else convert_old_reason(first.text),
+        code=code,
     )
 
 

@@ -7,6 +7,7 @@ from collect_node.schema.alerts import AlertExample
 from collect_node.schema.sites import Site
 from collect_node.site_status import CRITICAL, PROBLEM_RULES
 from node.services.alerts.symptoms import Symptom
+from node.sites.main.problems import OFFLINE_REMEDY
 
 MAX_TEXT_LENGTH = 1200
 """A delivery error ends with its remedy, and may have 1000 characters."""
@@ -29,15 +30,16 @@ def find_site_symptoms(sites: Iterable[Site]) -> Iterator[Symptom]:
     """Yield one symptom for each site and cause."""
     for site in sites:
         names = {task.task: task.name for task in site.tasks}
-        texts = group_pairs(((problem.status, problem.task), problem.text) for problem in site.problems)
-        for (status, task), same in texts.items():
+        groups = group_pairs(((problem.status, problem.task), problem) for problem in site.problems)
+        for (status, task), same in groups.items():
             name = names.get(task or "", "")
-            text = "; ".join(same)
+            text = "; ".join(problem.text for problem in same)
             cause = _CAUSES[status].format(task=name)
             if status == "offline":
-                text = text.replace("offline", f"last seen at {site.last_seen}", 1)
+                text = f"last seen at {site.last_seen}; {OFFLINE_REMEDY}"
             elif status == "warning" and task is None:
-                cause = "a clone or a restored disk image was noticed" if "clone" in text else "there is a warning"
+                has_clone = any(problem.is_clone for problem in same)
+                cause = "a clone or a restored disk image was noticed" if has_clone else "there is a warning"
             text = text[:MAX_TEXT_LENGTH].encode()[:MAX_TEXT_BYTES].decode(errors="ignore")
             example = AlertExample(site.name, text, task, site=site.name)
             rule = PROBLEM_RULES[status]

@@ -9,7 +9,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from collect_node.grouping import group_by
-from collect_node.plugin.faults import Fault, parse_notice
+from collect_node.plugin.faults import Fault
+from collect_node.plugin.notices import ROWS_NOT_COMPARED, ROWS_REPAIRED, Notice
 from collect_node.plurals import format_count
 from collect_node.schema.alerts import AlertExample, AlertGroup, Severity, Silence
 from node.core.change_view import find_change_position
@@ -17,10 +18,10 @@ from node.core.forecast.past_runs import DEADLINE_MISSED
 from node.core.scheduling.task import LiveTask
 from node.error_summary import describe_dead_letters, normalize_error
 from node.services.alerts.settings import AlertRule
-from node.spec.companions import DIFFERENT, NOT_COMPARED, REPAIRED, is_companion_name, read_comparison
+from node.spec.companions import DIFFERENT, FINDINGS, NOT_COMPARED, is_companion_name, read_comparison
 from node.spec.units import format_duration
 from state import merge
-from state.facts import TargetTotals
+from state.facts import TargetTotals, Totals
 
 MAX_EXAMPLES = 10
 MAX_TEXT_LENGTH = 400
@@ -147,16 +148,24 @@ def _find_differences(companion: LiveTask) -> Iterator[Symptom]:
     comparison = read_comparison(companion.effective.spec)
     last = runs[-1]
     findings: dict[str, list[str]] = {NOT_COMPARED: [last.error]} if last.state == "failed" else {}
-    for finding, (count, _, _) in last.totals.changed.items():
-        stream, cause = parse_notice("comparison", finding).values()
-        text = f"{count:,} in {stream or 'the sink'}" if cause != NOT_COMPARED else stream or "the only table"
-        findings.setdefault(cause, []).append(text)
+    for notice, count in _list_findings(last.totals):
+        if notice.kind == ROWS_NOT_COMPARED:
+            text = notice.table or "the only table"
+        else:
+            text = f"{count:,} in {notice.table or 'the sink'}"
+        findings.setdefault(FINDINGS[notice.kind], []).append(text)
     for cause, texts in findings.items():
         text = f"{', '.join(texts):.300}; see `collect diff {comparison.task} --last`"
         example = AlertExample(comparison.name or comparison.task, text, comparison.task)
         severity: Severity = "critical" if cause == DIFFERENT else "warning"
         if companion.recurring or cause == DIFFERENT:
             yield Symptom(companion.tenant, "diff", cause, example, severity, alerts=companion.recurring)
+
+
+def _list_findings(totals: Totals) -> list[tuple[Notice, int]]:
+    """List the findings of a comparison, each with its number of rows."""
+    notices = totals.notices or {}
+    return [(notices[text], count) for text, (count, _, _) in totals.changed.items() if text in notices]
 
 
 def refutes_differences(later: LiveTask, earlier: LiveTask) -> bool:
@@ -166,7 +175,7 @@ def refutes_differences(later: LiveTask, earlier: LiveTask) -> bool:
     new, old = (next(reversed(companion.past.recent.values())).fact for companion in (later, earlier))
     scope, needed = (read_comparison(companion.effective.spec) for companion in (later, earlier))
     is_equal = new.state == "succeeded" and all(
-        parse_notice("comparison", finding)["cause"] == REPAIRED for finding in new.totals.changed
+        notice.kind == ROWS_REPAIRED for notice, _ in _list_findings(new.totals)
     )
     has_rows = scope.streams in ([], needed.streams) and scope.site in ("", needed.site)
     covers = has_rows and (needed.quick or not scope.quick)

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Permanent, Schema
 from collect_node.plugin.changes import ChangePosition
-from collect_node.plugin.faults import parse_notice
+from collect_node.plugin.notices import Notice
 from collect_node.schema.tasks import (
     LogEntry,
     Run,
@@ -486,7 +486,7 @@ def _find_columns(reader: TaskReader, name: str) -> dict[str, str | None]:
 def _add_table_details(reader: TaskReader, tables: list[StreamDetail], registry: Registry) -> None:
     names = [table.name for table in tables]
     changes = [
-        (_find_changed_table(text, names), LogEntry(run.started_at or "", text))
+        (_find_changed_table(run.find_notice(text), names), LogEntry(run.started_at or "", text))
         for run in reversed(reader.list_runs())
         for text in run.schema_changes
     ]
@@ -522,7 +522,7 @@ def _describe_tables(task: Task, position: ChangePosition) -> Iterator[StreamDet
         )
 
 
-def _find_changed_table(text: str, names: Collection[str]) -> str | None:
-    """Return the table that a schema change concerns. The text may name its copy, such as "orders_history"."""
-    named = parse_notice("changed-table", text).get("table", "")
+def _find_changed_table(notice: Notice | None, names: Collection[str]) -> str | None:
+    """Return the table that a schema change concerns. The notice may name its copy, such as "orders_history"."""
+    named = notice.table if notice else ""
     return max((name for name in names if name in named), key=len, default=None)

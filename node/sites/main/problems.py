@@ -1,9 +1,8 @@
 """Decides what is wrong with a site, and what to do about it. All views, metrics and alerts use the result."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
-from collect_node.plugin.faults import convert_old_reason
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.alerts import AlertExample, AlertGroup
 from collect_node.schema.sites import Site, SiteProblem, SiteTask, TaskReport
@@ -12,16 +11,19 @@ from node.sites.main.catalog import SiteTaskEntry
 
 NEARLY_FULL = 0.8
 """The share of its buffer from which a site has a problem."""
-_OFFLINE = "offline; check its link, and that collect-node runs there. If it runs, it keeps collecting into its buffer"
+OFFLINE_REMEDY = "check its link, and that collect-node runs there. If it runs, it keeps collecting into its buffer"
 
 
-def find_problems(site: Site, reports: dict[str, TaskReport]) -> list[SiteProblem]:
-    """List the problems of a site, the most serious first. `reports`: by the id of the task."""
+def find_problems(site: Site, reports: dict[str, TaskReport], clones: Collection[str] = ()) -> list[SiteProblem]:
+    """List the problems of a site, the most serious first.
+
+    `reports`: by the id of the task. `clones`: those of its warnings that are about a clone.
+    """
     if site.state == "revoked":
         return []
-    problems = [SiteProblem(status="warning", text=text) for text in site.warnings]
+    problems = [SiteProblem(status="warning", text=text, is_clone=text in clones) for text in site.warnings]
     if site.state == "offline":
-        problems.append(SiteProblem(status="offline", text=_OFFLINE))
+        problems.append(SiteProblem(status="offline", text=f"offline; {OFFLINE_REMEDY}"))
     problems += _check_buffer(site, reports)
     for task in site.tasks:
         if (report := reports.get(task.task)) is not None:
@@ -35,17 +37,13 @@ def insert_name(text: str, site: str) -> str:
     return text.replace("--site SITE", f"--site {site}")
 
 
-def _find_log_risk(report: TaskReport) -> str:
-    return report.log_risk or next((text for text in report.warnings if convert_old_reason(text) == "log-risk"), "")
-
-
 def _check_buffer(site: Site, reports: dict[str, TaskReport]) -> Iterator[SiteProblem]:
     remedy = "restore the delivery, or raise upstream.buffer_size in the site's node.toml"
     if site.buffer_full:
         risks = (
             f"{task.name}: {text}"
             for task in site.tasks
-            if task.task in reports and (text := _find_log_risk(reports[task.task]))
+            if task.task in reports and (text := reports[task.task].log_risk)
         )
         text = "; ".join(["the buffer is full, so collection has stopped", *risks, remedy])
         yield SiteProblem(status="buffer full", text=text)
@@ -73,7 +71,7 @@ def _check_task(task: SiteTask, report: TaskReport, *, is_full: bool) -> Iterato
         remedy = f"remove the cause, then run `collect task retry {name} --dead-letters {options}`"
         yield "dead letters", f"{name} has {format_count(task.dead_letters, 'dead letter')} at the site; {remedy}"
     for text in task.warnings:
-        if not (is_full and text == _find_log_risk(report)):
+        if not (is_full and text == report.log_risk):
             yield "warning", f"{name}: {text}"
 
 

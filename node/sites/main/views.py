@@ -70,6 +70,7 @@ class SiteViews:
         for task in tasks:
             task.warnings += keys.list_warnings(task)
         last_seen = max(seen.seen_at, site.enrolled)
+        clones = [] if site.revoked else list(_list_clone_warnings(site, seen, now))
         described = Site(
             name=site.name,
             tenant=site.tenant,
@@ -85,10 +86,10 @@ class SiteViews:
             buffer_bytes=report.buffer_bytes,
             buffer_limit=report.buffer_limit,
             buffer_full=report.buffer_full_at is not None and report.at - report.buffer_full_at < FULL_WINDOW,
-            warnings=list(_list_warnings(site, seen, now)),
+            warnings=[*_list_warnings(site, seen, now), *clones],
             tasks=tasks,
         )
-        described.problems = find_problems(described, reports)
+        described.problems = find_problems(described, reports, clones)
         described.status = choose_status(described, tasks)
         return described
 
@@ -111,6 +112,9 @@ def _list_warnings(site: SiteRecord, seen: Sighting, now: float) -> Iterator[str
     yield from seen.report.warnings
     if not site.credential and site.expires <= now:
         yield f"its token has expired; `collect sites add {site.name}` gives a new one"
+
+
+def _list_clone_warnings(site: SiteRecord, seen: Sighting, now: float) -> Iterator[str]:
     if now - seen.refused_at < REFUSAL_LIFE and seen.refused_instance not in (site.instance, ""):
         kept = f", and keeps {format_count(seen.refused_records, 'undelivered row')}" if seen.refused_records else ""
         yield (

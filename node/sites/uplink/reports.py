@@ -20,12 +20,12 @@ from collect_node.plugin.faults import (
     UNFINISHED_LINE,
     Fault,
     convert_old_error,
-    parse_notice,
 )
+from collect_node.plugin.notices import REWIND, Notice
 from collect_node.plugin.remedies import Rerun
 from collect_node.plurals import format_count
 from collect_node.schema.sites import TaskReport
-from collect_node.schema.tasks import QUARANTINED, ChangeTable, ErrorEntry, Task
+from collect_node.schema.tasks import QUARANTINED, ChangeTable, ErrorEntry, Run, Task
 from node.spec.units import format_duration
 from plugins.changes.stops import DELIVERY_CODE, MASK_KEY_CODE, UNMASKED_CODE
 from plugins.traits import TRAITS, get_traits
@@ -159,7 +159,7 @@ def _list_warnings(task: Task) -> Iterator[str]:
     where = f"see {_format_command('show', task)} at the site"
     if (run := task.run) is not None:
         yield from (f"the last run is unusual: {anomaly.cause}" for anomaly in run.anomalies)
-        if count := sum(not parse_notice("rewind", text) for text in run.warnings):
+        if count := len(run.warnings) - len(_find_rewinds(run)):
             yield f"the last run has {format_count(count, 'warning')}; {where}"
         if run.records.changed_values:
             yield f"some values of the last run were not stored exactly; {where}"
@@ -172,11 +172,13 @@ def list_rewinds(task: Task, earlier: Sequence[str]) -> Sequence[str]:
     if task.run is None or task.run.state not in ("succeeded", "partial"):
         return earlier
     return [
-        f"{rewind['finding']} to copy all rows again, "
-        f"{Rerun(task=str(task.name)).narrow(rewind['stream'], at_site=True)}"
-        for text in task.run.warnings
-        if (rewind := parse_notice("rewind", text))
+        f"{rewind.summary}; to copy all rows again, {Rerun(task=str(task.name)).narrow(rewind.table, at_site=True)}"
+        for rewind in _find_rewinds(task.run)
     ]
+
+
+def _find_rewinds(run: Run) -> list[Notice]:
+    return [notice for notice in map(run.find_notice, run.warnings) if notice and notice.kind == REWIND]
 
 
 def explain_log_risk(task: Task, source: type[Source], retentions: Mapping[str, float | None]) -> str:

@@ -5,11 +5,13 @@ Only a table that the task has created and that holds no other rows is changed i
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 import dataclasses
+import functools
 
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectError, Permanent
 from collect_node.plugin.changes import Alteration
+from collect_node.plugin.notices import SCHEMA_CHANGE, Notice
 from plugins.sql.database import PLACEHOLDER
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SinkPart
@@ -56,7 +58,7 @@ class TableEditor(SinkPart):
 
     async def drop_column(self, name: str, column: str) -> None:
         """Drop a column. If the database refuses, as it may for the sake of a view, set it to NULL."""
-        report = self.schemas.context.report_schema_change
+        report = functools.partial(self._report_change, name, column)
         table = self.schemas.quote_table(name)
         quoted = self.db.quote_name(column)
         try:
@@ -79,9 +81,7 @@ class TableEditor(SinkPart):
         self.schemas.forget_table(name)
         table = self.schemas.quote_table(name)
         await db.execute(f"ALTER TABLE {table} RENAME COLUMN {column.quoted} TO {db.quote_name(new)}")
-        self.schemas.context.report_schema_change(
-            f"column {old} of table {name} was renamed to {new}, as in the source"
-        )
+        self._report_change(name, old, f"column {old} of table {name} was renamed to {new}, as in the source")
 
     async def _rename_table(self, name: str, new_name: str) -> None:
         """The claims and the counts move with the table."""
@@ -105,7 +105,10 @@ class TableEditor(SinkPart):
         finally:
             schemas.forget_table(name)
         await self.ownership.reload_claims()
-        schemas.context.report_schema_change(f"table {name} was renamed to {new_name}, as in the source")
+        self._report_change(name, "", f"table {name} was renamed to {new_name}, as in the source")
+
+    def _report_change(self, table: str, column: str, text: str) -> None:
+        self.schemas.context.report_schema_change(Notice(SCHEMA_CHANGE, table, column).attach(text))
 
     async def _move_filled_claim(self, name: str, new_name: str) -> None:
         """This claim names the table a second time."""

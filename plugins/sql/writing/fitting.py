@@ -31,6 +31,7 @@ from collect_node.plugin import (
 from collect_node.plugin.data import EncodedRows
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys
 from collect_node.plugin.evolution import SchemaEvolution, holds_plain_text, transpose_records
+from collect_node.plugin.notices import WIDENED_COLUMN, Notice, read_schema_change
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin.values import to_json_value
 from plugins.sql.coercion import ValueCheck
@@ -147,9 +148,7 @@ class TableFitter(SinkPart):
             if await self._try_change(plan, table, columns, may_fail=bool(attempts_left)):
                 if self.schemas.scope and table is None:
                     await self.schemas.index_scopes(plan.table)
-                has_several_tables = STREAM_PLACEHOLDER in self._context.options.table
-                for notice in notices:
-                    self._context.report_schema_change(f"table {plan.name}: {notice}" if has_several_tables else notice)
+                self._report_changes(plan, notices)
         if self.schemas.scope:
             raise Retryable(
                 f"table {plan.name}: other {self.schemas.scope.noun}s are changing its columns", code="conflict"
@@ -383,16 +382,25 @@ class TableFitter(SinkPart):
         collation = collation if old_collation and gains_characters else old_collation
         return replace(column, native=(system, f"{name} COLLATE {collation}" if collation else name))
 
+    def _report_changes(self, plan: TablePlan, changes: list[str]) -> None:
+        """Tell the user of changed columns. If the sink has several tables, each text names its table."""
+        has_several_tables = STREAM_PLACEHOLDER in self._context.options.table
+        for text in changes:
+            if has_several_tables:
+                notice = replace(read_schema_change(text), table=plan.name)
+                self._context.report_schema_change(notice.attach(f"table {plan.name}: {text}"))
+            else:
+                self._context.report_schema_change(text)
+
     async def _avoid_rounding(self, plan: TablePlan, column: Field, notices: list[str]) -> Field:
         """Choose a decimal instead of a float if the column has integers that a float cannot hold."""
         for name in dict.fromkeys([plan.table, plan.name] if plan.inherits else [plan.table]):
             if await self.schemas.would_round_integers(name, column):
                 exact = self._choose_column(Field(column.name, types.DECIMAL, column.nullable), ())
-                start = f"column {column.name} "
-                notices[:] = [
-                    text.replace(" to float64", f" to {exact.type}") if text.startswith(start) else text
-                    for text in notices
-                ]
+                widened = Notice(WIDENED_COLUMN, column=column.name)
+                for index, text in enumerate(notices):
+                    if read_schema_change(text) == widened:  # its text names the float that is not used after all
+                        notices[index] = widened.attach(str(exact.type).join(text.rsplit(str(column.type), 1)))
                 return exact
         return column
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Erasure, Field, Permanent, RunSummary, types
 from collect_node.plugin.errors import DestinationNames
+from collect_node.plugin.notices import SCHEMA_CHANGE, Notice
 from collect_node.plugin.tables import (
     DELETED_AT,
     OnDelete,
@@ -325,9 +326,8 @@ class RowTransfer:
             keeps_key = change.key is None or not table.primary_key
             if error.code not in ("refused", "schema-changed") or not (holds and keeps_key):
                 raise
-            self._schemas.context.report_schema_change(
-                f"table {name} keeps its wider types, because a view or another table depends on it"
-            )
+            text = f"table {name} keeps its wider types, because a view or another table depends on it"
+            self._schemas.context.report_schema_change(Notice(SCHEMA_CHANGE, name).attach(text))
             return False
         return True
 

@@ -2,7 +2,6 @@
 
 from typing import Any
 
-from collect_node.plugin.faults import convert_old_reason
 from node.core.protocol.jobs import WORKER_DIED
 from tests.node.core.harness import CoreHarness, advance_all, make_spec
 from tests.node.core.scheduling.test_run_takeover import fail_over
@@ -23,7 +22,7 @@ def crash_next_job(harnesses: list[CoreHarness], task: str, state: str = "failed
 
 def is_quarantined(harness: CoreHarness, task: str) -> bool:
     state, reason, code = harness.get_reader(task).get_state()
-    assert code == convert_old_reason(reason or "")
+    assert (code == "quarantined") == (reason or "").startswith("quarantined")
     return state == "paused" and (reason or "").startswith("quarantined: ") and "SIGSEGV" in (reason or "")
 
 
