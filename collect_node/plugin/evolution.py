@@ -42,7 +42,7 @@ from collect_node.plugin.data import Batch, Columns, Record
 from collect_node.plugin.duplicate_keys import parses_json_text, report_duplicate_keys
 from collect_node.plugin.errors import Permanent, RecordError, RecordsRefused
 from collect_node.plugin.exact_json import JsonText, from_json, to_json
-from collect_node.plugin.notices import ADDED_COLUMN, WIDENED_COLUMN, Notice
+from collect_node.plugin.notices import ADDED_COLUMN, SCHEMA_CHANGE, WIDENED_COLUMN, Notice
 from collect_node.plugin.remedies import SetOption
 from collect_node.plugin.types import Field, Schema, Type
 from collect_node.plugin.values import (
@@ -450,7 +450,7 @@ class SchemaEvolution:
             field = Field(field.name, named, field.nullable)
         # The rows that the destination has already get null in the new column.
         column = self._choose_field(replace(field, nullable=field.nullable or self._has_destination, null_texts=()))
-        return self._change_column(column, ADDED_COLUMN, self._describe_addition(column))
+        return self._change_column(column, self._describe_addition(column), ADDED_COLUMN)
 
     def _describe_addition(self, column: Field) -> str:
         is_known = any(old.name == column.name and str(old.type) == str(column.type) for old in self._replaced)
@@ -471,10 +471,10 @@ class SchemaEvolution:
         if types.widen_type(widened.type, wider) != widened.type or widened.type == column.type:
             return column  # the sink has no such type, so the values that need it are refused
         if column.type == types.NULL:  # the destination has no column for it yet
-            return self._change_column(widened, ADDED_COLUMN, self._describe_addition(widened))
-        return self._change_column(widened, WIDENED_COLUMN, f"was widened from {column.type} to {widened.type}")
+            return self._change_column(widened, self._describe_addition(widened), ADDED_COLUMN)
+        return self._change_column(widened, f"was widened from {column.type} to {widened.type}", WIDENED_COLUMN)
 
-    def _change_column(self, column: Field, kind: str, change: str) -> Field:
+    def _change_column(self, column: Field, change: str, kind: str = SCHEMA_CHANGE) -> Field:
         self._columns[self._fold_case(column.name)] = column
         self.schema = Schema(tuple(self._columns.values()), self.schema.key)
         if change and self._has_destination:
