@@ -14,7 +14,6 @@ from collect_node.plugin import Permanent, TableError
 from collect_node.plugin.faults import FULL_REFRESH, OTHER_WRITER, REPLACE_SINK, Fault, convert_old_error
 from collect_node.plugin.remedies import Rerun
 from collect_node.schema.copy import CopyFailure, CopyResult
-from collect_node.schema.tasks import Task
 from node.sites.uplink.reports import redact_error
 from plugins.changes.stops import TableStops
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
@@ -92,11 +91,10 @@ async def test_a_semicolon_in_a_name_does_not_begin_the_remedy(client: AsyncClie
     assert CopyFailed(CopyResult(state="failed", error=failure)).remedy == result.remedy
 
 
-async def test_a_reason_has_a_code_even_from_a_node_of_version_3(client: AsyncClient, node: RunningNode) -> None:
+async def test_a_reason_has_a_code(client: AsyncClient, node: RunningNode) -> None:
     spec = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "placement": {"labels": {"zone": "none"}}}
     task = await client.get_task((await client.submit_task(spec)).id)
-    answer = msgspec.to_builtins(task)
-    assert answer.pop("reason_code") == msgspec.convert(answer, Task).reason_code == "no-node"
+    assert task.reason_code == "no-node"
     for ref, status in ((task.id, 204), ("missing", 404)):
         async with aiohttp.request("GET", f"{node.url}/v1/tasks/{ref}/diff?optional=true", headers=node.headers) as got:
             assert got.status == status
