@@ -20,6 +20,7 @@ DELIVERY_PATH = SITE_PATH + "deliveries"
 INSTANCE_HEADER = "X-Collect-Instance"
 """Identifies one start of a site's process, so that a clone is noticed: 8 to 64 random letters or digits."""
 MAX_PREVIOUS_INSTANCES = 64
+OFFLINE_REMEDY = "check its link, and that collect-node runs there. If it runs, it keeps collecting into its buffer"
 SITE_PROTOCOL = 1
 """The version of what a site and the main mesh exchange. Versions before 3.0.0 name none."""
 

@@ -4,10 +4,9 @@ from collections.abc import Iterable, Iterator
 
 from collect_node.grouping import group_pairs
 from collect_node.schema.alerts import AlertExample
-from collect_node.schema.sites import Site
+from collect_node.schema.sites import OFFLINE_REMEDY, Site
 from collect_node.site_status import CRITICAL, PROBLEM_RULES
 from node.services.alerts.symptoms import Symptom
-from node.sites.main.problems import OFFLINE_REMEDY
 
 MAX_TEXT_LENGTH = 1200
 """A delivery error ends with its remedy, and may have 1000 characters."""

@@ -5,13 +5,12 @@ from collections.abc import Collection, Iterable, Iterator
 
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.alerts import AlertExample, AlertGroup
-from collect_node.schema.sites import Site, SiteProblem, SiteTask, TaskReport
+from collect_node.schema.sites import OFFLINE_REMEDY, Site, SiteProblem, SiteTask, TaskReport
 from collect_node.site_status import CRITICAL, PROBLEM_RULES, STATUSES
 from node.sites.main.catalog import SiteTaskEntry
 
 NEARLY_FULL = 0.8
 """The share of its buffer from which a site has a problem."""
-OFFLINE_REMEDY = "check its link, and that collect-node runs there. If it runs, it keeps collecting into its buffer"
 
 
 def find_problems(site: Site, reports: dict[str, TaskReport], clones: Collection[str] = ()) -> list[SiteProblem]:
