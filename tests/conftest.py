@@ -2,18 +2,23 @@
 tests in the order that `tests.support.distribution` gives.
 
 `make test` leaves out the tests with the marker `slow`: those that need a server (see `tests.support.servers`) or root,
-and the long ones. CI also runs those of them that have the marker `core`. CONTRIBUTING.md explains the tiers.
+and the long ones. CI also runs those of them that have the marker `core`. The marker `costly` gives both to a test that
+would otherwise be quick. CONTRIBUTING.md explains the tiers.
 """
 
+import faulthandler
 import gc
 import os
+import re
 import signal
 import tempfile
 import warnings
 from collections.abc import Generator
+from pathlib import Path
 from typing import Any
 
 import pytest
+from _pytest.faulthandler import fault_handler_stderr_fd_key
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
@@ -52,6 +57,7 @@ SCENARIOS = (
     "tests/sim/test_regions",
     "tests/sim/test_simulation.py",
 )
+SLOW_MODULE_MARK = re.compile(r"^pytestmark = (\[[^]]*)?pytest\.mark\.(slow|costly)\b", re.MULTILINE)
 MAX_FAILURE_CHARS = 2000
 TEST_INDEX = pytest.StashKey[int]()
 
@@ -80,9 +86,27 @@ def _read_new_files_at_once() -> None:
     uploads.CLOSED_SECONDS = 0.0
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """A run of the quick tests does not import modules that have none, since each of its processes would pay for it."""
+    is_quick_run = config.getoption("markexpr") == "not slow"
+    if not is_quick_run or not collection_path.match("test_*.py"):
+        return None
+    if collection_path.relative_to(config.rootpath).as_posix().startswith(SCENARIOS):
+        return True
+    if SLOW_MODULE_MARK.search(collection_path.read_text(encoding="utf-8")):
+        return True
+    return None  # False would overrule `--ignore`
+
+
+@pytest.hookimpl(trylast=True)  # after `tests.support.servers` has marked the tests that need a server
 def pytest_itemcollected(item: pytest.Item) -> None:
     if item.nodeid.startswith(SCENARIOS) or item.get_closest_marker("root"):
         item.add_marker("slow")
+
+    # Cases of the same test that need a server stay in their own tier.
+    if item.get_closest_marker("costly") and not item.get_closest_marker("slow"):
+        item.add_marker("slow")
+        item.add_marker("core")
 
 
 @pytest.hookimpl(trylast=True)
@@ -129,6 +153,14 @@ def pytest_end_shared_fixtures(item: pytest.Item, nextitem: pytest.Item | None) 
     """A process may take over earlier tests of the same folder. They must not get a node that later tests have used."""
     if nextitem and nextitem.stash[TEST_INDEX] < item.stash[TEST_INDEX]:
         item.session._setupstate.teardown_exact(item.session)  # type: ignore[arg-type]  # the servers stay
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
+    """Restart the watchdog, which pytest stops when a test fails. The teardown that follows can still hang."""
+    seconds = float(node.config.getini("faulthandler_timeout"))
+    if seconds and isinstance(node, pytest.Item) and not node.config.getoption("usepdb"):
+        faulthandler.dump_traceback_later(seconds, exit=True, file=node.config.stash[fault_handler_stderr_fd_key])
 
 
 def _fail_if_skipped(report: Any) -> None:

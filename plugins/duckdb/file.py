@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from collect_node.platform.files import path_exists
 from collect_node.platform.processes import is_suspended
 from collect_node.plugin import Permanent
 
@@ -119,9 +120,9 @@ class SharedFile:
                 raise Permanent(f"{Path(name).name} is a link, or lies behind one; use the file itself", code="path")
 
         options = "TYPE duckdb" if writes else "TYPE duckdb, READ_ONLY"
-        if writes and not self.path.exists():
+        if writes and not path_exists(self.path):
             self._create_file()
-            if not self.path.exists():  # DuckDB creates it after all
+            if not path_exists(self.path):  # DuckDB creates it after all
                 options += f", STORAGE_VERSION '{STORAGE_VERSION}'"
 
         try:
@@ -141,7 +142,8 @@ class SharedFile:
         import duckdb
 
         self.path.parent.mkdir(parents=True, exist_ok=True)
-        if not Path(f"{self.path}.wal").exists():  # the log of a deleted file; DuckDB removes it if it creates the file
+        # The log of a deleted file: DuckDB removes it if it creates the file.
+        if not path_exists(Path(f"{self.path}.wal")):
             with tempfile.TemporaryDirectory(prefix=".collect-", dir=self.path.parent) as folder:
                 new = Path(folder, "new.duckdb")
                 duckdb.connect(new, config={**_CONFIG, "storage_compatibility_version": STORAGE_VERSION}).close()

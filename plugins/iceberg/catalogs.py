@@ -15,6 +15,7 @@ from pyiceberg.serializers import FromInputFile
 from pyiceberg.table import update
 from pyiceberg.table.metadata import TableMetadata, TableMetadataUtil
 
+from collect_node.platform.files import path_exists
 from collect_node.platform.loops import run_standard_loop
 from collect_node.plugin import Permanent, PluginContext, Retryable
 from plugins.http.fetch import HttpResponse
@@ -89,12 +90,15 @@ class FolderCatalog(Catalog):
             if any(name.endswith(".metadata.json") for name in names):
                 raise self._build_catalog_error()
             return None
+
         name = f"metadata/{versions[max(versions)]}"
         metadata = self._read_version(f"{self.files.location}/{name}").metadata
         if CATALOG_PROPERTY in metadata.properties:
             raise self._build_catalog_error()
         self.files.location = normalize_location(metadata.location)  # the folder may have been moved
-        if self.files.store.read_file(HINT_FILE) != (hint := b"%d" % max(versions)):
+
+        hint = b"%d" % max(versions)
+        if self.files.store.read_file(HINT_FILE) != hint:
             self.files.store.replace_file(HINT_FILE, hint)  # the last writer has died, or was late
         return Version(f"{self.files.location}/{name}", metadata)
 
@@ -181,7 +185,7 @@ class SqlCatalog(Catalog):
 
     async def _read_location(self) -> str:
         path = self._context.options.parsed_url.path
-        if path and not self._context.roots.resolve(path).exists():
+        if path and not path_exists(self._context.roots.resolve(path)):
             return ""
         async with await self._connect() as db:
             return await self._select_location(db) if await db.catalog.describe_table(None, "iceberg_tables") else ""

@@ -195,6 +195,8 @@ class Writer:
         if batch.records and not typed:
             reason = "it has no value from which a column could be made"
             raise RecordsRefused([RecordError(record, reason, code="type") for record in batch.records])
+        if batch.records:
+            evolution.report_columns()
 
         for field, column in typed.items():
             if columns.drops_duplicate_keys(column):

@@ -1,6 +1,7 @@
 """Who did what on two nodes, shown by one; and a rewritten entry."""
 
 import shutil
+import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -12,8 +13,9 @@ from collect_node import AsyncClient, ProblemError
 from gossip.member import MemberState
 from node.app import NodeApp
 from node.services.audit.chain import AuditChain
+from node.services.audit.heads import AuditHeads
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
-from tests.support.waiting import wait_until
+from tests.support.waiting import NEVER, wait_until
 
 TASK = {"source": {"plugin": "bench", "records": 1}, "sink": {"plugin": "discard"}}
 
@@ -31,6 +33,7 @@ async def nodes(tmp_path: Path) -> AsyncIterator[list[NodeApp]]:
         yield apps
 
 
+@pytest.mark.costly
 async def test_the_audit_log_combines_the_entries_of_all_nodes(nodes: list[NodeApp]) -> None:
     first, second = nodes
     async with AsyncClient([first.url]) as client, AsyncClient([second.url]) as other:
@@ -69,20 +72,35 @@ async def test_the_audit_log_combines_the_entries_of_all_nodes(nodes: list[NodeA
             await client.read_audit_log(since="soon")
 
 
-async def test_a_rewritten_entry_is_found(nodes: list[NodeApp]) -> None:
+@pytest.mark.parametrize(
+    ("is_shared", "reason"),
+    [(False, "entry 1 was changed"), (True, "entry 1 or an earlier one was changed: other nodes remember another")],
+    ids=["before its head is shared", "after its head is shared"],
+)
+async def test_a_rewritten_entry_is_found(
+    nodes: list[NodeApp], monkeypatch: pytest.MonkeyPatch, reason: str, *, is_shared: bool
+) -> None:
+    if not is_shared:
+        monkeypatch.setattr("node.services.audit.service.FLUSH_DELAY", NEVER)  # the head is shared after this delay
+
     async with AsyncClient([nodes[0].url]) as client, AsyncClient([nodes[1].url]) as other:
         await client.submit_task(TASK)
         await other.submit_task(TASK)
         assert [(each.node, each.sound) for each in await client.check_audit_logs()] == [
             ("first", True), ("second", True),
         ]  # fmt: skip
+        if is_shared:
+            heads = nodes[0].host.get_shared_records(AuditHeads)
+            await wait_until(lambda: heads.get_hashes(nodes[1].me, time.time()), "the head is shared")
+
         (path,) = (nodes[1].config.node.data_dir / "audit").iterdir()
         path.write_bytes(path.read_bytes().replace(b"api.token", b"mallory"))
         checks = {each.node: each for each in await client.check_audit_logs()}
         assert (checks["first"].sound, checks["second"].sound) == (True, False)
-        assert checks["second"].reason == "entry 1 was changed"
+        assert checks["second"].reason == reason
 
 
+@pytest.mark.costly
 async def test_a_log_rewritten_while_the_node_was_down_is_detected(nodes: list[NodeApp]) -> None:
     """The other node remembers the last entry."""
     first, second = nodes
@@ -102,6 +120,7 @@ async def test_a_log_rewritten_while_the_node_was_down_is_detected(nodes: list[N
             await back.stop()
 
 
+@pytest.mark.costly
 async def test_a_dead_node_is_named(nodes: list[NodeApp]) -> None:
     first, second = nodes
     await second.stop(leave=False)
@@ -111,6 +130,7 @@ async def test_a_dead_node_is_named(nodes: list[NodeApp]) -> None:
         assert [each.sound for each in await client.check_audit_logs()] == [True, None]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("alone", [False, True])
 async def test_a_replaced_log_stays_suspect_when_it_outgrows_the_true_one(nodes: list[NodeApp], *, alone: bool) -> None:
     """In a mesh it does not help to remove the node's own copy of the heads too."""
@@ -139,6 +159,7 @@ async def test_a_replaced_log_stays_suspect_when_it_outgrows_the_true_one(nodes:
     assert "other nodes remember another" in checks[config.node.name].reason
 
 
+@pytest.mark.costly
 async def test_a_viewer_cannot_flood_the_log(nodes: list[NodeApp]) -> None:
     first, _ = nodes
     async with AsyncClient([first.url]) as client:
