@@ -39,6 +39,7 @@ def find_site_symptoms(sites: Iterable[Site]) -> Iterator[Symptom]:
             elif status == "warning" and task is None:
                 has_clone = any(problem.is_clone for problem in same)
                 cause = "a clone or a restored disk image was noticed" if has_clone else "there is a warning"
+
             text = text[:MAX_TEXT_LENGTH].encode()[:MAX_TEXT_BYTES].decode(errors="ignore")
             example = AlertExample(site.name, text, task, site=site.name)
             rule = PROBLEM_RULES[status]
