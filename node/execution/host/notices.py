@@ -49,7 +49,8 @@ class JobNotices:
 
     def count_changed_values(self, field: str, reason: str, count: int) -> None:
         self.has_duplicate_keys |= reason == DUPLICATE_KEY
-        field = f"{self._facts.stream_name}.{field}" if self._facts.stream_name else field
+        if self._facts.stream_name:
+            field = f"{self._facts.stream_name}.{field}"
         changed = {self._mask_notice(f"{field}: {reason}"): (count, "", False)}
         self.pending.add_notices(JobCounts(changed=changed, notices={}))
 
