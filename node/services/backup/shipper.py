@@ -261,4 +261,4 @@ def _is_same_fact(local: StoredFact, restored: StoredFact | None) -> bool:
         return True
     if local.key[0] in "lw" and len(local.value) < len(restored.value):  # dead letters were erased since
         return True
-    return model.decode_fact(local.key, local.value) == model.decode_fact(local.key, restored.value)
+    return bool(model.decode_fact(local.key, local.value) == model.decode_fact(local.key, restored.value))
