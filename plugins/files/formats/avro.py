@@ -120,7 +120,7 @@ class AvroFile:
 
 @contextlib.contextmanager
 def open_avro_file(input_file: InputFile) -> Iterator[AvroFile]:
-    """Raises CollectError, also for the errors within the block."""
+    """Open a container file. Raises CollectError, also for the errors within the `with` block."""
     with input_file.open() as stream:
         try:
             yield AvroFile(io.BufferedReader(stream))  # type: ignore[type-var]

@@ -103,11 +103,14 @@ class CsvSource(FileSource[CsvOptions]):
                 while reader.skip_rows(10_000):
                     pass
                 return build_boundaries(0, split_evenly(0, reader.position, wanted), reader.position)
+
             first = reader.position
             last = reader.data_end if segment.end is None else segment.end
             if wanted == 1 or first >= last:
                 return build_boundaries(first, (), last)
+
             targets = split_evenly(first, last, wanted)
+            # A quoted or escaped line end does not end a record, so such a file has to be parsed.
             if _contains_any_char(input_file, [char.encode() for char in self.options.quotechar + self.options.escape]):
                 return build_boundaries(first, _find_record_starts(reader, targets), last)
             return build_boundaries(first, find_line_starts(input_file, targets, reader.line_end), last)
@@ -172,7 +175,8 @@ class CsvSink(FileSink[CsvSinkOptions]):
         return checkpoint
 
     def _announce_stream(self, batch: Batch) -> None:
-        self._is_provisional |= not self.columns
+        if not self.columns:
+            self._is_provisional = True
         if self._is_provisional and batch.schema.fields:
             self.columns = self._choose_columns(batch)
 
@@ -200,11 +204,13 @@ class CsvSink(FileSink[CsvSinkOptions]):
                     f"has fields without a column: {new}; list all columns in the sink's option columns",
                     code="column",
                 )
+
         rows = [[record.get(name) for name in columns] for record in records]
         for field in self._decimals:
             index = columns.index(field.name)
             for row in rows:
                 row[index] = _format_decimal(row[index], field.type)
+
         native_types = _SCALAR_TYPES if null else _SCALAR_TYPES | {type(None)}  # Python writes None as ""
         if not native_types.issuperset(map(type, itertools.chain.from_iterable(rows))):
             rows = [[_format_cell(value, null) for value in row] for row in rows]
@@ -223,6 +229,8 @@ class CsvSink(FileSink[CsvSinkOptions]):
                 if part.read(len(header)) == header:
                     shutil.copyfileobj(part, file, COPY_BYTES)
                     continue
+
+                # The part has other columns, so its rows are rewritten.
                 part.seek(0)
                 with io.TextIOWrapper(part, "utf-8", newline="") as text:
                     reader = csv.DictReader(text, delimiter=self.options.delimiter, restval=null)
@@ -235,11 +243,13 @@ class CsvSink(FileSink[CsvSinkOptions]):
         csv.field_size_limit(MAX_FIELD_CHARS)
         with self._store.open_file(name) as part, io.TextIOWrapper(part, "utf-8", newline="") as text:
             rows = csv.reader(text, delimiter=self.options.delimiter)
-            if erasure.field not in (columns := next(rows, [])):
+            columns = next(rows, [])
+            if erasure.field not in columns:
                 return 0
             index = columns.index(erasure.field)
             if remainder is not None:
                 remainder.add(self._encode_rows([columns]), 0)
+
             while chunk := list(itertools.islice(rows, 2000)):
                 kept = [row for row in chunk if not erasure.matches_value(row[index])]
                 matched += len(chunk) - len(kept)

@@ -79,7 +79,8 @@ def parse_texts(block: bytes, encoding: str, names: Sequence[str], delimiter: st
     try:
         if not block.isascii():
             text = block.decode(encoding)
-            block = block if encoding == "utf-8" else text.encode()
+            if encoding != "utf-8":
+                block = text.encode()
         if block.startswith(BOM):  # Arrow would remove it
             return None
         return pyarrow.csv.read_csv(

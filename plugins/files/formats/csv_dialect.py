@@ -133,13 +133,17 @@ class CsvDialect:
         self.file_delimiter = file_delimiter
         self.skip = skip
         self.delimiter = file_delimiter if len(file_delimiter) == 1 else DELIMITER_SENTINEL
+
+        # The reader removes quotes and escape characters. A null that only they tell from a text is marked beforehand.
         escape = options.escape
-        always = options.quoted_null
-        marked = [text for text in options.null if not always or (escape and text.startswith(escape))]
+        marked = options.null
+        if options.quoted_null:
+            marked = [text for text in options.null if escape and text.startswith(escape)]
         self._null_spellings = {
             NULL_SENTINEL + (text.removeprefix(escape) if escape else text): text for text in marked
         }
-        self.nulls = frozenset(options.null if always else ()).union(self._null_spellings)
+        self.nulls = frozenset(options.null if options.quoted_null else ()).union(self._null_spellings)
+
         self._unquoted: re.Pattern[str] | None = None
         if marked:
             separator = re.escape(self.delimiter)
@@ -172,8 +176,10 @@ def sniff_dialect(lines: Sequence[str], options: CsvOptions) -> CsvDialect:
     skip = options.skip_lines
     delimiter = options.delimiter
     lines = lines[skip : skip + _SNIFF_ROWS]
-    if lines and (named := _SEP_LINE.fullmatch(lines[0])):
-        return CsvDialect(options, delimiter or named[1], skip + 1)
+    sep_line = _SEP_LINE.fullmatch(lines[0]) if lines else None
+    if sep_line:
+        return CsvDialect(options, delimiter or sep_line[1], skip + 1)
+
     if not delimiter:
         lines = [line for line in lines if not (options.comment and line.startswith(options.comment))]
         candidates = [candidate for candidate in DELIMITERS if candidate not in (options.quotechar, options.escape)]

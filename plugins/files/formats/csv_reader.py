@@ -81,10 +81,12 @@ class CsvReader(BlockReader):
         self._parse_rows(options.skip_below_header)
         sample = self._peek_rows()
         self._check_width(sample)
+
         folders = parse_partition_path(segment.input_file) if options.hive_partitioning else {}
         typed = [name for name in options.types if name in self.columns or name not in folders]
         self._layouts = {name: self._choose_layout(name, sample) for name in typed if self.columns}
         self._set_types(Schema())
+
         if make_filter is not None and self.columns:
             self.selection = make_filter(lambda field: self._get_column_values(field, sample))
         self._index = 0 if self.selection is None else self.columns.index(self.selection.field)
@@ -143,7 +145,8 @@ class CsvReader(BlockReader):
     def _can_parse_blocks(self) -> bool:
         dialect = self._dialect
         is_ascii = (dialect.delimiter + self.options.quotechar).isascii() and is_ascii_superset(self._encoding)
-        return is_ascii and dialect.is_plain and self.line_end == b"\n" and bool(self.columns) and not self.options.trim
+        needs_no_cleaning = dialect.is_plain and not self.options.trim
+        return is_ascii and needs_no_cleaning and self.line_end == b"\n" and bool(self.columns)
 
     def _peek_bytes(self, size: int) -> bytes:
         data = self._text.peek_bytes(size)
@@ -167,8 +170,12 @@ class CsvReader(BlockReader):
 
         block = self._cut_regular_records(block)
         table = parse_texts(block, self._encoding, self.columns, self._dialect.delimiter, self.options.quotechar)
-        if table is None or (len(self._header) == len(self.columns) > 1 and has_row(table, self._header)):
+        if table is None:
             return ReadResult()
+        may_repeat_header = len(self._header) > 1 and len(self._header) == len(self.columns)
+        if may_repeat_header and has_row(table, self._header):  # only the row path leaves it out
+            return ReadResult()
+
         result = self._build_block_result(table, len(block))
         casts = [(index, cast, parse_type(cast.kind)) for index, cast in self._casts]
         result.table = convert_texts(result.table, self._dialect.nulls, casts)
@@ -184,6 +191,7 @@ class CsvReader(BlockReader):
         source = read_blocks(self._stream, self._name, end=self.line_end, first=head)
         if self.options.skip_footer and not self._input_file.is_plain:
             source = drop_last_lines(source, self.options.skip_footer, self.line_end)
+
         first = next(source, b"")
         bom_length = len(BOM) if first.startswith(BOM) else 0
         head = first[bom_length:HEAD_BYTES].replace(self.line_end, b"\n")
@@ -193,6 +201,7 @@ class CsvReader(BlockReader):
         lines = io.StringIO(head_text, newline="\n").readlines()  # `splitlines` also cuts at other characters
         self._dialect = csv_dialect.sniff_dialect(lines, self.options)
         self._first_lines = lines[self._dialect.skip :][:2]
+
         self._start_parsing_at_offset(itertools.chain([first[bom_length:]], source), bom_length)
         self._text.skip_lines(self._dialect.skip, ())
         self._reset_parser()
@@ -211,15 +220,18 @@ class CsvReader(BlockReader):
         options = self.options
         if options.header is False and options.columns:
             return [], list(options.columns)
+
         header = self._read_first_row()
         names = self._dialect.spell_nulls(header)
         if options.header is None and csv_dialect.looks_like_data(names):
             problem = f"the first line begins with {names[0].strip()}, but is read as the header"
             self.warnings = [f"{self._name}: {problem}; if it is data, set header = false, otherwise header = true"]
-        if options.header is False:
+
+        if options.header is False:  # the first row is data, and only tells the number of columns
             self._text.rewind()
             self._reset_parser()
             return [], [f"column_{index}" for index in range(1, len(header) + 1)]
+
         if options.header == "skip":
             if len(header) not in (0, len(options.columns)):
                 raise Permanent(
@@ -228,6 +240,7 @@ class CsvReader(BlockReader):
                     code="columns",
                 )
             return header, list(options.columns)
+
         columns = [name or f"column_{index}" for index, name in enumerate(names, 1)]
         if any(map(_UNDECODED.search, columns)):
             raise Permanent(f"{self._name}: the header is {self._explain_undecodable(names)}", code="encoding")
@@ -320,6 +333,8 @@ class CsvReader(BlockReader):
         self._undecoded = self._text.undecodable
         if self.options.comment:
             error = self._cut_at_comment(rows) or error
+
+        # Go back to the first line of the faulty record, and consume only that line.
         if error:
             self._text.rewind(sum(1 + sum(value.count("\n") for value in row) for row in rows))
             if self._text.reread > MAX_REPARSED_CHARS:
@@ -330,6 +345,7 @@ class CsvReader(BlockReader):
                 )
             self._bad_line = next(self._text.iter_lines(), "")
             self._reset_parser()
+
         self.position = (
             self._text.get_offset() if self._input_file.is_plain else self.position + len(rows) + bool(error)
         )
@@ -361,21 +377,17 @@ class CsvReader(BlockReader):
         return rows
 
     def _convert_rows(self, rows: list[list[str]], chunk: ReadResult) -> None:
-        columns = self.columns
-        width = len(self.columns)
-        if self._undecoded:
-            rows = [row for row in rows if self._check_row_encoding(row, chunk)]
-        good: list[list[Any]] = [row for row in rows if len(row) == width]
-        if len(good) < len(rows) or self.options.comment:
-            good = [row for row in map(self._fit_row, rows, itertools.repeat(chunk)) if row]
-        if len(self._header) > 1 and self._header in good:  # one column may well hold its own name
-            chunk.count_ignored_records("the header again", good.count(self._header))
-            good = [row for row in good if row != self._header]
-        if (selection := self.selection) is not None and (keep := selection.keep) is not None:
+        """Add the rows that are records of this shard to the chunk. Reject or count the others."""
+        good = self._keep_record_rows(rows, chunk)
+
+        selection = self.selection
+        if selection is not None and selection.keep is not None:
+            keep = selection.keep
             values = self._dialect.spell_nulls(list(map(itemgetter(self._index), good)))
             good = list(itertools.compress(good, map(keep, values)))
             if len(good) < len(values):
                 chunk.dropped += selection.count_dropped_records(list(itertools.filterfalse(keep, values)))
+
         if nulls := self._dialect.nulls:
 
             def replace_nulls(row: list[Any]) -> list[Any]:
@@ -383,9 +395,25 @@ class CsvReader(BlockReader):
                 return row
 
             good = [row if nulls.isdisjoint(row) else replace_nulls(row) for row in good]
+
         if self._casts:
             good = self._cast_rows(good, chunk)
-        chunk.records += rows_to_records(columns, good, structs=self.structs)
+        chunk.records += rows_to_records(self.columns, good, structs=self.structs)
+
+    def _keep_record_rows(self, rows: list[list[str]], chunk: ReadResult) -> list[list[Any]]:
+        """Leave out the rows that do not decode or do not fit the columns, comments, and repeated headers."""
+        if self._undecoded:
+            rows = [row for row in rows if self._check_row_encoding(row, chunk)]
+
+        width = len(self.columns)
+        good: list[list[Any]] = [row for row in rows if len(row) == width]
+        if len(good) < len(rows) or self.options.comment:
+            good = [row for row in map(self._fit_row, rows, itertools.repeat(chunk)) if row]
+
+        if len(self._header) > 1 and self._header in good:  # one column may well hold its own name
+            chunk.count_ignored_records("the header again", good.count(self._header))
+            good = [row for row in good if row != self._header]
+        return good
 
     def _fit_row(self, row: list[Any], chunk: ReadResult) -> list[Any] | None:
         """Pad or trim a row to the number of columns. Returns None if it is not a record."""
@@ -401,6 +429,7 @@ class CsvReader(BlockReader):
         if len(row) < width and self.options.null_padding:
             row += [None] * (width - len(row))
             return row
+
         if self._reports_rejects:
             values = self._dialect.spell_nulls(row)
             raw: Record = dict(zip(self.columns, values, strict=False))
@@ -430,17 +459,17 @@ class CsvReader(BlockReader):
     def _cast_rows(self, rows: list[list[Any]], chunk: ReadResult) -> list[list[Any]]:
         """Cast the rows to the types that the task asks for. A row with a value that does not fit is rejected."""
         results = [(index, *caster.convert_column([row[index] for row in rows])) for index, caster in self._casts]
-        failed = {
-            number: f"{self.columns[index]}: {value}"
-            for index, values, fits in results
-            if not fits
-            for number, value in enumerate(values)
-            if isinstance(value, ValueError)
-        }
+
+        failed: dict[int, str] = {}
+        for index, values, fits in results:
+            if not fits:
+                errors = ((number, value) for number, value in enumerate(values) if isinstance(value, ValueError))
+                failed |= {number: f"{self.columns[index]}: {error}" for number, error in errors}
         for number, reason in failed.items():
             self._add_rejected_row(
                 dict(zip(self.columns, rows[number], strict=True)), reason, "type", chunk, row=rows[number]
             )
+
         for index, values, _ in results:
             for row, value in zip(rows, values, strict=True):
                 row[index] = value
@@ -459,9 +488,11 @@ class CsvReader(BlockReader):
 
     def _number_rows(self) -> dict[int, int]:
         """Compute `_row_numbers`. The rows must not have been cast yet."""
-        is_plain = self._input_file.is_plain
         raw_rows, rows = self._parsed
-        heights = (1 + is_plain * sum(value.count("\n") for value in raw if value) for raw in raw_rows)
+        if self._input_file.is_plain:  # lines are counted, and a value may span several
+            heights = [1 + sum(value.count("\n") for value in raw if value) for raw in raw_rows]
+        else:
+            heights = [1] * len(raw_rows)
         return dict(zip(map(id, [*rows, None]), itertools.accumulate(heights, initial=1), strict=True))
 
 

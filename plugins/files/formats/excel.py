@@ -94,8 +94,10 @@ def parse_workbook(input_file: InputFile, action: str, sheet: str) -> Iterator[I
     with tempfile.TemporaryFile() as workbook, tempfile.TemporaryFile() as output:
         with input_file.open() as stream:
             while block := stream.read(1 << 20):
-                if workbook.write(block) and workbook.tell() > excel_process.MAX_UNPACKED_BYTES:
+                workbook.write(block)
+                if workbook.tell() > excel_process.MAX_UNPACKED_BYTES:
                     raise _build_workbook_error(input_file.name, excel_process.TOO_LARGE)
+
         workbook.seek(0)
         command = [sys.executable, "-P", excel_process.__file__, action, sheet]
         try:
@@ -154,15 +156,17 @@ class ExcelReader(SequenceReader):
         self._row_counts: dict[str, int] = {}
         self._types: dict[str, Type] = {}
         self.warnings = []
+
         for name, rows in self._read_sheets():
             self._scan_sheet(name, rows)
-        if (not sheet and len(self._columns) > 1) or not (
-            self._columns or is_pattern(sheet or "*") or isinstance(self.options, _StreamOptions)
-        ):
+        is_ambiguous = not sheet and len(self._columns) > 1
+        may_lack_sheet = is_pattern(sheet or "*") or isinstance(self.options, _StreamOptions)
+        if is_ambiguous or not (self._columns or may_lack_sheet):
             problem = f"there is no sheet {sheet!r}" if sheet else "it has several sheets"
             names = ", ".join(list_sheets(self._input_file, "*"))
             remedy = Phrase("choose-sheet", "choose one with the option sheet")
             raise Permanent(f"{self._name}: {problem}; {remedy}: {names}", code="sheet")
+
         super()._open_segment(segment, make_filter)
         own = {name: Field(name, kind, inferred=True) for name, kind in self._types.items()}
         self.schema = Schema(tuple((own | self.schema.index_fields()).values()))
@@ -186,7 +190,8 @@ class ExcelReader(SequenceReader):
                 if kind == "warning":
                     self.warnings = list(dict.fromkeys([*self.warnings, f"{self._name}: {content}"]))
                 else:
-                    sheet = content if kind == "sheet" else sheet
+                    if kind == "sheet":
+                        sheet = content
                     yield sheet, content if kind == "rows" else []
 
         for sheet, chunks in itertools.groupby(label_chunks(), lambda chunk: chunk[0]):
@@ -195,10 +200,12 @@ class ExcelReader(SequenceReader):
     def _take_header(self, sheet: str, rows: Iterator[list[Any]]) -> tuple[int | None, list[Any]]:
         """Consume the rows up to the header. Returns its number if it was detected, and its cells."""
         number = self.options.header_row
-        if (number := number.get(sheet) if isinstance(number, dict) else number) is None:
-            return next(
-                ((row_number, row) for row_number, row in enumerate(rows, 1) if row.count("") < len(row)), (None, [])
-            )
+        if isinstance(number, dict):
+            number = number.get(sheet)
+        if number is None:
+            filled_rows = ((row_number, row) for row_number, row in enumerate(rows, 1) if row.count("") < len(row))
+            return next(filled_rows, (None, []))
+
         header = next(itertools.islice(rows, number - 1, None), None) if number else []
         if header is None or (header and header.count("") == len(header)):
             raise Permanent(f"{self._name}, sheet {sheet}: row {number} is empty; correct header_row", code="header")
@@ -207,12 +214,14 @@ class ExcelReader(SequenceReader):
     def _scan_sheet(self, sheet: str, rows: Iterator[list[Any]]) -> None:
         """Find the columns of a sheet, and their types."""
         detected, header = self._take_header(sheet, rows)
+        may_be_title = len(header) - header.count("") == 1
         classes: set[tuple[int, type]] = set()
-        footer = collections.deque[list[Any]]()
+        footer = collections.deque[list[Any]]()  # the last rows with values, held back for `skip_footer`
         count = formulas = 0
         for row_number, row in enumerate(rows, 1):
             formulas += row.count(excel_process.NO_RESULT)
-            if (filled := len(row) - row.count("")) > 2 and detected and len(header) - header.count("") == 1:
+            filled = len(row) - row.count("")
+            if filled > 2 and detected and may_be_title:
                 raise Permanent(
                     f"{self._name}, sheet {sheet}: row {detected} is taken for the header, but it has only one value. "
                     f"If the table begins in row {detected + row_number}, set header_row = {detected + row_number}",
@@ -223,14 +232,9 @@ class ExcelReader(SequenceReader):
             if len(footer) > self.options.skip_footer:
                 count, *cells = footer.popleft()
                 classes.update(enumerate(map(type, cells)))
-        titles = {index: _format_title(cell) for index, cell in enumerate(header) if cell != ""}
-        indexes = sorted({*titles, *(index for index, kind in classes if kind is not type(None))})
-        names = number_repeated_names([titles.get(index) or f"column_{index + 1}" for index in indexes])
-        self._columns[sheet] = dict(zip(indexes, names, strict=True))
+
+        self._add_columns(sheet, header, classes)
         self._row_counts[sheet] = count
-        for index, name in self._columns[sheet].items():
-            kinds = [kind for cell_class, kind in _CELL_TYPES.items() if (index, cell_class) in classes]
-            self._types[name] = functools.reduce(merge_types, kinds, self._types.get(name, types.NULL))
         if formulas:
             self.warnings.append(
                 f"{self._name}, sheet {sheet}: "
@@ -238,12 +242,24 @@ class ExcelReader(SequenceReader):
                 "open the workbook in Excel and save it"
             )
 
+    def _add_columns(self, sheet: str, header: list[Any], classes: set[tuple[int, type]]) -> None:
+        """Name and type the columns that have a title or a value. `classes`: the index and the class of each cell."""
+        titles = {index: _format_title(cell) for index, cell in enumerate(header) if cell != ""}
+        indexes = sorted({*titles, *(index for index, kind in classes if kind is not type(None))})
+        names = number_repeated_names([titles.get(index) or f"column_{index + 1}" for index in indexes])
+        self._columns[sheet] = dict(zip(indexes, names, strict=True))
+
+        for index, name in self._columns[sheet].items():
+            kinds = [kind for cell_class, kind in _CELL_TYPES.items() if (index, cell_class) in classes]
+            self._types[name] = functools.reduce(merge_types, kinds, self._types.get(name, types.NULL))
+
     def _clean_cells(self, row: list[Any]) -> list[Any]:
         """Apply the option `null`, and turn whole numbers into integers. A workbook has only floats."""
         nulls = self._nulls
+        cells = [None if cell in nulls else cell for cell in row]
         return [
             int(cell) if type(cell) is float and cell.is_integer() and abs(cell) <= MAX_EXACT_INTEGER else cell
-            for cell in [None if cell in nulls else cell for cell in row]
+            for cell in cells
         ]
 
     def _read_items(self, start: int) -> Items:
@@ -254,6 +270,7 @@ class ExcelReader(SequenceReader):
             timed = [
                 (name, self._types[name].kind) for _, name in columns if self._types[name].kind not in _PLAIN_KINDS
             ]
+
             for row in itertools.islice(rows, min(start, count), count):
                 if row.count("") == len(row):
                     yield "an empty row", 1

@@ -75,6 +75,7 @@ def _repair_xlsb_sheet(data: bytes) -> bytes:
     copied = 0
     offset = 0
     while offset < len(data):
+        # A record begins with its kind and its size. Both have 7 bits a byte; the high bit says that more follow.
         start = offset
         kind = data[offset]
         size = 0
@@ -84,6 +85,7 @@ def _repair_xlsb_sheet(data: bytes) -> bytes:
             offset = offset + 1
             if data[offset - 1] < 0x80:
                 break
+
         if kind in (3, 11):
             text = _ERROR_TEXTS.get(data[offset + 8], "#ERROR!")
             cell = data[offset : offset + 8] + len(text).to_bytes(4, "little") + text.encode("utf-16-le")
@@ -166,10 +168,14 @@ def read_workbook(data: bytes, wanted: str, *, with_rows: bool) -> Iterator[tupl
         data = _rewrite_package(data, _repair_part)
     elif _XLS_ERROR.search(data):
         yield "warning", "error cells such as #N/A are read as null in an .xls file; save it as .xlsx to keep them"
+
     workbook = CalamineWorkbook.from_filelike(io.BytesIO(data))
+    # Only the XML of .xlsx shows cheaply that there is no negative number.
     may_be_negative = not data.startswith(b"PK") or b"v>-" in data or b"xl/workbook.bin" in data
     names = [sheet.name for sheet in workbook.sheets_metadata if sheet.typ == SheetTypeEnum.WorkSheet]
-    for name in [wanted] if wanted in names else fnmatch.filter(names, wanted):
+    chosen = [wanted] if wanted in names else fnmatch.filter(names, wanted)
+
+    for name in chosen:
         sheet = workbook.get_sheet_by_name(name)
         if sheet.start is not None or name == wanted:
             yield "sheet", name

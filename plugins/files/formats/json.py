@@ -198,18 +198,7 @@ def read_records_at_path(document: JsonScanner, path: Sequence[str], file_name: 
     """Yield the records at a path of a document, a list at a time: the elements of an array, or one value."""
     char = document.peek_char()
     if char == "[":
-        document.expect_char("[")
-        while document.peek_char() != "]":
-            if not path and (values := document.read_elements(PARSE_ROWS)):
-                yield values
-                continue
-            if path:
-                yield from read_records_at_path(document, path, file_name)
-            else:
-                yield [document.read_record()]
-            if document.peek_char() != "]":
-                document.expect_char(",")
-        document.expect_char("]")
+        yield from _read_array_records(document, path, file_name)
     elif not path:
         yield [document.read_record()]
     elif char == "{":
@@ -219,6 +208,23 @@ def read_records_at_path(document: JsonScanner, path: Sequence[str], file_name: 
             f"{file_name}: there is no {path[0]!r} in {document.read_value()!r}; correct the option records",
             code="records",
         )
+
+
+def _read_array_records(document: JsonScanner, path: Sequence[str], file_name: str) -> Iterator[list[Any]]:
+    """Yield the elements of an array, or with a path, the records inside each element."""
+    document.expect_char("[")
+    while document.peek_char() != "]":
+        if path:
+            yield from read_records_at_path(document, path, file_name)
+        elif values := document.read_elements(PARSE_ROWS):
+            yield values
+            continue  # their commas are consumed already
+        else:
+            yield [document.read_record()]
+
+        if document.peek_char() != "]":
+            document.expect_char(",")
+    document.expect_char("]")
 
 
 def _read_member_records(document: JsonScanner, path: Sequence[str], file_name: str) -> Iterator[list[Any]]:
@@ -252,7 +258,11 @@ class JsonReader(TypedJsonReader):
         self._set_types(self._sample_field)
         self._document, self._source = self._open_document(self._exit_stack)
         self._ready: list[Any] = []
-        while (left := (segment.start or 0) - self.position) > 0 and (skipped := self._take_elements(left)):
+
+        while (left := (segment.start or 0) - self.position) > 0:
+            skipped = self._take_elements(left)
+            if not skipped:
+                break
             self.position += len(skipped)
 
     def _read_into_chunk(self, count: int, chunk: ReadResult) -> None:

@@ -39,7 +39,7 @@ class TypedJsonReader(SegmentReader):
         self.schema = Schema(tuple((context.request.schema.index_fields() | self.schema.index_fields()).values()))
 
     def _set_types(self, sample: Callable[[str], list[Any]]) -> None:
-        """`sample`: returns the first values of a field, from which its format is detected."""
+        """Set the casts and the schema. `sample`: returns the first values of a field, to detect its format."""
         self._casts = {}
         for name, kind in self.options.types.items():
             domain = get_domain(kind)

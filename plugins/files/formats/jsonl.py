@@ -81,6 +81,7 @@ class JsonlReader(LineReader, TypedJsonReader, BlockReader):
             return ReadResult()
         if self.selection is not None and self.selection.field.partition(".")[0] in self._casts:
             return ReadResult()  # rows are selected by the values in the file
+
         table = parse_records(text, tuple(field for field in self.schema.fields if field.name in names), self._casts)
         return ReadResult() if table is None or len(table) != lines else self._build_block_result(table, len(block))
 
@@ -101,7 +102,8 @@ class JsonlReader(LineReader, TypedJsonReader, BlockReader):
     def _parse_line(self, line: bytes, chunk: ReadResult) -> Record | None:
         """Parse one line. Returns None for a blank or invalid line."""
         try:
-            return _decoder_exactly.decode(text) if (text := line.removeprefix(BOM)).strip() else None
+            text = line.removeprefix(BOM)
+            return _decoder_exactly.decode(text) if text.strip() else None
         except DECODE_ERRORS as error:
             self.reject_line(line, str(error), chunk)
             return None

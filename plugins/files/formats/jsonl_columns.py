@@ -39,10 +39,12 @@ def parse_records(
         values: list[Any] = []
         for row in map(msgspec.structs.astuple, rows):
             values += row
+
         columns = [
             _build_array(values[index :: len(fields)], field, casts.get(field.name))
             for index, field in enumerate(fields)
         ]
+
         if all(column is not None for column in columns):
             table = pa.table(columns, [field.name for field in fields])
             text = block if isinstance(block, bytes) else b"".join(block)
@@ -69,7 +71,7 @@ def _count_colons(text: bytes | pa.Buffer) -> int:
 
 @functools.lru_cache(maxsize=16)
 def _build_decoder(fields: Sequence[Field]) -> msgspec.json.Decoder[Any]:
-    """Raises ValueError for a name with a quote."""
+    """Build a decoder for records with exactly these fields. Raises ValueError for a name with a quote."""
     classes: list[Any] = [_CHECKED_CLASSES[field.type] if _is_checked(field) else msgspec.Raw for field in fields]
     names = {f"c{index}": field.name for index, field in enumerate(fields)}
     row = msgspec.defstruct("Row", zip(names, classes, strict=True), rename=names, gc=False, forbid_unknown_fields=True)
@@ -83,12 +85,14 @@ def _is_checked(field: Field) -> bool:
 def _build_array(values: list[Any], field: Field, cast: Cast | None) -> pa.Array | None:
     if _is_checked(field):
         return pa.array(values, to_arrow_type(field.type))
+
     text = b"[%b]" % b",".join(values)  # so only these fields are searched for long numbers
     is_long = has_long_numbers(text)
     values = from_json(text) if is_long else msgspec.json.decode(text)
     if cast is not None:
         values, fits = cast.convert_json_values(values)
         return build_column(values, field.type) if fits else None
+
     classes = set(map(type, values)) - {type(None)}
     if field.type == types.FLOAT64 and classes <= {int, float}:
         return pa.array(values, pa.float64())  # it refuses an integer above 2**53

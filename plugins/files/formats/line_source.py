@@ -111,6 +111,8 @@ class LineReader(SegmentReader, ABC):
         block = self._block
         offset = self._at
         line_end = self.line_end
+
+        # Estimate where `limit` lines end, but take at least one line.
         end = (
             block.rfind(line_end, offset, offset + int(limit * self._mean_record_bytes)) + 1
             or block.find(line_end, offset) + 1
@@ -118,10 +120,12 @@ class LineReader(SegmentReader, ABC):
         )
         text = block[offset:end]
         lines = len(text) - len(text.replace(line_end, b""))  # `count` looks at each byte, which takes longer
-        lines += offset < end and not text.endswith(line_end)
+        if offset < end and not text.endswith(line_end):
+            lines += 1
+
         while lines > limit:
             end = block.rfind(line_end, offset, end - 1) + 1
-            lines = lines - 1
+            lines -= 1
         self._at = end
         self.position += end - offset if self._input_file.is_plain else lines
         return text[: end - offset], lines
@@ -159,4 +163,7 @@ class LineSource(FileSource[FileOptionsT]):
             last = line_end
             for last in read_blocks(stream, input_file.name, size, end=line_end):
                 count += last.count(line_end)
-            return count + (not last.endswith(line_end) and stream.read(1) in (b"", b"\r", b"\n"))
+
+            # A last line without an end counts if it has not grown since.
+            has_whole_last_line = not last.endswith(line_end) and stream.read(1) in (b"", b"\r", b"\n")
+            return count + has_whole_last_line

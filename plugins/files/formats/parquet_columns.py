@@ -98,12 +98,14 @@ def size_decimals(source: Type, column: Type, values: Sequence[Any]) -> Type:
         return _size_decimal(column, values)
     if not has_unsized_decimal(source):
         return source
+
     members: dict[str, list[Any]] = {child.name: [] for child in source.children}
     for value in _convert_valid_values(values, source):
         rows = [value.values()] if source.kind == "struct" else value
         for row in zip(rows) if source.kind == "list" else rows:
             for items, item in zip(members.values(), row, strict=True):
                 items.append(item)
+
     stored = {child.name: child.type for child in column.children}
     children = (
         Field(child.name, size_decimals(child.type, stored.get(child.name, types.NULL), members[child.name]))
@@ -121,15 +123,18 @@ def _convert_valid_values(values: Sequence[Any], target: Type) -> list[Any]:
 
 
 def _size_decimal(column: Type, values: Sequence[Any]) -> Type:
+    """Widen a decimal column for these values. Those that would exceed `MAX_DIGITS` are ignored."""
     numbers = (number for number in _convert_valid_values(values, types.DECIMAL) if number.is_finite())
     parts = (f"{number.copy_abs():f}".partition(".") for number in numbers)
     sizes = {(len(whole.lstrip("0")), len(fraction.rstrip("0"))) for whole, _, fraction in parts}
+
     is_new = column.kind != "decimal" or column.precision is None
     digits, scale = (1, 0) if is_new else ((column.precision or 0) - column.scale, column.scale)
     for whole, fraction in sorted(sizes, key=lambda size: (sum(size), size)):
         if max(digits, whole) + max(scale, fraction) <= MAX_DIGITS:
             digits = max(digits, whole)
             scale = max(scale, fraction)
+
     if is_new:  # leave room for later values
         limit = types.MAX_COMMON_PRECISION if digits + scale <= types.MAX_COMMON_PRECISION else MAX_DIGITS
         scale = max(scale, min(DEFAULT_DECIMAL.scale, limit - digits))

@@ -161,7 +161,8 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
             return  # a single file is rewritten
         columns = schema.index_fields()
         for old in self._kept_fields:
-            if old.type not in (types.NULL, (new := columns.get(old.name, old)).type):
+            new = columns.get(old.name, old)
+            if old.type not in (types.NULL, new.type):
                 self.context.warn(
                     f"the column {old.name} is {old.type} in the earlier files of {self.options.path}, and {new.type} "
                     "in the new ones, so a reader may round its values; let the reader combine the schemas of all "
@@ -237,8 +238,11 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         mixed = self._unpartitioned
         self._unpartitioned = []
         self._unpartitioned_bytes = 0
+        if not mixed:
+            return
+
         folders = list(self._folders)
-        for number, table in split_rows(mixed, self._schema) if mixed else ():
+        for number, table in split_rows(mixed, self._schema):
             super()._add_to_parts({folders[number]: (table, table.num_rows)})
 
     def _discard_parts(self) -> None:

@@ -69,10 +69,12 @@ class ParquetReader(SegmentReader):
         stream = pa.PythonFile(self._exit_stack.enter_context(segment.input_file.open()), mode="r")
         with self._translate_errors():
             self._open_file(stream)
+
         total = sum(group.num_rows for group in self.groups)
         declared = self._file.metadata.num_rows
         if declared > total:
             raise self._build_corrupt_error(f"its footer counts {declared} rows, but it has {total}")
+
         self._end: int = total if segment.end is None else segment.end
         if make_filter is not None:
             self.selection = make_filter(self._sample_field)

@@ -215,7 +215,8 @@ def check_special_value(_: Field | None, target: Type, value: Any) -> Any:
 def find_large_integers(table: pa.Table) -> list[str]:
     """Return the int64 columns with a value that float64 may not hold."""
     limits = {field.name: pc.min_max(table[field.name]).as_py() for field in table.schema if field.type == pa.int64()}
-    return [name for name, limit in limits.items() if max(limit["max"] or 0, -(limit["min"] or 0)) > 2**53]
+    magnitudes = {name: max(limit["max"] or 0, -(limit["min"] or 0)) for name, limit in limits.items()}
+    return [name for name, magnitude in magnitudes.items() if magnitude > 2**53]
 
 
 def fits_decimal(column: pa.ChunkedArray, target: Type) -> bool:
@@ -291,19 +292,15 @@ def _read_group_batches(file: pq.ParquetFile, number: int, columns: Sequence[str
 def read_selected_rows(file: pq.ParquetFile, key: str, selection: RowSelection) -> Iterator[pa.Table]:
     """Yield the rows of the row groups that may have selected ones. `key`: the first field of the key."""
     fields = file.schema_arrow
-    is_integer = key in fields.names and pa.types.is_integer(fields.field(key).type)
-    index = next(
-        (
-            column_index
-            for column_index in range(len(file.schema))
-            if is_integer and file.schema.column(column_index).path == key
-        ),
-        None,
-    )
+    index = None
+    if key in fields.names and pa.types.is_integer(fields.field(key).type):
+        index = next((number for number in range(len(file.schema)) if file.schema.column(number).path == key), None)
+
     for number in range(file.num_row_groups):
         group = file.metadata.row_group(number)
         limits = None if index is None else group.column(index).statistics
-        if limits is None or limits.null_count != 0 or not limits.has_min_max or _overlaps_selection(limits, selection):
+        has_limits = limits is not None and limits.null_count == 0 and limits.has_min_max
+        if not has_limits or _overlaps_selection(limits, selection):
             yield from map(pa.table, _read_group_batches(file, number, None))
 
 

@@ -25,9 +25,8 @@ def drop_unused_nanoseconds(batch: Batch, stored: Schema) -> Batch:
     for name, field in fields.items():
         if field.type.kind in ("datetime", "timestamp") and field.type.unit == "ns" and not field.inferred:
             coarse = replace(field.type, unit="us")
-            if stored.index_fields().get(name, Field(name, coarse)).type.unit != "ns" and _is_exact_in(
-                batch, name, coarse
-            ):
+            is_stored_finer = stored.index_fields().get(name, Field(name, coarse)).type.unit == "ns"
+            if not is_stored_finer and _is_exact_in(batch, name, coarse):
                 fields[name] = replace(field, type=coarse)
     return replace(batch, schema=replace(batch.schema, fields=tuple(fields.values())))
 
@@ -64,7 +63,7 @@ def restore_schema(schema: pa.Schema) -> pa.Schema:
 
 
 def _restore_field(field: pa.Field) -> pa.Field:
-    """Another program may have changed the type of the column, and kept its metadata."""
+    """Give a column its exact type, unless another program has changed its type and kept the metadata."""
     if field.metadata and EXACT_TYPE in field.metadata:
         with contextlib.suppress(ValueError):
             exact = types.parse_type(field.metadata[EXACT_TYPE].decode())

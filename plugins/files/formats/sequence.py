@@ -25,7 +25,7 @@ Items = Generator[tuple[Record | str, int], None, None]
 
 
 class SequenceReader(TypedJsonReader, ABC):
-    """Positions count the items of `_read_items`.
+    """Reads a format whose records a generator yields. Positions count the items of `_read_items`.
 
     One thread runs the generator from start to end, because lxml crashes if a parser moves between threads.
     """

@@ -55,9 +55,11 @@ class TextReader(LineReader):
             decoded = list(map(bytes.decode, raw) if self.encoding == "utf-8" else map(str, raw, repeat(self.encoding)))
         except UnicodeDecodeError:
             decoded = [line for item in raw if (line := self._decode_line(item, chunk)) is not None]
+
         non_blank = filterfalse(str.isspace, decoded)
         if not self.options.pattern:
             return [{field: line.rstrip("\r\n")} for line in non_blank]
+
         try:
             match = re.compile(self.options.pattern).fullmatch
         except re.error as error:  # such as a look-behind of variable width, which the parser accepts

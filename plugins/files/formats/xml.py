@@ -87,22 +87,30 @@ def read_head(input_file: InputFile) -> Element:
     root = None
     with contextlib.closing(parse_blocks(input_file)) as blocks:  # type: ignore[type-var]
         for events in itertools.islice(blocks, SAMPLE_BYTES // BLOCK_BYTES):
-            root = next(events, (None, None))[1] if root is None else root
+            if root is None:
+                root = next(events, (None, None))[1]
     if root is None:
         raise _build_syntax_error(input_file.name, "there is no element in the first megabyte")
+
     dtd = root.getroottree().docinfo.internalDTD
-    for entity in dtd.iterentities() if dtd is not None else ():
-        if "<" in (entity.content or "") and not _MARKUP_DECLARATION.match(entity.content):
-            raise Permanent(  # the parser reports the elements of an entity only where it is first used
-                f"{input_file.name}: the entity {entity.name} contains elements, which is not supported; expand it "
-                "first, for example with `xmllint --noent`",
-                code="format",
-            )
+    if dtd is not None:
+        _refuse_entities_with_elements(dtd, input_file.name)
     return root
 
 
+def _refuse_entities_with_elements(dtd: Any, name: str) -> None:
+    """Raise Permanent for an entity that contains elements. The parser reports them only where it is first used."""
+    for entity in dtd.iterentities():
+        if "<" in (entity.content or "") and not _MARKUP_DECLARATION.match(entity.content):
+            raise Permanent(
+                f"{name}: the entity {entity.name} contains elements, which is not supported; expand it "
+                "first, for example with `xmllint --noent`",
+                code="format",
+            )
+
+
 def has_attribute_defaults(root: Element) -> bool:
-    """The parser cannot apply them without also loading external DTDs."""
+    """Check whether the DTD gives attributes defaults. The parser cannot apply them without loading external DTDs."""
     from lxml import etree
 
     tree = root.getroottree()
@@ -117,8 +125,8 @@ def detect_record_path(root: Element, name: str) -> str:
     """Return the path of the outermost element that repeats; "" if there are no records. Raises Permanent."""
     if _get_local_name(root.tag).lower() == "html":
         raise Permanent(f"{name}: this is a web page; perhaps the address asks for a login now", code="format")
+
     level = [root]
-    only = root
     while level:
         candidates = {path: None for parent in level for path in _list_record_candidates(parent)}
         if len(candidates) > 1:
@@ -130,6 +138,9 @@ def detect_record_path(root: Element, name: str) -> str:
         if candidates:
             return next(iter(candidates))
         level = [child for parent in level for child in parent]
+
+    # Nothing repeats, so the document has at most one record: the innermost element that wraps all else.
+    only = root
     while len(only) == 1 and (len(only[0]) or only[0].attrib):
         only = only[0]
     return _format_path(only) if len(only) or only is not root else ""
@@ -139,14 +150,21 @@ def _list_record_candidates(parent: Element) -> list[str]:
     """List the paths of the children that repeat, or that the parent is named after, as `order` in `orders`."""
     counts = collections.Counter(child.tag for child in parent)
     plural = _get_local_name(parent.tag).lower()
-    children = {child.tag: child for child in parent if len(child) or child.attrib or len(counts) == 1}
-    known = {"channel": "item", "feed": "entry", "urlset": "url"}.get(plural)
-    return [
-        _format_path(child)
-        for tag, child in children.items()
-        if (name := _get_local_name(tag).lower()) == known
-        or (not known and (counts[tag] > 1 or plural in (f"{name}s", f"{name}es", f"{name[:-1]}ies", f"{name}list")))
-    ]
+    known = {"channel": "item", "feed": "entry", "urlset": "url"}.get(plural)  # RSS, Atom and sitemaps
+
+    # Among other elements, one with only a text is a field and not a record.
+    children = {}
+    for child in parent:
+        if len(child) or child.attrib or len(counts) == 1:
+            children[child.tag] = child
+
+    def is_candidate(tag: str) -> bool:
+        name = _get_local_name(tag).lower()
+        if known:
+            return name == known
+        return counts[tag] > 1 or plural in (f"{name}s", f"{name}es", f"{name[:-1]}ies", f"{name}list")
+
+    return [_format_path(child) for tag, child in children.items() if is_candidate(tag)]
 
 
 def _format_path(element: Element) -> str:
@@ -176,10 +194,12 @@ class RecordBuilder:
         return value if isinstance(value, dict) else {_get_local_name(element.tag): value}
 
     def _convert_element(self, element: Element) -> Any:
+        """Return the text of a plain element, or else its attributes, its children and its `#text` as a dict."""
         attributes = element.items()
         text = element.text
         if not (attributes or len(element)):
             return text
+
         fields: Record = {
             f"@{self._name_attribute(element, key)}": value for key, value in attributes if key != f"{_XSI}nil"
         }
@@ -187,13 +207,18 @@ class RecordBuilder:
         for child in element:
             name = self._name_element(child)
             value = self._convert_element(child)
-            if name in fields:
-                fields[name] = known = fields[name] if isinstance(fields[name], list) else [fields[name]]
-                known.append(value)
-            else:
+            if name not in fields:
                 fields[name] = [value] if name in self._lists or (element.tag, child.tag) in self.repeated else value
-            has_own_text = has_own_text or ((tail := child.tail) and not tail.isspace())
-        if has_own_text and (text := "".join(element.itertext())):
+            elif isinstance(fields[name], list):
+                fields[name].append(value)
+            else:
+                fields[name] = [fields[name], value]
+            if not has_own_text:
+                tail = child.tail
+                has_own_text = tail and not tail.isspace()
+
+        text = "".join(element.itertext()) if has_own_text else ""
+        if text:
             return fields | {"#text": text} if fields else text
         return fields or None
 
@@ -223,10 +248,12 @@ class XmlReader(SequenceReader):
         steps = [step.rpartition(":")[2] for step in wanted.removeprefix("//").rstrip("/").split("/")]
         self._path = "/".join(steps if steps[0] == "" else ["", *steps])
         self._is_absolute = steps[0] == ""
+
         self._builder = RecordBuilder(self.options.lists)
         if has_attribute_defaults(root):
             problem = "the default values of attributes in its DTD are not filled in"
             self.warnings = [f"{self._name}: {problem}; to get them, convert the file with `xmllint --dtdattr`"]
+
         for parent in root.iter():
             if len(parent) > 1:
                 counts = collections.Counter(child.tag for child in parent)
@@ -239,44 +266,61 @@ class XmlReader(SequenceReader):
 
     def _read_elements(self) -> Iterator[tuple[Element, int]]:
         """Yield each record element, or the reason why an element is left out."""
-        record = None
-        paths = [""]
-        others = dict[str, None]()
+        record = None  # the record element that is open
+        paths = [""]  # the paths of the open elements, down to the record
+        others = dict[str, None]()  # the paths of the elements with values outside the records
         has_records = False
-        elements = pending = size = 0
+        inner_events = 0  # two for each element in the open record
+        pending = size = 0  # bytes since an element was last dropped: with and without the latest block
+
         for events in parse_blocks(self._input_file):
             for event, element in events:
                 if record is not None and element is not record:
-                    elements += 1
-                elif event == "start":
+                    inner_events += 1
+                    continue
+                if event == "start":
                     paths.append(f"{paths[-1]}/{_get_local_name(element.tag)}")
                     is_match = paths[-1] == self._path if self._is_absolute else paths[-1].endswith(self._path)
                     record = element if is_match else None
-                    elements = 0
-                else:
-                    path = paths.pop()
-                    parent = element.getparent()
-                    if _follows_text(element, is_record=record is not None):
-                        yield "a text is outside the rows", 20
-                    if record is not None:
-                        yield record, size + 20 * elements + 20
-                    elif parent is not None and (element.attrib or (element.text or "").strip()):
-                        others |= {path: None} if len(others) < MAX_REPORTED_NAMES else {}
-                        yield f"{path if path in others else 'an element'} is outside the rows", 20
-                    has_records = has_records or record is not None
-                    record = None
-                    pending = 0
-                    size = 0
-                    while parent is not None and element.getprevious() is not None:
-                        del parent[0]
+                    inner_events = 0
+                    continue
+
+                # A record ends, or an element outside the records.
+                path = paths.pop()
+                parent = element.getparent()
+                if _follows_text(element, is_record=record is not None):
+                    yield "a text is outside the rows", 20
+                if record is not None:
+                    yield record, size + 20 * inner_events + 20
+                    has_records = True
+                elif parent is not None and (element.attrib or (element.text or "").strip()):
+                    yield _report_outside_element(path, others), 20
+
+                # Free the elements that were read.
+                record = None
+                pending = size = 0
+                while parent is not None and element.getprevious() is not None:
+                    del parent[0]
+
             size = pending
-            pending = pending + BLOCK_BYTES
-            if pending > MAX_LINE_BYTES or elements > 2 * MAX_RECORD_ELEMENTS:
-                problem = f"{paths[-1]} is larger than 64 MB or has more than {MAX_RECORD_ELEMENTS:,} elements"
-                raise Permanent(f"{self._name}: {problem}; set records to an element inside it", code="records")
+            pending += BLOCK_BYTES
+            self._check_element_size(paths[-1], pending, inner_events)
+
         if others and not has_records:
             problem = f"there is no element {self.options.records!r}; correct the option records"
             raise Permanent(f"{self._name}: {problem}; there is: {', '.join(others)}", code="records")
+
+    def _check_element_size(self, path: str, size: int, events: int) -> None:
+        if size > MAX_LINE_BYTES or events > 2 * MAX_RECORD_ELEMENTS:
+            problem = f"{path} is larger than 64 MB or has more than {MAX_RECORD_ELEMENTS:,} elements"
+            raise Permanent(f"{self._name}: {problem}; set records to an element inside it", code="records")
+
+
+def _report_outside_element(path: str, reported: dict[str, None]) -> str:
+    """Return the reason why an element is left out. Only the first paths are named, and are added to `reported`."""
+    if len(reported) < MAX_REPORTED_NAMES:
+        reported[path] = None
+    return f"{path if path in reported else 'an element'} is outside the rows"
 
 
 class XmlSource(SequenceSource[XmlOptions]):

@@ -44,24 +44,33 @@ class BlockReader(SegmentReader, ABC):
         """Read blocks until the chunk is full or a block is doubtful. Returns False if the first one is."""
         if max_records < MIN_TABLE_RECORDS or not self._can_parse_blocks():
             return False
+
         limit = max_records if self._end is None else min(max_records, self._end - self.position)
         tables: list[pa.Table] = []
         while chunk.scanned < limit and size - chunk.size >= min(MIN_TABLE_BYTES, size):
             wanted = min(size - chunk.size, TABLE_BLOCK_BYTES)
             data = self._peek_bytes(max(wanted, MIN_IMPORT_BYTES))
+            # A small input is read faster as rows.
             if not tables and len(data) < (MIN_TABLE_BYTES if "pyarrow" in sys.modules else MIN_IMPORT_BYTES):
                 break
+
             block = cut_lines(data, wanted, limit - chunk.scanned)
-            if not block or (parsed := self._parse_block(block)).table is None:
+            if not block:
+                break
+            parsed = self._parse_block(block)
+            if parsed.table is None:
                 break
             if tables and tables[0].schema != parsed.table.schema:
                 break
+                break
+
             self._skip_block(parsed.size)
             self.position += parsed.size if self._input_file.is_plain else parsed.scanned
             chunk.size = chunk.size + parsed.size
             chunk.scanned = chunk.scanned + parsed.scanned
             chunk.dropped += parsed.dropped
             tables.append(parsed.table)
+
         if tables:
             from pyarrow import concat_tables
 

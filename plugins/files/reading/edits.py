@@ -56,13 +56,15 @@ class ReadRecorder:
             return ReadBytes(end)
         stamp = hash_text(input_file.file.stamp)
         cost = (input_file.size if end is None else end) * (REMOTE_COST if input_file.file.is_remote else 1)
+
         missing = UNKNOWN
-        if earlier and earlier.checksum < 0:
+        if earlier and earlier.checksum < 0:  # the earlier run took no checksum
             missing = self._report_unverified(input_file, end, earlier)
-        elif earlier and earlier.end == end:
+        elif earlier and earlier.end == end:  # nothing was appended
             return ReadBytes(end, stamp, earlier.checksum)
-        elif earlier and end is not None and cost <= MAX_CHECKED_BYTES:
+        elif earlier and end is not None and cost <= MAX_CHECKED_BYTES:  # only the appended bytes need to be read
             return ReadBytes(end, stamp, _compute_checksum(input_file, end, earlier))
+
         if cost > self._bytes_left:
             return ReadBytes(end, stamp, missing)
         self._bytes_left -= cost
@@ -78,7 +80,7 @@ class ReadRecorder:
 
 
 def _needs_checksum(input_file: InputFile, end: int | None) -> bool:
-    if end is not None and end <= FINGERPRINT_HEAD_BYTES:
+    if end is not None and end <= FINGERPRINT_HEAD_BYTES:  # the fingerprint covers all of it
         return False
     return bool(input_file.file.stamp) and not input_file.file.version and input_file.member is None
 

@@ -26,7 +26,10 @@ def explain_undecodable(encoding: str, sample: bytes) -> str:
     guess = guess_encoding(sample)
     if guess and codecs.lookup(guess).name == codecs.lookup(encoding).name:
         return f"not {encoding} text, although other lines are; repair the file"
-    return f"not {encoding} text; set the option encoding" + f', probably to "{guess}"' * bool(guess)
+    message = f"not {encoding} text; set the option encoding"
+    if guess:
+        message += f', probably to "{guess}"'
+    return message
 
 
 def guess_encoding(sample: bytes) -> str:
@@ -35,6 +38,8 @@ def guess_encoding(sample: bytes) -> str:
     unicode = _list_special_characters(text, "utf-8")
     if 2 * unicode.count("\ufffd") <= len(unicode):
         return "utf-8"
+
+    # The special letters of a Latin alphabet stand next to ASCII letters. Those of other scripts do not.
     in_latin_words = len(re.findall(rb"(?<=[A-Za-z])[\x80-\xff]|[\x80-\xff](?=[A-Za-z])", text))
     is_latin = 2 * in_latin_words >= len(_SIGNS.sub("", _list_special_characters(text, "cp1252")))
     scores = {
@@ -46,6 +51,7 @@ def guess_encoding(sample: bytes) -> str:
         encoded = [character.encode(encoding, "replace") for character in _list_special_characters(text, encoding)]
         scores[encoding] = sum(bool(re.fullmatch(pair, data)) for data in encoded) / len(encoded)
     scores |= {encoding: _score_letters(text, encoding, letters) for encoding, letters in _FREQUENT_LETTERS.items()}
+
     best = max(scores, key=scores.__getitem__)  # the first among equals
     return best if scores[best] >= _MIN_SCORE else ""
 

@@ -57,21 +57,31 @@ def _infer_fraction_type(texts: Collection[str]) -> Type:
     if not scales and re.search(r"\d[eE][+-]", joined) is None:
         is_code = re.search(r"\d[eE]", joined) or not re.search(r"\d", joined)  # such as 12E3, or only "nan"
         return types.TEXT if is_code else types.FLOAT64
+
     fractions = [text for text in texts if "." in text]
-    is_plain = re.search("[a-zA-Z]", joined) is None
+    is_plain = re.search("[a-zA-Z]", joined) is None  # no exponent, NaN or infinity
     is_padded = len(fractions) == len(texts) or any(text.endswith("0") for text in fractions)
-    if not (is_plain and is_padded and len(scales) == 1):
+    is_amount = is_plain and is_padded and len(scales) == 1
+    if not is_amount:
         if is_plain and len({text.rstrip("0") for text in fractions}) < len(fractions):
             return types.TEXT  # 1.1 and 1.10 may be two versions or chapters
         doubtful = [text for text in texts if len(text) > FLOAT_DIGITS or not is_plain]
         if _can_parse(doubtful, build_converter(types.FLOAT64)):
             return types.FLOAT64
-    digits = max([len(whole) for whole, _, _ in parts]) + max(scales, default=0) + SPARE_DIGITS
-    if not is_plain or digits > types.MAX_COMMON_PRECISION:
+
+    # These are amounts, or numbers that a float cannot hold.
+    if not is_plain:
         return types.TEXT
-    return Type(
-        "decimal", SHORT_DECIMAL_DIGITS if digits <= SHORT_DECIMAL_DIGITS else types.MAX_COMMON_PRECISION, max(scales)
-    )
+    return _choose_decimal_type(max(len(whole) for whole, _, _ in parts), max(scales))
+
+
+def _choose_decimal_type(whole_digits: int, scale: int) -> Type:
+    """Return a decimal with room for these digits, or text if they are too many."""
+    digits = whole_digits + scale + SPARE_DIGITS
+    if digits > types.MAX_COMMON_PRECISION:
+        return types.TEXT
+    precision = SHORT_DECIMAL_DIGITS if digits <= SHORT_DECIMAL_DIGITS else types.MAX_COMMON_PRECISION
+    return Type("decimal", precision, scale)
 
 
 def _can_parse(texts: Iterable[str], parse: Callable[[str], object]) -> bool:

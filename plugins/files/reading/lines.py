@@ -68,7 +68,8 @@ def read_blocks_between(
     """
     size = stream.seek(0, io.SEEK_END)
     stream.seek(max(start - 1, 0))
-    if not (start in (first, size) or line_end in stream.read(2)) or size < max(start, end):
+    starts_at_record = start in (first, size) or line_end in stream.read(2)
+    if not starts_at_record or size < max(start, end):
         raise build_file_changed_error(file_name, "the file has changed since the run was planned")
     stream.seek(start)
     return read_blocks(stream, file_name, max(end - start, 0), end=line_end)
@@ -90,11 +91,13 @@ def read_blocks(
     pending_bytes = 0
     chunk = first if limit is None else first[:limit]
     while chunk := chunk or read_bytes(stream, name, limit):
-        limit = None if limit is None else limit - len(chunk)
+        if limit is not None:
+            limit -= len(chunk)
         if cut := chunk.rfind(end) + 1:
             yield b"".join([*rest, memoryview(chunk)[:cut]])
             rest = []
             pending_bytes = 0
+
         rest.append(chunk[cut:])
         pending_bytes += len(chunk) - cut
         if pending_bytes > MAX_LINE_BYTES:
@@ -102,6 +105,7 @@ def read_blocks(
                 f"{name}: a line is longer than {MAX_LINE_BYTES} bytes; is this a text file?", code="source-damaged"
             )
         chunk = b""
+
     if pending_bytes:
         yield b"".join(rest)
 
@@ -181,7 +185,9 @@ def find_resume_offset(input_file: InputFile, offset: int) -> int:
         around = stream.read(3)
         if line_end in around[:2]:
             return offset
-        return offset + 1 if offset and around[1:] == b"\r\n" else find_tail_offset(stream, offset, 1, line_end)
+        if offset and around[1:] == b"\r\n":  # only the line end was added
+            return offset + 1
+        return find_tail_offset(stream, offset, 1, line_end)
 
 
 def find_line_starts(input_file: InputFile, targets: Sequence[int], end: bytes) -> list[int]:
@@ -315,13 +321,14 @@ class LineDecoder:
             piece_offset = piece.lines.tell()
             if any(char in piece.block for char in special if char):
                 return lines
-            available = piece.text.count("\n", piece_offset) + (
-                piece_offset < len(piece.text) and not piece.text.endswith("\n")
-            )
+
+            has_unended_line = piece_offset < len(piece.text) and not piece.text.endswith("\n")
+            available = piece.text.count("\n", piece_offset) + has_unended_line
             if available >= lines:
                 rest = piece.text[piece_offset:].split("\n", lines)[lines:]
                 piece.lines.seek(len(piece.text) - len(rest[0] if rest else ""))
                 return 0
+
             lines -= available
             piece.lines.seek(len(piece.text))
             if not self._next_block():
@@ -392,18 +399,29 @@ def _preserves_length(encoding: str) -> bool:
 
 def check_file_format(head: bytes, file_name: str, wanted_format: str) -> None:
     """Raise Permanent if a file that begins with these bytes is clearly not in the format `wanted_format`."""
-    actual = next((what for mark, what in _MAGIC_BYTES.items() if head.startswith(mark)), None)
-    if head[257:263] in (b"ustar\0", b"ustar ") and b"\0" in head[:257]:
-        actual = 'a tar archive; set compression = "tar"'
-    if actual is None and _HTML_START.match(head):
-        actual = 'a web page or XML; perhaps the address asks for a login now; for XML, use plugin = "xml"'
-    if actual is None and wanted_format != "JSON" and _JSON_ARRAY_START.match(head):
-        actual = 'a JSON array; use plugin = "json"'
-    if actual is None and wanted_format == "CSV" and _JSON_OBJECT_START.match(head):
-        actual = 'JSON; use plugin = "jsonl", or plugin = "json" if an object has several lines'
-    if actual is None and wanted_format == "JSON Lines" and re.match(rb"\s*\{\s*[\r\n]", head):
-        actual = 'a JSON object of several lines; use plugin = "json"'
-    if actual is None and len(head) > 8 and 3 * max(head[1::2].count(0), head[::2].count(0)) > len(head):
-        actual = 'UTF-16 text or a binary file; for UTF-16, set encoding = "utf-16-le" or "utf-16-be"'
+    actual = _describe_other_format(head, wanted_format)
     if actual is not None:
         raise Permanent(f"{file_name}: this is not {wanted_format}, but {actual}", code="format")
+
+
+def _describe_other_format(head: bytes, wanted_format: str) -> str | None:
+    """Say what a file is and how to read it. Returns None if it may be in the wanted format."""
+    if head[257:263] in (b"ustar\0", b"ustar ") and b"\0" in head[:257]:
+        return 'a tar archive; set compression = "tar"'
+    for mark, description in _MAGIC_BYTES.items():
+        if head.startswith(mark):
+            return description
+
+    if _HTML_START.match(head):
+        return 'a web page or XML; perhaps the address asks for a login now; for XML, use plugin = "xml"'
+    if wanted_format != "JSON" and _JSON_ARRAY_START.match(head):
+        return 'a JSON array; use plugin = "json"'
+    if wanted_format == "CSV" and _JSON_OBJECT_START.match(head):
+        return 'JSON; use plugin = "jsonl", or plugin = "json" if an object has several lines'
+    if wanted_format == "JSON Lines" and re.match(rb"\s*\{\s*[\r\n]", head):
+        return 'a JSON object of several lines; use plugin = "json"'
+
+    # In UTF-16, every other byte of Latin text is zero.
+    if len(head) > 8 and 3 * max(head[1::2].count(0), head[::2].count(0)) > len(head):
+        return 'UTF-16 text or a binary file; for UTF-16, set encoding = "utf-16-le" or "utf-16-be"'
+    return None

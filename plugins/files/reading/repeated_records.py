@@ -76,10 +76,14 @@ class RecordSamples:
         self._bytes_left = MAX_READ_BYTES
         self._checksums: dict[str, list[int] | None] = {}
         self._saved = {file_id: FileSample(*entry) for file_id, entry in seen_files.get(STATE_KEY, {}).items()}
+
+        # Files that continue what a run has read keep their samples, even under a new name.
         replaced = {segment.input_file.id: segment.input_file for segment in unread.replaced}
         continued = {file_id: old_id for file_id, old_id in unread.entry_ids.items() if file_id not in replaced}
         self._kept = {file_id: self._saved[old_id] for file_id, old_id in continued.items() if old_id in self._saved}
         self._moved_ids = [old_id for file_id, old_id in continued.items() if file_id != old_id]
+
+        # Records may recur from files that are gone or replaced. During a rotation, the lost file is the oldest log.
         lost_ids = set() if any(map(self._is_rotated, self._moved_ids)) else self._saved.keys() - continued.values()
         self._superseded = {file_id: self._saved[file_id] for file_id in sorted(lost_ids)}
         for file_id, input_file in replaced.items():
@@ -96,7 +100,7 @@ class RecordSamples:
             filter(self._has_first_record, segments), lambda segment: self._identify_origin(segment.input_file)
         )
         for origin, sample in self._superseded.values():
-            if sample == []:
+            if sample == []:  # the old file had no records
                 continue
             wanted = set(sample or ())
             equal = set[int]()
@@ -120,17 +124,24 @@ class RecordSamples:
         samples = {segment.input_file.id: self._take_sample(segment) for segment in replaced}
         others = dict.fromkeys(self._moved_ids, FileSample("", [])) | self._kept
         others |= {segment.input_file.id: self._take_sample(segment) for segment in new}
+
+        # No new file has records yet, so the samples of the superseded files are kept.
         if all(self._read_checksums(segment) == [] for segment in filter(self._has_first_record, [*replaced, *new])):
             for file_id, sample in self._superseded.items():
                 is_taken = file_id in samples or file_id in others
                 others.setdefault(f"{file_id}~" if is_taken else file_id, sample)
+
+        # All samples share the budget of checksums.
         samples = dict(spread_evenly(list(others.items()))) | samples
         size = MAX_CHECKSUMS // max(sum(bool(sample.checksums) for sample in samples.values()), 1)
         entry = {file_id: _shrink_sample(sample, size) for file_id, sample in samples.items()}
         return {} if entry == self._saved else {STATE_KEY: {file_id: list(sample) for file_id, sample in entry.items()}}
 
     def _is_rotated(self, old_id: str) -> bool:
-        """Any file seems to continue an empty one, so that counts only if a new file has taken its name."""
+        """Check whether a file that continues under another name is a rotated log.
+
+        Any file seems to continue an empty one, so that counts only if a new file has taken its name.
+        """
         sample = self._saved.get(old_id)
         return sample is None or sample.checksums != [] or old_id in self._unread.seen_files
 

@@ -50,24 +50,33 @@ def find_unread_segments(
     recorder = ReadRecorder()
     result = UnreadSegments([], [], {}, [], entry_ids, recorder.unverified)
     moved = {entry_id for file_id, entry_id in entry_ids.items() if file_id != entry_id}
+
     for input_file in inputs:
         end = find_end(input_file) if input_file.is_plain else None
         start: int | None = None
         is_new = seen_files and (input_file.id not in seen_files or input_file.id in moved)
         earlier = None
-        if old := entry_ids.get(input_file.id):
-            earlier = ReadBytes(*seen_files[old][2:])
+
+        if old_id := entry_ids.get(input_file.id):  # the file begins with what a run has read
+            earlier = ReadBytes(*seen_files[old_id][2:])
             read = earlier.end
             if read is None or (end is not None and end <= read):
-                if old != input_file.id or earlier.is_outdated(input_file):
+                # Nothing was appended. The entry changes only if the file was renamed or written to.
+                if old_id != input_file.id or earlier.is_outdated(input_file):
                     recorded = recorder.record_read(input_file, read, earlier)
                     result.seen_files[input_file.id] = _make_seen_entry(input_file, recorded)
                 continue
+
             start = find_resume_offset(input_file, read) if input_file.is_plain else to_position(input_file, read)
             is_new = start is not None
-            if input_file.is_plain and (start or 0) < read:
+            if input_file.is_plain and (start or 0) < read:  # the last line that was read has grown
                 result.cut_files.append(input_file.name)
-        (result.new if is_new else result.replaced).append(pin_segment(input_file, start, end))
+
+        segment = pin_segment(input_file, start, end)
+        if is_new:
+            result.new.append(segment)
+        else:
+            result.replaced.append(segment)
         result.seen_files[input_file.id] = _make_seen_entry(input_file, recorder.record_read(input_file, end, earlier))
     return result
 
@@ -94,6 +103,7 @@ def _find_seen_entry_id(input_file: InputFile, seen_files: Mapping[str, Any]) ->
         content, inode, *rest = entry
         if renamed and inode != input_file.file.inode:
             continue
+
         read = ReadBytes(*rest)
         is_untouched = input_file.file.is_remote and name == input_file.label and inode == input_file.file.inode
         if is_untouched or (content == _identify_read_part(input_file, read.end) and not read.is_edited(input_file)):

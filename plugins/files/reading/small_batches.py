@@ -22,6 +22,7 @@ async def join_small_batches(
     group: list[Batch] = []
     records = 0
     size = 0
+
     async with contextlib.aclosing(batches):
         try:
             async for batch in batches:
@@ -31,6 +32,7 @@ async def join_small_batches(
                     group = []
                     records = 0
                     size = 0
+
                 if _is_joinable(batch):
                     group.append(batch)
                     records += len(batch.records)
@@ -41,6 +43,7 @@ async def join_small_batches(
             if group:
                 yield _join_batches(group)
             raise
+
     if group:
         yield _join_batches(group)
 
@@ -51,9 +54,10 @@ def _is_joinable(batch: Batch) -> bool:
 
 
 def _join_batches(group: list[Batch]) -> Batch:
+    records = [record for batch in group for record in batch.records]
     return Batch(
         stream=group[0].stream,
-        records=[record for batch in group for record in batch.records],
+        records=records,
         start=group[0].start,
         end=group[-1].end,
         bytes=sum(batch.bytes for batch in group),

@@ -203,10 +203,12 @@ class FileOptions(PluginOptions, kw_only=True):
         yield from find_ignored_access(self)
         if self.min_age is not None and is_url(self.path) and not self.path.startswith("sftp://"):
             yield report_ignored("min_age", "unless path is in a folder or on an SFTP server")
+
         if self.member and not self._may_be_archive():
             yield report_ignored(
                 "member", "unless the file is a zip or tar archive", 'set compression = "zip" or "tar"'
             )
+
         for name in self.formats.keys() - {usage.field} - self._list_parsed_fields():
             yield report_ignored(
                 "formats",
@@ -229,9 +231,15 @@ FileOptionsT = TypeVar("FileOptionsT", bound=FileOptions)
 
 
 class ReadResult(msgspec.Struct):
-    """What a reader returned. `scanned`: records read, 0 at the end. `size`: their bytes. `ignored`: the input that is
-    not a record, counted by reason. `table`: the records as columns; `records` is then empty.
-    `duplicate_keys`: the records in which a JSON object repeats a key.
+    """The result of one read from a segment.
+
+    Attributes:
+        ignored: The input that is not a record, counted by reason.
+        scanned: The number of records that were read; 0 at the end.
+        size: Their bytes.
+        table: The records as columns; `records` is then empty.
+        duplicate_keys: The number of records in which a JSON object repeats a key.
+
     """
 
     records: list[Record] = []
@@ -417,8 +425,11 @@ class PartitionReader(SegmentReader):
                 if self._selects:
                     self._set_selected_table(chunk.table, chunk)
                 return chunk
+
+            # The nulls of a partition column have to be filled in, which is done on rows.
             chunk.records = list(Columns(chunk.table))
             chunk.table = None
+
         chunk.dropped += add_partition_values(chunk.records, self._values)
         if self._selects:
             records = chunk.records
@@ -501,8 +512,12 @@ class FileSource(Source[FileOptionsT]):
 
     def _can_read_first_of_many(self) -> bool:
         """Check whether there are many local files, and the first has a record. The others need not be opened then."""
-        if not isinstance(self._location, LocalFiles) or len(names := self._location.match_names()) < MANY_FILES:
+        if not isinstance(self._location, LocalFiles):
             return False
+        names = self._location.match_names()
+        if len(names) < MANY_FILES:
+            return False
+
         with contextlib.suppress(CollectError):  # it may be an upload in progress, which a full listing leaves out
             file = self._location.find_file(names[0])
             return file is not None and bool(self._read_first_records(inspect_file(file, self._input_options)))
@@ -549,6 +564,7 @@ class FileSource(Source[FileOptionsT]):
         flags = parse_shard_flags(context.shard)
         bound = context.request.range or context.request.since
         field = bound.field if bound else ""
+
         while numbered := await self._call_blocking(next, segments, None):
             number, segment = numbered
             segment_flags = flags + "n" if is_new_segment(context.shard, number) else flags
@@ -559,6 +575,7 @@ class FileSource(Source[FileOptionsT]):
                 for warning in reader.warnings:
                     self.context.warn(warning)
                 reader.schema = self._add_file_field(reader.schema)
+
                 first = position
                 while (chunk := await self._call_blocking(reader.read_chunk, max_records, context.batch_bytes)).scanned:
                     if chunk.duplicate_keys:
@@ -570,12 +587,11 @@ class FileSource(Source[FileOptionsT]):
                     await asyncio.sleep(0)
             if position is first and reader.schema.fields:  # a file without records still has columns
                 yield Batch(self.options.stream, [], position, position, schema=reader.schema)
+
             await self._call_blocking(self._check_after_reading, segment, context.request.mode)
-            if (
-                context.request.mode == "incremental"
-                and segment.input_file.is_plain
-                and await self._call_blocking(has_partial_line, segment.input_file, segment.end)
-            ):
+            # A last line without its end is left for the next run.
+            may_leave_line = context.request.mode == "incremental" and segment.input_file.is_plain
+            if may_leave_line and await self._call_blocking(has_partial_line, segment.input_file, segment.end):
                 unfinished_line = Dropped(UNFINISHED_LINE, expected=True)
                 yield Batch(self.options.stream, [], position, position, dropped=[unfinished_line])
 
@@ -620,7 +636,8 @@ class FileSource(Source[FileOptionsT]):
         return lambda sample: build_record_filter(context, sample, self.options.formats, reports=reports, new=new)
 
     def _add_file_field(self, schema: Schema) -> Schema:
-        if not (schema.fields and (name := self.options.file_field)):
+        name = self.options.file_field
+        if not (schema.fields and name):
             return schema
         return Schema(tuple((schema.index_fields() | {name: Field(name, types.TEXT)}).values()), schema.key)
 
@@ -630,13 +647,15 @@ class FileSource(Source[FileOptionsT]):
         records: Sequence[Record] = chunk.records
         if chunk.table is None:
             max_cursor = selection and selection.find_max_cursor(records)
-            for record in records if field else ():
-                record[field] = label
+            if field:
+                for record in records:
+                    record[field] = label
         else:
             from plugins.files.reading.columns import list_field_values, set_constant
 
             max_cursor = selection and selection.find_max_cursor(chunk.table, list_field_values)
             records = Columns(set_constant(chunk.table, field, label) if field else chunk.table)
+
         ignored = (Dropped(reason, count, expected=True) for reason, count in chunk.ignored.items())
         return Batch(
             stream=self.options.stream,
@@ -676,11 +695,14 @@ class FileSource(Source[FileOptionsT]):
                     columns |= {field.name: [] for field in schema.fields if field.name not in columns}
         if len(columns) > MAX_FIELDS:
             return Schema()
+
         in_files = set(columns)
-        for segment in segments if self.options.hive_partitioning else ():
-            for name, value in self._parse_partition_values(segment.input_file, self._column_flags).items():
-                if name not in in_files:
-                    columns[name].append(value)
+        if self.options.hive_partitioning:
+            for segment in segments:
+                for name, value in self._parse_partition_values(segment.input_file, self._column_flags).items():
+                    if name not in in_files:
+                        columns[name].append(value)
+
         return Schema(
             tuple(
                 declared.get(name) or self._infer_field(name, values, is_partition=name not in in_files)
@@ -737,40 +759,65 @@ class FileSource(Source[FileOptionsT]):
         wanted = request.hints.get("shards")
         self.planned_bytes = sum(input_file.size for input_file in inputs)
         size = self.planned_bytes / wanted if wanted else DEFAULT_SHARD_BYTES
+
         if request.mode == "full":
+            return self._plan_full_run(request, inputs, size)
+        unread = self._find_unread_data(request, inputs)
+        if request.range is None:
+            return self._plan_incremental_run(request, inputs, unread, size)
+
+        # A range run reads all files for its slices, and also what was added since the last run, whatever its date.
+        is_first_run = not request.source_state
+        whole: list[Segment] = []
+        if request.ranges or is_first_run:
             whole = [self._pin_whole_file(input_file) for input_file in inputs]
-            if len(inputs) > 1 and (empty := [input_file.name for input_file in inputs if input_file.size == 0]):
-                self.context.warn(
-                    f"{', '.join(empty[:5])}: zero bytes, so no rows come from there; if an export has failed, repeat "
-                    "it and run again, and otherwise remove the file"
-                )
-            self._plan_schema(request, whole)
-            return self._plan_ordered_shard(whole) if request.needs_order else self._plan_shards(whole, size)
+        self._plan_schema(request, whole or unread.new)
+        plans = self._plan_slices(request.range.field, slice_range(request), whole, size) if whole else []
+        if is_first_run:
+            return plans
+        return plans + self._plan_shards(unread.new, size, first=len(plans), flags="nr")
+
+    def _plan_full_run(self, request: CollectRequest, inputs: Sequence[InputFile], size: float) -> list[ShardPlan]:
+        whole = [self._pin_whole_file(input_file) for input_file in inputs]
+        empty = [input_file.name for input_file in inputs if input_file.size == 0]
+        if empty and len(inputs) > 1:
+            self.context.warn(
+                f"{', '.join(empty[:5])}: zero bytes, so no rows come from there; if an export has failed, repeat "
+                "it and run again, and otherwise remove the file"
+            )
+
+        self._plan_schema(request, whole)
+        return self._plan_ordered_shard(whole) if request.needs_order else self._plan_shards(whole, size)
+
+    def _find_unread_data(self, request: CollectRequest, inputs: Sequence[InputFile]) -> UnreadSegments:
+        """Find what no run has read, warn of what may repeat, and set `source_state` for the next run."""
         seen_files = request.source_state
         unread = find_unread_segments(inputs, seen_files, self._find_complete_end, self._offset_to_position)
-        new, replaced = unread.new, unread.replaced
-        self._check_compacted_files(request, new)
+        self._check_compacted_files(request, unread.new)
         self.source_state = unread.seen_files | self._warn_of_repeated_rows(request, inputs, unread)
         self._warn_of_changed_files(unread)
+
         if len(seen_files) + len(self.source_state) > MAX_SEEN_FILES:
             raise Permanent(
                 f"path {self.options.path!r}: more than {MAX_SEEN_FILES:,} files were read; collect the next ones with "
                 "a new task, from another folder or with a longer name in the path",
                 code="too-many-files",
             )
-        if request.range is None:
-            self._plan_schema(request, replaced + new)
-            if request.needs_order:
-                numbers = {input_file.name: number for number, input_file in enumerate(inputs)}
-                segments = replaced + [msgspec.structs.replace(segment, is_new=True) for segment in new]
-                return self._plan_ordered_shard(sorted(segments, key=lambda segment: numbers[segment.input_file.name]))
-            plans = self._plan_shards(replaced, size)
-            return plans + self._plan_shards(new, size, first=len(plans), flags="n")
-        whole = [self._pin_whole_file(input_file) for input_file in inputs] if request.ranges or not seen_files else []
-        self._plan_schema(request, whole or new)
-        plans = self._plan_slices(request.range.field, slice_range(request), whole, size) if whole else []
-        late = self._plan_shards(new, size, first=len(plans), flags="nr") if seen_files else []
-        return plans + late
+        return unread
+
+    def _plan_incremental_run(
+        self, request: CollectRequest, inputs: Sequence[InputFile], unread: UnreadSegments, size: float
+    ) -> list[ShardPlan]:
+        """Plan the replaced files, to which the cursor applies, and the new data, to which it does not."""
+        new, replaced = unread.new, unread.replaced
+        self._plan_schema(request, replaced + new)
+        if request.needs_order:
+            numbers = {input_file.name: number for number, input_file in enumerate(inputs)}
+            segments = replaced + [msgspec.structs.replace(segment, is_new=True) for segment in new]
+            return self._plan_ordered_shard(sorted(segments, key=lambda segment: numbers[segment.input_file.name]))
+
+        plans = self._plan_shards(replaced, size)
+        return plans + self._plan_shards(new, size, first=len(plans), flags="n")
 
     def _check_compacted_files(self, request: CollectRequest, new: Sequence[Segment]) -> None:
         """Raise Permanent if a new file may repeat the rows of files that were read. Only warn if a sink upserts."""
@@ -809,6 +856,7 @@ class FileSource(Source[FileOptionsT]):
         entries = folders.make_entries()
         if request.all_sinks_upsert:
             return entries
+
         has_cursor = request.since is not None or request.range is not None
         manifests = list(folders.find_replaced_results(unread, has_cursor=has_cursor))
         for manifest in manifests:
@@ -816,6 +864,7 @@ class FileSource(Source[FileOptionsT]):
                 f"{manifest}: files that were collected have been replaced, so their rows are collected again; to "
                 "avoid duplicates, copy in full or upsert by a key"
             )
+
         samples = RecordSamples(
             request.source_state, unread, read_chunks=self._read_chunks, identify_origin=self._identify_origin
         )
@@ -890,11 +939,11 @@ class FileSource(Source[FileOptionsT]):
             for segment in whole:
                 for index, spans in self._find_slice_spans(segment, field, slices).items():
                     parts[index] += [pin_segment(segment.input_file, start, end) for start, end in spans]
+
         plans: list[ShardPlan] = []
         for number, covers in enumerate(slices):
-            slice_segments = parts[number] or [
-                make_empty_segment(whole[0].input_file)
-            ]  # a part without rows is covered too
+            # A slice without rows needs a shard too, to count as covered.
+            slice_segments = parts[number] or [make_empty_segment(whole[0].input_file)]
             plans += self._plan_shards(
                 slice_segments, size, first=len(plans), flags="" if number else "r", covers=covers
             )
@@ -913,6 +962,7 @@ class FileSource(Source[FileOptionsT]):
         size = max(SCAN_BYTES[0], SCAN_BYTES[1] // max(16, len(slices)))
         first = reader.position
         spans: dict[int, list[tuple[int, int]]] = {}
+
         with contextlib.closing(reader):
             while (chunk := reader.read_chunk(PARSE_ROWS, size)).scanned:
                 touched = finder.take_seen_slices()
@@ -920,8 +970,11 @@ class FileSource(Source[FileOptionsT]):
                     touched.add(0)  # the first slice reports the unreadable records
                 for index in touched:
                     known = spans.setdefault(index, [])
-                    joined = known and (known[-1][1] == first or len(known) == max_spans)
-                    known.append((known.pop()[0] if joined else first, reader.position))
+                    extends_last_span = known and (known[-1][1] == first or len(known) == max_spans)
+                    if extends_last_span:
+                        known[-1] = (known[-1][0], reader.position)
+                    else:
+                        known.append((first, reader.position))
                 first = reader.position
         return spans
 
@@ -962,10 +1015,13 @@ class FileSource(Source[FileOptionsT]):
         self._check_file_unchanged(segment)
         before = segment.input_file.file
         now = self._location.find_file(before.name) if before.stamp and not before.is_remote else None
-        if now is None or now.inode != before.inode:
+        if now is None or now.inode != before.inode:  # it cannot be checked, or another file has taken its name
             return
-        if now.stamp != before.stamp and not (segment.input_file.is_plain and now.size > before.size):
+
+        has_grown = segment.input_file.is_plain and now.size > before.size
+        if now.stamp != before.stamp and not has_grown:
             raise build_file_changed_error(before.name, "the file changed while it was read")
+
         if mode == "full" and segment.input_file.is_plain and self.options.min_age != 0:
             is_whole = segment.start is None and segment.end is not None
             if now.size > before.size or (is_whole and self._find_data_end(segment.input_file) > (segment.end or 0)):

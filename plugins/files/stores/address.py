@@ -45,6 +45,7 @@ def check_address(path: str, schemes: Sequence[str]) -> None:
             f"begins with {scheme}://, which this plugin does not support",
             allowed=[f"a path{Phrase('node-only', ' below a root')}", *(f"{name}://" for name in schemes)],
         )
+
     option = get_store_option(path)
     authority = rest.partition("/")[0]
     if not option:
@@ -53,6 +54,7 @@ def check_address(path: str, schemes: Sequence[str]) -> None:
     if option == "sftp":
         parse_sftp_url(path)
         return
+
     if option == "azure" and not _CONTAINER.fullmatch(authority):
         raise InvalidOption(
             "path",

@@ -118,10 +118,11 @@ async def check_network(context: PluginContext, options: BucketOptions) -> str:
     url = URL(options.url)
     (host,) = parse_hosts(options.url)
     network = context.network
-    if isinstance(network, NetworkRules) and (
-        proxy := network.get_endpoint_rules(host, url.port or 0).find_proxy(host)
-    ):
-        return proxy
+    if isinstance(network, NetworkRules):
+        proxy = network.get_endpoint_rules(host, url.port or 0).find_proxy(host)
+        if proxy:
+            return proxy
+
     if url.scheme == "http":
         return str(url.origin().with_host(await resolve_host(network, host, url.port or 80)))
     if network is not None:
@@ -182,11 +183,13 @@ class Bucket:
         authority, _, self.path = rest.partition("/")
         self.name = authority.partition("@")[0]
         self.base = f"{scheme}://{authority}/"
+
         self._where = f"{options.noun} {self.name!r} at {options.url}"
         self._options = options
         self._role = role
         self.copies_later = isinstance(options, Azure)
         self.delete_batch = options.delete_batch
+
         with _explain_missing_certificates(self._where):
             self.store = options.create_client(
                 self.name,
@@ -232,6 +235,7 @@ class Bucket:
         body = _ERROR_BODY.search(text)
         status = match["status"] if match else ""
         code, message = (body["code"], body["message"].strip()) if body else ("", "")
+
         if code in ("NoSuchBucket", "ContainerNotFound"):
             return Permanent(
                 f"{self._where}: there is no such {self._options.noun}; check its name and the endpoint", code="bucket"
@@ -241,12 +245,14 @@ class Bucket:
             return Permanent(
                 f"{self._where}: {region}", remedy=Phrase("s3-region", "set the region in the table s3"), code="bucket"
             )
-        if status == "412":
+        if status == "412":  # the ETag of `open_object` no longer matches
             return build_file_changed_error(self._where, "a file has changed")
+
         # The answer to a HEAD request has no body that could name the reason.
         if self._role is not None and (code in _EXPIRED_CODES or (status == "400" and not code)):
             self._role.discard()
             return Retryable(f"{self._where}: the temporary keys seem to have expired", code="expired")
+
         if status in ("401", "403"):
             detail = f" ({message})" if message else ""
             remedy = format_remedy(self._options.login_remedy)
@@ -254,6 +260,7 @@ class Bucket:
                 self._role.discard()
                 remedy = "check what the role may do in this bucket"
             return Permanent(f"{self._where}: access is refused{detail}; {remedy}", code="access")
+
         if status and status != "404":
             error_type = Retryable if status >= "500" else Permanent
             return error_type(f"{self._where}: the store answers {status} {message}".rstrip(), code="store")

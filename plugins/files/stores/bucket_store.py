@@ -93,6 +93,7 @@ class BucketStore(FileStore):
     def create_exclusive(self, name: str, data: bytes) -> bool:
         if not self.put_if_absent(name, data):
             return self.read_file(name) == data  # the answer to the first attempt may have been lost
+        # A bucket accepts any name. The marker tells whether the folder of a commit chain was removed meanwhile.
         folder = name.rpartition("/")[0]
         if folder.count("/") > 1 and self._fetch_size(f"{folder}/{FOLDER_MARKER}") is None:
             self.remove_files([name])

@@ -82,21 +82,26 @@ class Azure(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         text = AZURITE if self.connection_string.lower().startswith("usedevelopmentstorage") else self.connection_string
         pairs = (pair.strip().partition("=") for pair in text.split(";"))
         fields = {name.lower(): value for name, _, value in pairs}
+
         account = self.account or host.partition(".")[0] or fields.get("accountname", "")
         if host and account != host.partition(".")[0]:
             raise InvalidOption("path", f"names another account than {account!r}", remedy="name it only once")
+
         endpoint = self.endpoint or ("." in host and f"https://{host.replace('.dfs.', '.blob.', 1)}")
         endpoint = endpoint or fields.get("blobendpoint", "")
         if not endpoint and account and "endpointsuffix" in fields:
             endpoint = f"{fields.get('defaultendpointsprotocol', 'https')}://{account}.blob.{fields['endpointsuffix']}"
+
+        # A key has priority over a token. A connection string without either is kept for `check_credentials`.
         key = fields.get("accountkey", "")
-        token = fields.get("sharedaccesssignature", "")
+        token = "" if key else fields.get("sharedaccesssignature", "")
+        unused_string = "" if key or token else self.connection_string
         return Azure(
             account=account,
             endpoint=endpoint,
             account_key=self.account_key or key,
-            sas_token=self.sas_token or ("" if key else token),
-            connection_string="" if key or token else self.connection_string,
+            sas_token=self.sas_token or token,
+            connection_string=unused_string,
         )
 
     def check_credentials(self) -> None:

@@ -112,8 +112,12 @@ class FileLocation(Protocol):
 
 
 def build_missing_file_error(path: str, hint: str, *, awaits_files: bool) -> Permanent:
-    """`awaits_files`: the path is a pattern whose folder exists, so an incremental run has simply nothing to read."""
-    return (NoMatchingFile if awaits_files else Permanent)(f"path {path!r}: no such file{hint}", code="source-missing")
+    """Build the error for a path that names no file.
+
+    `awaits_files`: the path is a pattern whose folder exists, so an incremental run has simply nothing to read.
+    """
+    error_type = NoMatchingFile if awaits_files else Permanent
+    return error_type(f"path {path!r}: no such file{hint}", code="source-missing")
 
 
 def suggest_similar_name(name: str, others: Iterable[str]) -> str:
@@ -269,7 +273,9 @@ class InputFile(msgspec.Struct, frozen=True):
                 stream = exit_stack.enter_context(self.file.open())
             if self.codec == "zip":
                 stream = exit_stack.enter_context(self._open_member(exit_stack.enter_context(zipfile.ZipFile(stream))))
-            if (codec := self.codec if self.member is None else _split_codec(self.member)[1]) in DECOMPRESSORS:
+
+            codec = self.codec if self.member is None else _split_codec(self.member)[1]
+            if codec in DECOMPRESSORS:
                 stream = exit_stack.enter_context(DECOMPRESSORS[codec](stream))
             yield stream
 
@@ -348,8 +354,10 @@ def _get_reading_order(input_file: InputFile) -> tuple[str, int]:
 
 
 def inspect_file(file: StoredFile, options: InputOptions) -> list[InputFile]:
+    """Detect the compression of a file, and return its inputs: the chosen members of an archive, or else one."""
     if options.pins_remote and file.is_remote:
         file = msgspec.structs.replace(file, version=file.stamp)
+
     with translate_read_errors(file.name):
         first = file.head or _read_range(file, 0, MAGIC_BYTES)
         codec = options.compression
@@ -358,12 +366,14 @@ def inspect_file(file: StoredFile, options: InputOptions) -> list[InputFile]:
                 codec = detect_codec(file.name, first, is_workbook=".xlsx" in options.suffixes)
         except InvalidOption as error:
             raise Permanent(f"{file.name}: {error.message}; {error.remedy}", code="compression") from None
+
         if codec in ARCHIVES:
             members, archive_id = list_members(file, codec)
             return [
                 InputFile(file, codec, size, name, checksum, offset=offset, archive_id=archive_id)
                 for name, size, checksum, offset in _choose_members(members, options, file.name)
             ]
+
         plain = codec == "none" and not (
             options.counts_records or file.unsplittable or detect_wide_encoding(options.encoding, first)
         )
@@ -415,15 +425,18 @@ def _choose_members(members: list[Member], options: InputOptions, name: str) -> 
             'option member, for example member = "*.dat"',
             code="members",
         )
-    if link := next((member.name for member in chosen or members if member.offset < 0), None):
+
+    if not chosen:  # all have the same suffix, though it is not that of the format
+        chosen = members
+    if link := next((member.name for member in chosen if member.offset < 0), None):
         raise Permanent(
             f"{name}: {link} is a link, a sparse file or a device; choose the other members in the option member",
             code="members",
         )
-    for repeated, count in collections.Counter(member.name for member in chosen or members).most_common(1):
+    for repeated, count in collections.Counter(member.name for member in chosen).most_common(1):
         if count > 1:
             raise Permanent(f"{name}: {count} members are named {repeated}; give each its own name", code="members")
-    return chosen or members
+    return chosen
 
 
 _name_cache: dict[tuple[str, InputOptions], dict[str, str]] = {}
@@ -438,12 +451,15 @@ def find_input(location: FileLocation, key: str, options: InputOptions, version_
     if isinstance(location, LocalFiles) and version_id not in _name_cache.get((key, options), {}):
         # The name alone gives the id of a plain file, so the other files need not be opened.
         _cache_names(key, options, {_hash_version(name, ""): name for name in location.match_names()})
+
     if (name := _name_cache.get((key, options), {}).get(version_id)) is not None:
         with contextlib.suppress(CollectError):  # the file may be gone; then look at all files
             file = location.find_file(name)
-            for input_file in inspect_file(file, options) if file is not None else ():
-                if input_file.version_id == version_id:
-                    return input_file
+            if file is not None:
+                for input_file in inspect_file(file, options):
+                    if input_file.version_id == version_id:
+                        return input_file
+
     inputs = list_inputs(location, options, skips_damaged=True)  # other files may be in the middle of an upload
     _cache_names(key, options, {input_file.version_id: input_file.file.name for input_file in inputs})
     return next((input_file for input_file in inputs if input_file.version_id == version_id), None)

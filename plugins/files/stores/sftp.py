@@ -265,7 +265,7 @@ async def _resolve_links(client: "SFTPClient", path: str) -> str:
 
 
 async def open_server(context: PluginContext, url: str, options: Sftp) -> SftpServer:
-    """Raises CollectError if the node may not connect to the server."""
+    """Prepare a connection. Raises CollectError if the node may not connect to the server."""
     options.check_complete()
     server = parse_sftp_url(url)[0]
     address = await resolve_host(context.network, server.host, server.port)
@@ -306,7 +306,7 @@ class SftpFiles(FileLocation):
         with translate_read_errors(self._server.base + self._prefix):
             self._server.call(self._prefix, lambda client, remote_path: client.stat(remote_path), "listed")
         entries = sorted(self._server.list_entries(self._prefix).items())
-        return [name + "/" * stat.S_ISDIR(status.permissions or 0) for name, status in entries[:limit]]
+        return [f"{name}/" if stat.S_ISDIR(status.permissions or 0) else name for name, status in entries[:limit]]
 
     def _find_matches(self, folder: str, pattern: str) -> Iterator[StoredFile]:
         """Search a folder below the fixed ones. As on a local disk, wildcards follow no links to folders."""

@@ -122,7 +122,8 @@ class FileStore(Protocol):
 
 def rename_file(store: FileStore, name: str, to: str) -> bool:
     """Move a file. Returns False if it is gone. Raises Retryable if the store says so, but still has the file."""
-    if not (moved := store.move_file(name, to)) and store.has_file(name):
+    moved = store.move_file(name, to)
+    if not moved and store.has_file(name):
         raise Retryable(f"{name} could not be renamed to {to}; try again", code="conflict")
     return moved
 

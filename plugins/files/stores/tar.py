@@ -83,6 +83,7 @@ def _scan_archive(stream: IO[bytes]) -> list[Member]:
                 members[name] = target._replace(name=name)
             elif not entry.isdir():
                 members[name] = Member(name, 0, 0, -1)
+
         stream.seek(archive.offset)  # tarfile takes a damaged or missing header for the end
         padding = 0
         while block := stream.read(BLOCK_BYTES):

@@ -74,6 +74,27 @@ class CompleteFiles(FileLocation):
     def list_files(self) -> list[StoredFile]:
         """Wait for files that will soon be complete. Raises Retryable if the needed ones are not."""
         rules = self._rules
+        listed, complete, waits = self._wait_for_uploads()
+        temporary = [file.name for file in listed if self._has_temp_name(file)]
+        lacks_files = (waits and rules.need == "all") or (not complete and rules.need != "none")
+        if lacks_files:
+            name, (_, reason) = next(iter(waits.items()), None) or (temporary[0], (0, "it has a temporary name"))
+            raise Retryable(
+                f"{name} seems to be still uploading: {reason}; {_describe_remedy(waits)}", code="uploading"
+            )
+
+        if rules.need != "any":
+            self._report_skipped(waits, temporary)
+        if rules.need == "all":
+            self._warn_of_stalled_uploads(complete)
+        return complete
+
+    def _wait_for_uploads(self) -> tuple[list[StoredFile], list[StoredFile], dict[str, tuple[float, str]]]:
+        """List the files until enough are complete, or the time is up.
+
+        Returns all files, the complete ones, and by name the result of `_estimate_wait` for those that are uploading.
+        """
+        rules = self._rules
         start = None
         limit = REST_SECONDS + 1 if rules.need == "none" else MAX_WAIT_SECONDS + (rules.min_age or 0)
         while True:
@@ -81,37 +102,37 @@ class CompleteFiles(FileLocation):
             files = [file for file in listed if not self._has_temp_name(file)]
             waits = {file.name: wait for file in files if (wait := self._estimate_wait(file))[0] > 0}
             complete = [file for file in files if file.name not in waits]
+
             start = start or time.monotonic()  # after the first listing, which may take longer than the limit
             left = limit - (time.monotonic() - start)
+            # If a later run reads the rest, only the files that can be complete in time are worth a wait.
             pending = [seconds for seconds, _ in waits.values() if rules.need != "none" or seconds <= left]
-            if not pending or left <= 0 or (complete and rules.need == "any") or self._stop.wait(min(*pending, 1.0)):
-                break
-        temporary = [file.name for file in listed if self._has_temp_name(file)]
-        if (waits and rules.need == "all") or (not complete and rules.need != "none"):
-            name, (_, reason) = next(iter(waits.items()), None) or (temporary[0], (0, "it has a temporary name"))
-            raise Retryable(
-                f"{name} seems to be still uploading: {reason}; {_describe_remedy(waits)}", code="uploading"
-            )
-        if rules.need != "any":
-            self._report_skipped(waits, temporary)
-        if rules.need == "all" and (recent := [file.name for file in complete if self._may_be_stalled(file)]):
+            has_enough = not pending or (complete and rules.need == "any")
+            if has_enough or left <= 0 or self._stop.wait(min(*pending, 1.0)):
+                return listed, complete, waits
+
+    def _warn_of_stalled_uploads(self, files: list[StoredFile]) -> None:
+        if recent := [file.name for file in files if self._may_be_stalled(file)]:
             self._warn(
                 f"{_name_files(recent[0], len(recent))} less than {CUT_OFF_SECONDS / 60:g} minutes old; if an upload "
                 "has only paused, this run lacks the rest. Set the option min_age to the longest pause in seconds"
             )
-        return complete
 
     def _may_be_stalled(self, file: StoredFile) -> bool:
-        """Only a text file is still valid when its end is missing. Only Linux is expected to tell about writers."""
-        if self._writers.get(file.name) is not None:
+        """Check whether a file that counts as complete may be a paused upload.
+
+        Only a text file is still valid when its end is missing. Only Linux is expected to tell about writers.
+        """
+        if self._writers.get(file.name) is not None or self._rules.min_age is not None:
             return False
         is_text = self._rules.has_lines and not _is_packed(file.name)
         is_recent = bool(file.stamp) and time.time() - file.modified_at < CUT_OFF_SECONDS
         is_unusual = file.is_remote or can_detect_writers()
-        return is_text and is_recent and is_unusual and self._rules.min_age is None and detect_writer(file) is None
+        return is_text and is_recent and is_unusual and detect_writer(file) is None
 
     def _report_skipped(self, waits: dict[str, tuple[float, str]], temporary: list[str]) -> None:
-        for name, (_, reason) in list(waits.items())[:1]:
+        if waits:
+            name, (_, reason) = next(iter(waits.items()))
             self._warn(
                 f"{_name_files(name, len(waits))} left for a later run, because {reason}; {_describe_remedy(waits)}"
             )
@@ -122,7 +143,7 @@ class CompleteFiles(FileLocation):
             )
 
     def _has_temp_name(self, file: StoredFile) -> bool:
-        """A path that names such files explicitly, such as `*.part`, means them."""
+        """Check whether the name marks an upload. A path that names such files, such as `*.part`, means them."""
         name = file.name.lower().rpartition("/")[2]
         wanted = self._rules.path.lower().rpartition("/")[2]
         is_temporary = name.endswith(TEMP_SUFFIXES) or name.startswith("~$")
@@ -133,6 +154,8 @@ class CompleteFiles(FileLocation):
         rules = self._rules
         if not file.stamp or rules.min_age == 0:
             return 0, ""
+
+        # A local log may be read while it grows: always, or whenever no program has it open.
         is_text = rules.has_lines and not _is_packed(file.name)
         follows = rules.follows if is_text and not file.is_remote and rules.min_age is None else "none"
         has_writer: bool | None = False
@@ -142,13 +165,15 @@ class CompleteFiles(FileLocation):
             return 0.25, "a program has it open for writing"
         if follows != "none" and has_writer is False:
             return 0, ""
+
+        # Otherwise the file must rest. If nothing is known about writers, how it ends decides for how long.
         watched = time.monotonic() - self._first_seen.setdefault((file.name, file.stamp), time.monotonic())
         rested = max(time.time() - file.modified_at, watched)
         rest = rules.min_age or (REST_SECONDS if has_writer is None else CLOSED_SECONDS)
         reason = "it has just changed"
         if rules.min_age is None and has_writer is None and rest <= rested < CUT_OFF_SECONDS:
             rest, reason = _judge_end(file, is_text=is_text, is_read_once=rules.need == "all" and file.is_remote)
-        if file.is_remote and rest <= rested < MAX_CLOCK_ERROR:
+        if file.is_remote and rest <= rested < MAX_CLOCK_ERROR:  # the clock of the server may be behind
             return WATCH_SECONDS - watched, "it has just changed"
         return rest - rested, reason
 
@@ -180,6 +205,7 @@ def _judge_end(file: StoredFile, *, is_text: bool, is_read_once: bool) -> tuple[
         return cut_off if ends_with_block else (REST_SECONDS, "")
     if any(file.size % size == 0 for size in REQUEST_BYTES):
         return cut_off
+
     try:
         with translate_read_errors(file.name), file.open() as stream:
             stream.seek(max(file.size - (1 << 16), 0))
@@ -188,6 +214,7 @@ def _judge_end(file: StoredFile, *, is_text: bool, is_read_once: bool) -> tuple[
         if error.code not in ("source-changed", "source-missing"):
             raise
         return CUT_OFF_SECONDS, "it has just changed"
+
     if tail.endswith((b"\n", b"\r")):
         return (UNTERMINATED_SECONDS if ends_with_block or is_read_once else REST_SECONDS), "it has just changed"
     if ends_with_block or _is_cut_line(tail.splitlines()):

@@ -35,6 +35,7 @@ def erase_from_folder(folder: OutputFolder, erase_filter: EraseFilter, *, plan: 
     if plan:
         names = (log.locate_part(store, part) for run in log.runs for part in run.parts)
         return count + sum(erase_filter(name, None) for name in names if name)
+
     # A new version makes a node start again that has merged the parts of these chains, but not yet published them.
     folder.update_log(lambda _: count > 0)
     store.remove_files([name for name in store.list_paths(TEMP_FOLDER, files=True) if f"/{_ERASURE_PREFIX}" in name])
@@ -48,14 +49,13 @@ def erase_from_folder(folder: OutputFolder, erase_filter: EraseFilter, *, plan: 
 
 def has_remains(store: FileStore, erasure: Erasure) -> bool:
     """Check whether the log or a commit record has one of the values as a position or a cursor."""
-    runs = (log := _read_whole_log(store)).runs
+    log = _read_whole_log(store)
     if any(occurs_in_bookmarks(erasure, writer.bookmarks) for writer in (log.get_history(), *log.guests.values())):
         return True
-    checkpoints = [
-        *((end.position, end.high) for run in runs for end in run.shards.values()),
-        *((position, None) for run in runs for part in run.parts for position in (part.from_, part.to)),
-        *((commit.to, commit.high) for chain in _list_all_chains(store) for commit in chain.read()),
-    ]
+
+    checkpoints = [(end.position, end.high) for run in log.runs for end in run.shards.values()]
+    checkpoints += [(position, None) for run in log.runs for part in run.parts for position in (part.from_, part.to)]
+    checkpoints += [(commit.to, commit.high) for chain in _list_all_chains(store) for commit in chain.read()]
     return any(erasure.occurs_in_checkpoint(position, high) for position, high in checkpoints)
 
 
@@ -75,10 +75,11 @@ class _PublishedEraser:
         log = _read_whole_log(self._store)
         store.remove_files([part.temp for part in self._rewritten.values()])
         self._rewritten = {}
+
         parts = [part for run in log.runs for part in run.parts if (part.file, part.sha256) not in self._clean]
         for part in parts:
-            # the user may have removed the file
-            if (name := log.locate_part(store, part)) and self._filter(name, None):
+            name = log.locate_part(store, part)  # "" if the user has removed the file
+            if name and self._filter(name, None):
                 self._rewritten[part.file, part.sha256] = _write_remainder(store, name, part.file, self._filter)
                 if len(self._rewritten) >= FILES_PER_VERSION:
                     break
@@ -87,20 +88,26 @@ class _PublishedEraser:
         return bool(parts)
 
     def replace_parts(self, log: PublishLog) -> bool:
+        """Put the rewritten files into the log. Returns whether it has changed."""
         log.load_pages(self._store, lambda archive: self._rewritten and archive.files)
         changed = False
         for run in log.runs:
             for index, part in enumerate(run.parts):
                 key = (part.file, part.sha256)
                 temp = log.make_temp_name()
-                if (new := self._rewritten.get(key)) is None or not rename_file(self._store, new.temp, temp):
+                new = self._rewritten.get(key)
+                if new is None or not rename_file(self._store, new.temp, temp):
                     continue
+
                 run.parts[index] = replace(part, records=new.records, bytes=new.bytes, sha256=new.sha256, temp=temp)
                 run.erased += part.records - new.records
                 self.erased[key] = part.records - new.records
                 changed = True
-                log.obsolete_files += [part.temp] if new.records else [part.temp, part.file]
-            if changed:
+                log.obsolete_files.append(part.temp)
+                if not new.records:
+                    log.obsolete_files.append(part.file)
+
+            if changed:  # emptied files go; one without a shard only carries the columns of an empty table
                 run.parts = [part for part in run.parts if part.records or not part.shard]
         return changed
 
@@ -130,7 +137,8 @@ def _erase_from_chain(store: FileStore, chain: CommitChain, erase_filter: EraseF
             total += matched
             if matched and not plan:
                 new = _write_remainder(store, part.temp, part.file, erase_filter)
-                chain.replace_commit(commit := _replace_part(commit, part, new))
+                commit = _replace_part(commit, part, new)
+                chain.replace_commit(commit)
                 if not store.move_file(new.temp, part.temp):
                     raise Retryable("a run was published meanwhile; repeat the erasure", code="conflict")
         if not plan and not all(part.records for part in commit.parts):  # publishing removes the empty files

@@ -53,15 +53,15 @@ def read_export_piece(
             store = FolderStore(roots, joined[0])
             files = [joined[1]]
             hashes = ["", hashes[-1]]
+
         index, offset = resume_from
         if seen and seen != hashes[min(index + (offset > 0), len(files))]:
             raise _CannotExport(_REPLACED, code="replaced")
         if index >= len(files):
             return ExportPiece(b"", None)
-        if resume_from == (0, 0) and (lost := next((name for name in files if not store.has_file(name)), None)):
-            raise _CannotExport(
-                f"{path}/{lost} is missing; {Phrase('verify')} says what to do about it", code="missing"
-            )
+        if resume_from == (0, 0):
+            _require_files(store, files, path)
+
         if is_csv and not offset:
             offset = _skip_header(store, files, index)
         with store.open_file(files[index]) as file:
@@ -74,8 +74,17 @@ def read_export_piece(
     except (OSError, Permanent) as error:
         detail = error.strerror if isinstance(error, OSError) else error
         raise Permanent(f"{path}: cannot be read ({detail})", code="unreadable") from None
+
     following = (index, offset + len(data)) if len(data) == PIECE_BYTES else (index + 1, 0)
     return ExportPiece(data, following if following[0] < len(files) else None, hashes[index + 1])
+
+
+def _require_files(store: FileStore, files: list[str], path: str) -> None:
+    for name in files:
+        if not store.has_file(name):
+            raise _CannotExport(
+                f"{path}/{name} is missing; {Phrase('verify')} says what to do about it", code="missing"
+            )
 
 
 def _load_parts(store: FileStore, folder: str) -> _PartList:
@@ -89,7 +98,9 @@ def _load_parts(store: FileStore, folder: str) -> _PartList:
             manifest = file.read() if parts is None else b""
     except (FileNotFoundError, NotADirectoryError):
         raise _CannotExport("nothing is published yet; wait for the run to succeed", code="not-published") from None
-    _cache[folder] = version, (parts := parts or _parse_manifest(store, manifest))
+
+    parts = parts or _parse_manifest(store, manifest)
+    _cache[folder] = version, parts
     if len(_cache) > MAX_CACHED_MANIFESTS:
         del _cache[next(iter(_cache))]
     return parts

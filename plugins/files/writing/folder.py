@@ -70,10 +70,13 @@ class OutputFolder:
                     raise
 
     def _try_update(self, current: PublishLog, change: LogChange, *, publishes: bool) -> bool:
+        """Make one attempt at a change. Returns False if another node got in between, so that it must be repeated."""
         store = self.store
+        # The work of a version ends with removing the older ones. The first version has none to tell by.
         is_unfinished = current.sequence == 1 or len(list_versions(store)) > 1
         if is_unfinished and not self._apply_version(current, write_outputs=not self.single_file):
             return False
+
         log = replace(current, sequence=current.sequence + 1, renames={}, obsolete_files=[], obsolete_folders=[])
         log.runs = [replace(run, shards=dict(run.shards), parts=list(run.parts)) for run in current.runs]
         outputs: dict[str, str] = {}
@@ -126,10 +129,17 @@ class OutputFolder:
             return
         previous = self.store.read_file(MANIFEST_FILE) or b""
         manifest = encode_manifest(self.store, self.task, log, previous)
-        if is_outdated := previous != manifest:
+        is_outdated = previous != manifest
+        if is_outdated:
             outputs[MANIFEST_FILE] = self.store.write_new_file(log.make_temp_name(), manifest)
-        is_outdated |= self._doubts_single_file
-        if self.single_file and (is_outdated if self.parent_store.has_file(self.single_file) else restore):
+        if not self.single_file:
+            return
+
+        if self.parent_store.has_file(self.single_file):
+            writes_file = is_outdated or self._doubts_single_file
+        else:
+            writes_file = restore
+        if writes_file:
             outputs[self.single_file] = self._write_joined_file(log)
 
     def _write_joined_file(self, log: PublishLog) -> str:
@@ -156,19 +166,23 @@ class OutputFolder:
         store = self.store
         if not is_current_version(store, log.sequence):  # its number may have been used and removed long ago
             return False
+
         for name, temp in log.renames.items():
             rename_file(store, temp, name)
         if outputs is None:
             outputs = {}
             if write_outputs:
                 self._prepare_outputs(log, outputs, restore=restore)
+
         self._doubts_single_file |= self.single_file in outputs
         # The manifest comes last, because it tells whether the single file is up to date.
         for target, name in ((self.parent_store, self.single_file), (store, MANIFEST_FILE)):
             if name in outputs and not rename_file(target, outputs.pop(name), name):
                 return False  # another node has tidied up
+
         is_current = self._remove_obsolete_files(log)
-        self._doubts_single_file &= not (is_current and write_outputs)
+        if is_current and write_outputs:
+            self._doubts_single_file = False
         return is_current
 
     def _remove_obsolete_files(self, log: PublishLog) -> bool:
@@ -180,6 +194,7 @@ class OutputFolder:
         versions = list_versions(store)
         if versions[-1:] != [log.sequence]:  # then our outputs may also have replaced newer ones
             return False
+
         store.remove_files(abandoned)
         if self.single_file:
             pattern = re.compile(rf"\.{re.escape(self.single_file)}\.(?:(\d+)\.)?[0-9a-f]{{16}}\.tmp")

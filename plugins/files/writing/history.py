@@ -183,7 +183,8 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
         self._context = context
         journal = self._journal
         end = _find_run_end(self._journal, context)
-        if (journal.generation, journal.log.run * context.changes) > (context.generation, context.run):
+        log_run = journal.log.run if context.changes else ""
+        if (journal.generation, log_run) > (context.generation, context.run):
             raise build_superseded_error(context.run)
         return Checkpoint(end.position, end.records)
 
@@ -193,20 +194,28 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
         declared = batch.schema.index_fields()
         fields = (*batch.schema.fields, *(field for field in _OPTIONAL_FIELDS if field.name not in declared))
         names = {field.name for field in fields}.union(*() if self.typed else batch.records)
-        if not (table := "" if self._is_shared else batch.stream) and not self._is_shared:
+        table = "" if self._is_shared else batch.stream
+        if not table and not self._is_shared:
             raise Permanent(f"a row does not name its table; add the field {TABLE} to it", code="field")
-        if (shards := self._shards.setdefault(table, [])) and not self.typed:  # a new header keeps the earlier columns
+
+        shards = self._shards.setdefault(table, [])
+        if shards and not self.typed:  # a new header keeps the earlier columns
             fields += tuple(Field(name, types.NULL) for name in sorted(shards[-1].fields - names))
         batch = replace(batch, schema=replace(batch.schema, fields=fields))
         if table in self._reloaded or not shards or not names <= shards[-1].fields:
             await self._open_shard(table, names, keeps_columns=table not in self._reloaded)
-        is_reload = self.typed and is_reload_record(batch)
-        self._reloaded = self._reloaded | {table} if is_reload else self._reloaded - {table}
+
+        if self.typed and is_reload_record(batch):
+            self._reloaded.add(table)
+        else:
+            self._reloaded.discard(table)
+
         try:
             await shards[-1].sink.write(batch)
         except Permanent as error:
             if error.code != "schema-changed":
                 raise
+            # A column has changed its type, which needs a shard of its own.
             await self._open_shard(table, names, keeps_columns=False)
             await shards[-1].sink.write(batch)
         shards[-1].records += len(batch.records)
@@ -232,10 +241,12 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
         self._folders[table] = history.generation if has_history else context.generation
         if has_history and table in self._journal.tables:
             return
+
         is_known = self._journal.tables.get(table) == context.generation
         has_records = has_history or (bool(history.run) and history.generation >= context.generation)
         if is_known == has_records or (context.consumed if is_known else self._is_shared):
             return
+
         if await self._root.use_store(read_journal) != self._journal:
             raise PositionMoved(None)
         if is_known:
@@ -250,6 +261,7 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
         end = _find_run_end(journal, context)
         require_position(end.position, expected)
         await _run_for_tables(self._shards, self._commit_table)
+
         pending = {table: [shard.records for shard in shards] for table, shards in self._shards.items()}
         end = RunEnd(context.run, to.position, end.records + sum(map(sum, pending.values())))
         if journal.generation != context.generation:
@@ -265,6 +277,7 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
         journal = replace(journal, folders=journal.folders | self._folders)
         if not await self._root.use_store(write_journal, journal):
             raise PositionMoved(None)
+
         self._journal = journal
         await self._close_shards()
         await _run_for_tables(pending, functools.partial(self._publish_table, context.task, journal, tidies=True))
@@ -341,7 +354,11 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
         tables = [table for table, generation in journal.tables.items() if generation == journal.generation]
         missing = dict(zip(tables, await _run_for_tables(tables, verify_table), strict=True))
         if not accept:
-            return next((f"table {table}: {text}" if table else text for table, text in missing.items() if text), "")
+            for table, text in missing.items():
+                if text:
+                    return f"table {table}: {text}" if table else text
+            return ""
+
         if _GONE in missing.values():
             kept = {table: entry for table, entry in journal.tables.items() if missing.get(table) != _GONE}
             await self._root.use_store(write_journal, replace(journal, sequence=journal.sequence + 1, tables=kept))
@@ -367,7 +384,9 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
         journal = await self._root.use_store(read_journal)
-        return [f"the journal in {self._root.options.path}"] * erasure.occurs_in_checkpoint(journal.log.position, None)
+        if erasure.occurs_in_checkpoint(journal.log.position, None):
+            return [f"the journal in {self._root.options.path}"]
+        return []
 
     @contextlib.asynccontextmanager
     async def _borrow_sink(self, table: str) -> AsyncIterator[FolderSink[Any]]:

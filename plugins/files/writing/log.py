@@ -226,9 +226,10 @@ class PublishLog(msgspec.Struct, kw_only=True, omit_defaults=True):
         return next((name for name in names if name and store.has_file(name)), "")
 
     def read_page(self, store: FileStore, name: str) -> Page:
-        """Raises PageLost."""
+        """Read a page, which may still have its hidden name. Raises PageLost."""
         hidden = load_record(store, self.renames[name], Page) if name in self.renames else None
-        if (page := hidden or load_record(store, name, Page)) is None:
+        page = hidden or load_record(store, name, Page)
+        if page is None:
             raise PageLost(f"{name} is missing, which lists earlier runs", remedy=("restore it, or ", Rerun()))
         return page
 

@@ -21,6 +21,10 @@ MANIFEST_FILE = "_manifest.json"
 MAX_LISTED_FILES = 10_000
 """Older files that the manifest lists itself. Each run copies their entries, about 3 MB."""
 _PARTS = b'\n "parts": ['
+_NO_PAGES = Archive(
+    page="", generation=0, newest="", base="", complete=True, records=0, files=0, oldest_file="", entry_bytes=0,
+    entry_checksum=0,
+)  # fmt: skip
 
 
 def encode_manifest(store: FileStore, task: str, log: PublishLog, previous: bytes) -> bytes:
@@ -35,19 +39,26 @@ def encode_manifest(store: FileStore, task: str, log: PublishLog, previous: byte
     entries = _encode_entries(_list_entries(archive if is_paged else None, runs))
     if archive is not None and not is_paged:
         entries = _read_archived_entries(store, log, archive, previous) + entries
+
+    records = sum(part.records for run in runs for part in run.parts)
+    if archive:
+        records += archive.records
     content: dict[str, Any] = {
         "version": 2 if is_paged else 1,
         "task": task,
         "generation": result.generation,
         "runs": [run.run for run in runs],
-        "records": sum(part.records for run in runs for part in run.parts) + (archive.records if archive else 0),
+        "records": records,
         "complete": result.complete and (archive is None or archive.complete),
         "parts": [],
     }
     if erased := {run.run: run.erased for run in runs if run.erased}:
         content["erased"] = erased
+
+    # The entries are already encoded, so they are spliced into the empty list, without their last comma.
     head, _, tail = msgspec.json.format(msgspec.json.encode(content), indent=1).partition(_PARTS)
-    return b"".join([head, _PARTS, entries[:-1], b"\n " * bool(entries), tail, b"\n"])
+    closing_indent = b"\n " if entries else b""
+    return b"".join([head, _PARTS, entries[:-1], closing_indent, tail, b"\n"])
 
 
 def _encode_entries(entries: Iterable[dict[str, Any]]) -> bytes:
@@ -102,22 +113,25 @@ def write_pages(store: FileStore, log: PublishLog) -> None:
 
 
 def _summarize_page(name: str, page: Page) -> Archive:
-    earlier = page.archive
+    """Summarize a page together with all pages before it."""
     first = page.runs[0]
-    base = earlier.base if earlier else ""
+    earlier = page.archive or _NO_PAGES
     parts = [part for run in page.runs for part in run.parts]
+    oldest_file = next((part.file for part in parts if part.records), "")
     entries = _encode_entries(_list_entries(None, page.runs))
+    is_complete = all(run.complete for run in page.runs)
+
     return Archive(
         page=name,
         generation=first.generation,
         newest=page.runs[-1].run,
-        base=first.run if first.replaces else base,
-        complete=all(run.complete for run in page.runs) and (earlier is None or earlier.complete),
-        records=sum(part.records for part in parts) + (earlier.records if earlier else 0),
-        files=len(parts) + (earlier.files if earlier else 0),
-        oldest_file=(earlier and earlier.oldest_file) or next((part.file for part in parts if part.records), ""),
-        entry_bytes=len(entries) + (earlier.entry_bytes if earlier else 0),
-        entry_checksum=zlib.crc32(entries, earlier.entry_checksum if earlier else 0),
+        base=first.run if first.replaces else earlier.base,
+        complete=is_complete and earlier.complete,
+        records=sum(part.records for part in parts) + earlier.records,
+        files=len(parts) + earlier.files,
+        oldest_file=earlier.oldest_file or oldest_file,
+        entry_bytes=len(entries) + earlier.entry_bytes,
+        entry_checksum=zlib.crc32(entries, earlier.entry_checksum),
     )
 
 
@@ -128,8 +142,10 @@ def walk_manifest(open_page: Callable[[str], IO[bytes]], manifest: bytes) -> Ite
     """
     seen = set()
     while True:
-        yield (parts := json.loads(manifest)["parts"])
-        if not parts or (name := parts[0].get("manifest")) is None:
+        parts = json.loads(manifest)["parts"]
+        yield parts
+        name = parts[0].get("manifest") if parts else None
+        if name is None:
             return
         if name in seen:
             raise ValueError(f"{name} lists itself")

@@ -69,9 +69,11 @@ class PartMerger:
         newest = runs[-1]
         schema = hash_columns(runs[-1].columns)
         runs = [run for run in runs if run.generation == newest.generation]
+
         taken: list[PublishedPart] = []
         merged: list[PublishedPart] = []
         for folder, siblings in _group_by_folder(part for run in runs for part in run.parts).items():
+            # Only the files after the last one that is large, or has other columns, can be merged in order.
             barriers = (n for n, part in enumerate(siblings, 1) if part.bytes >= small_bytes or part.schema != schema)
             small = siblings[max(barriers, default=0) :]
             start = _find_compaction_start(small)
@@ -84,6 +86,7 @@ class PartMerger:
                 name = f"{folder}/{to_file_name(newest.run)}~merged~{log.sequence}~{len(merged)}{self.suffix}"
                 merged.append(self._merge_parts(group, name.lstrip("/"), newest.columns))
                 log.discard_parts(group)
+
         files = {part.file for part in taken}
         for run in runs:
             run.parts = [part for part in run.parts if part.file not in files]

@@ -33,21 +33,21 @@ def parse_partition_path(input_file: InputFile) -> dict[str, Any]:
     """Return the partition columns in the path of a file, with their values as text or None."""
     folders = [*_ROOT.sub("", input_file.file.name).split("/")[:-1], *(input_file.member or "").split("/")[:-1]]
     pairs = (folder.partition("=") for folder in folders)
-    return {
-        unquote(name): None if value == NULL_PARTITION else unquote(value)
-        for name, separator, value in pairs
-        if name and separator
-    }
+    values = {}
+    for name, separator, value in pairs:
+        if name and separator:
+            values[unquote(name)] = None if value == NULL_PARTITION else unquote(value)
+    return values
 
 
 def flag_integer_columns(inputs: Iterable[InputFile]) -> str:
     """Return the flags of the partition columns that hold integers in all files. `007` is text, to keep its zeros."""
     columns = itertools.zip_longest(*(parse_partition_path(input_file).values() for input_file in inputs))
-    return "".join(
-        flag
-        for flag, values in zip(INTEGER_FLAGS, columns, strict=False)
-        if all(value is None or _INTEGER.fullmatch(value) for value in values)
-    )
+    flags = ""
+    for flag, values in zip(INTEGER_FLAGS, columns, strict=False):
+        if all(value is None or _INTEGER.fullmatch(value) for value in values):
+            flags += flag
+    return flags
 
 
 def convert_integer_columns(values: Mapping[str, Any], flags: str) -> dict[str, Any]:
@@ -107,15 +107,17 @@ class Partitioner:
         """Return the partition folder of a record. Raises RecordError if it fits into none."""
         try:
             values = tuple(record.get(field) for field, _ in self.fields)
-            key = (*values, *map(type, values))
+            key = (*values, *map(type, values))  # 1, 1.0 and True are equal, but name different folders
             if key in self._cache:
                 return self._cache[key]
         except TypeError:
             raise RecordError(record, "a list or an object cannot name a folder", code="partition") from None
+
         folder = "/".join(
             f"{field}{'_' if unit else ''}{unit}={_format_partition_value(value, unit, record)}"
             for (field, unit), value in zip(self.fields, values, strict=True)
         )
+
         if len(self._cache) >= ordering.MAX_CACHED_VALUES:
             self._cache.clear()
         self._folders.add(folder)

@@ -6,6 +6,7 @@ of them. A complete run never changes.
 
 import contextlib
 import json
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from collect_node.plugin import Permanent, Retryable, RunSummary, SinkHistory
@@ -71,6 +72,7 @@ class RunPublisher:
         self.folder.update_log(self._add_to_log, publishes=True)
 
     def _add_to_log(self, log: PublishLog) -> bool:
+        """Add the run to the next version of the log. Returns False if there is nothing to add."""
         store = self.folder.store
         summary = self.summary
         before = log.select_result()
@@ -79,20 +81,24 @@ class RunPublisher:
             if self.guest_run:
                 raise build_superseded_error(self.guest_run.run)
             return False
+
         owner = log.get_history()
         if (run := self._find_open_run(log)) is None:
             return False
         self._admit_run(log, owner)
+
         shards = sorted(set(summary.shards) - run.shards.keys())
         run.replaces = run.replaces or summary.replaces
         run.complete = summary.complete
         if run.run in log.select_result().runs:
             self._advance_bookmarks(log)
+
         columns = self._add_shards(run, shards)
         run.columns = self.folder.unify_columns(columns) or log.get_columns(run.generation)
         if self.replace_by and run.parts:
             self._drop_replaced_parts(log, run)
         self._merge_parts(log, run)
+
         if log.select_result().floor != before.floor or log.sequence == 1:
             self._discard_superseded_leftovers(log)
         self._discard_chains(log)
@@ -150,14 +156,15 @@ class RunPublisher:
         run = log.find_run(store, summary.generation, summary.run)
         if run is None and not is_forgotten_run(store, log, summary.generation, summary.run):
             run = log.add_run(summary.generation, summary.run)
-        elif run is None or run.complete:
+        elif run is None or run.complete:  # it is published already
             known = run or PublishedRun(run=summary.run, generation=summary.generation)
             if set(summary.shards) - known.shards.keys() and summary.records > known.records:
                 raise build_published_error(summary.run)
             remove_stray_folder(store, summary.run)
             return None
-        elif not summary.complete and run.shards.keys() >= set(summary.shards):
+        elif not summary.complete and run.shards.keys() >= set(summary.shards):  # a repeated partial publish
             return None
+
         if summary.replaces and log.compacted and run.rank < rank_run(*log.compacted):
             raise build_published_error(summary.run)  # files hold records from both before and after it
         return run
@@ -170,7 +177,7 @@ class RunPublisher:
         store = self.folder.store
         summary = self.summary
         columns = [run.columns] if run.parts else []
-        announced = []
+        announced: list[list[str]] = []
         with store.cache_folder(get_run_folder(run.run)):
             chains = {chain.folder: chain for chain in list_chains(store, run.run)}
             store.prefetch_folders(chains)
@@ -182,10 +189,12 @@ class RunPublisher:
                 commits = chain.seal_chain(summary.task, run.run, run.generation)
                 run.add_shard(shard, commits)
                 columns += [commit.columns for commit in commits if commit.parts]
-                announced += [] if columns else [chain.read_announced_columns(), *(c.columns for c in commits)]
-            for chain in chains.values() if run.complete else ():  # the plan of the run must stay the same
-                if (commits := chain.read()) and not any(commit.records or commit.sealed for commit in commits):
-                    run.shards[commits[0].shard] = ShardEnd.from_commits(commits)
+                if not columns:  # without any part, the announced columns describe the empty table
+                    announced += [chain.read_announced_columns(), *(commit.columns for commit in commits)]
+
+            if run.complete:
+                _add_empty_shards(run, chains.values())
+
         self._require_hidden_parts(run)
         return columns or announced
 
@@ -198,20 +207,23 @@ class RunPublisher:
                 raise build_lost_files_error(self.path, part.file)
 
     def _merge_parts(self, log: PublishLog, run: PublishedRun) -> None:
+        """Merge the small parts of a run. If it is visible, also add or remove the empty file, and compact."""
         folder = self.folder
         merger = PartMerger(folder.store, log, folder.join_parts, self.suffix)
         merger.merge_run(run)
         visible = log.list_visible_runs()
         if not any(other is run for other in visible):
             return
+
         if not run.parts:
-            is_alone = run.replaces or log.archive is None or log.archive.generation != run.generation
-            if run.complete and run.columns and is_alone and not any(other.parts or other.records for other in visible):
+            if _needs_empty_file(log, run, visible):
                 merger.add_empty_file(run, self.empty_partition)
             return
+
         for other in visible:  # a file without records only stands in for the first real one
             log.discard_parts(part for part in other.parts if not part.records)
             other.parts = [part for part in other.parts if part.records]
+
         if self.compact or folder.single_file:  # nobody sees the parts of a single file
             if log.compacted is None or log.compacted[0] != run.generation:
                 log.load_pages(folder.store, lambda archive: archive.generation == run.generation)
@@ -224,15 +236,17 @@ class RunPublisher:
         for folder in list_run_folders(store):
             if (opened := read_opened_run(store, folder)) and result.is_superseded(opened.generation, opened.run):
                 log.obsolete_folders.append(folder)
+
         manifest = store.read_file(MANIFEST_FILE) or b""
         with contextlib.suppress(FileNotFoundError, ValueError, LookupError, TypeError):  # it may be damaged
             generation = json.loads(manifest)["generation"]
-            for parts in walk_manifest(store.open_file, manifest) if log.archive is None else ():
-                log.obsolete_files += [
-                    part.get("file") or part["manifest"]
-                    for part in parts
-                    if result.is_superseded(generation, part.get("run") or self.summary.run)
+            if log.archive is not None:
+                return
+            for parts in walk_manifest(store.open_file, manifest):
+                superseded = [
+                    part for part in parts if result.is_superseded(generation, part.get("run") or self.summary.run)
                 ]
+                log.obsolete_files += [part.get("file") or part["manifest"] for part in superseded]
 
     def _discard_chains(self, log: PublishLog) -> None:
         """Remove the chains that the log has taken over."""
@@ -250,7 +264,10 @@ class RunPublisher:
     def _forget_empty_runs(self, log: PublishLog) -> None:
         """Take the empty runs before the newest complete one out of the log."""
         newest = max((run.rank for run in log.runs if run.complete), default=None)
-        empty = [run for run in log.runs if run.is_empty and newest is not None and run.rank < newest]
+        if newest is None:
+            return
+
+        empty = [run for run in log.runs if run.is_empty and run.rank < newest]
         for run in empty:
             if not (ALIAS_MARK in run.run or log.may_have_forgotten(run.generation, run.run)):
                 log.forgotten = (run.generation, run.run)
@@ -261,6 +278,25 @@ class RunPublisher:
         """Choose the page whose files the next run looks for: one after the other, from new to old."""
         page = log.next_check or (log.archive.page if log.archive else "")
         log.next_check = ""
+        if not page:
+            return
         with contextlib.suppress(PageLost):
-            if page and (earlier := log.read_page(self.folder.store, page).archive) and earlier.files:
+            earlier = log.read_page(self.folder.store, page).archive
+            if earlier and earlier.files:
                 log.next_check = earlier.page
+
+
+def _add_empty_shards(run: PublishedRun, chains: Iterable[CommitChain]) -> None:
+    """Keep the positions of the other shards that have committed no records. The plan of the run must stay the same."""
+    for chain in chains:
+        commits = chain.read()
+        if commits and not any(commit.records or commit.sealed for commit in commits):
+            run.shards[commits[0].shard] = ShardEnd.from_commits(commits)
+
+
+def _needs_empty_file(log: PublishLog, run: PublishedRun, visible: list[PublishedRun]) -> bool:
+    """Check whether a run without parts leaves an empty table, whose columns only a file without records can show."""
+    if not (run.complete and run.columns):
+        return False
+    has_paged_runs = not run.replaces and log.archive is not None and log.archive.generation == run.generation
+    return not has_paged_runs and not any(other.parts or other.records for other in visible)

@@ -240,6 +240,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
                 f"{self._path} is a folder, not a compressed file; "
                 f"to compress CSV or JSON Lines, add one of {', '.join(COMPRESSORS)} to the suffix of the format"
             )
+
         self._scopes_store = None
         if context.scope and self._single_file:
             self._path = f"{self._path.removesuffix(self._single_file)}{context.scope.folder}/{self._single_file}"
@@ -247,6 +248,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         elif context.scope:
             self._scopes_store = await open_store(context, folder)
             self._path = folder = f"{folder.rstrip('/')}/{context.scope.folder}"
+
         self._store = await open_store(context, folder)
         self._parent_store = await open_store(context, get_parent_path(folder)) if self._single_file else self._store
         self._partitions = Partitioner(self.options.partition) if self.options.partition else None
@@ -470,16 +472,19 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
     # ---- one shard
 
     def _open_shard(self, context: SinkContext) -> Checkpoint:
-        self.may_be_guest &= context.mode == "append"
+        if context.mode != "append":
+            self.may_be_guest = False
         if self._claim_folder(context.task) != context.task:
             context = alias_run(read_log(self._store), context)
         self._context = context
         self._chain = CommitChain.for_shard(self._store, context.run, context.shard)
+
         try:
             is_new = self._chain.create_folder(context.run, context.generation)
         except FileNotFoundError:  # another node is removing the folder of the run
             is_new = self._chain.create_folder(context.run, context.generation)
         commits = self._chain.read()
+
         # read the log last: a publish changes it before it removes the chain
         log = read_log(self._store)
         self._published_columns = log.get_columns(context.generation) if self.keeps_columns else []
@@ -540,30 +545,38 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
             self._claim_for_scopes(self._scopes_store, name_shared_owner(task))
         self._store.make_folder("")
         if self._store.read_file(OWNER_FILE) is None:
-            self._refuse_lake_table(self._store)
-            if self._single_file and self._parent_store.has_file(self._single_file):
-                raise Permanent(
-                    f"{self._path!r} exists and was not written by this task; move it away or choose another path",
-                    code="file-taken",
-                )
-            if self._store.create_exclusive(OWNER_FILE, owned) and self._store.create_exclusive(OWNER_FILE, b""):
-                self._store.remove_files([OWNER_FILE])
-                raise Permanent(
-                    f"{self._path}: this store replaces a file that should be created only once, so rows could be "
-                    "lost; use a store that supports If-None-Match",
-                    code="store",
-                )
+            self._create_owner_file(owned)
+
         owner = self._read_owner(self._store)
         if owner.task != task and not self._admits_guest(owner):
             _require_owner(owner, self._path, task)
+
         if identity and owner.task != task:
             write_guest_identity(self._store, task, identity)
         elif identity and identity != owner.identity:
             self._store.replace_file(OWNER_FILE, owned)
         return owner.task
 
+    def _create_owner_file(self, content: bytes) -> None:
+        """Try to become the owner of a new folder. Raises Permanent if the place is taken, or the store is unsafe."""
+        self._refuse_lake_table(self._store)
+        if self._single_file and self._parent_store.has_file(self._single_file):
+            raise Permanent(
+                f"{self._path!r} exists and was not written by this task; move it away or choose another path",
+                code="file-taken",
+            )
+
+        # The second call tests the store: it must fail, because commits rely on files that are created only once.
+        if self._store.create_exclusive(OWNER_FILE, content) and self._store.create_exclusive(OWNER_FILE, b""):
+            self._store.remove_files([OWNER_FILE])
+            raise Permanent(
+                f"{self._path}: this store replaces a file that should be created only once, so rows could be "
+                "lost; use a store that supports If-None-Match",
+                code="store",
+            )
+
     def _admits_guest(self, owner: FolderOwner) -> bool:
-        """The folders of scopes and the histories of changes have a single writer."""
+        """Check whether this sink may append as a guest. Scopes and histories of changes have a single writer."""
         is_plain = owner.task != "unknown" and not (self.context.scope or is_shared_owner(owner.task))
         return self.may_be_guest and is_plain and not read_journal(self._store).sequence
 
@@ -576,7 +589,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
             _require_owner(self._read_owner(store), self.options.path, owner)
 
     def _refuse_lake_table(self, store: FileStore) -> None:
-        """The readers of such a table would not see our files, and its maintenance would delete them."""
+        """Raise Permanent for a Delta or Iceberg table. Its readers would miss our files, and cleanups delete them."""
         folders = [] if self._single_file else store.list_folders()
         metadata = store.list_files("metadata") if "metadata" in folders else []
         if "_delta_log" in folders or any(name.endswith(".metadata.json") for name in metadata):
@@ -601,20 +614,28 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         self._refuse_lake_table(self._store)
         owner = self._read_owner(self._store)
         log = read_log(self._store)
-        runs = log.runs
-        rows = sum(part.records for visible in log.list_visible_runs() for part in visible.parts)
-        rows += log.archive.records if log.archive else 0
+        rows = sum(part.records for part in log.list_visible_parts())
+        if log.archive:
+            rows += log.archive.records
         has_file = bool(self._single_file) and self._parent_store.has_file(self._single_file)
+
+        # The name of each of our parts has a tilde.
         others = [name for name in self._store.list_files() if name.endswith(SUFFIXES[self.format]) and "~" not in name]
         others = [name for name in others if name != MANIFEST_FILE]
+
+        is_owner = owner.task == task
         history = _build_history(log, owner, task)
-        if owner.task != task and (identity := read_guest_identity(self._store, task)):
+        identity = "" if is_owner else read_guest_identity(self._store, task)
+        if identity:
             history = msgspec.structs.replace(log.guests.get(task, history), identity=identity)
+
+        has_unknown_file = has_file and not (log.runs and is_owner)
+        has_other_owner = not is_owner and (has_file or owner.task != "unknown")
         return SinkContent(
             records=rows or None,
-            has_records=rows > 0 or (has_file and not (runs and owner.task == task)),
+            has_records=rows > 0 or has_unknown_file,
             history=history,
-            is_foreign=bool(log.guests) or (owner.task != task and (has_file or owner.task != "unknown")),
+            is_foreign=bool(log.guests) or has_other_owner,
             warning=f"{self._path} also has files that are not part of the copy, such as {others[0]}" if others else "",
         )
 
@@ -660,6 +681,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
             raise self._abort_as_moved(expected)
         if is_same_position(expected, to.position):
             raise Permanent("the plugin is at fault: it sent rows without moving the position", code="plugin")
+
         with translate_disk_errors(self._path):
             for folder in list(self._parts):
                 self._finish_part(folder)
@@ -681,7 +703,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
     def _add_commit(self, commit: CommitRecord) -> None:
         try:
             won = self._chain.add(commit)
-        except FileNotFoundError:
+        except FileNotFoundError:  # the chain is gone: the run was published or replaced, or its files are lost
             self._discard_parts()
             if self._find_published_end(read_log(self._store)) is None:
                 raise build_lost_files_error(self._path, "the commit records") from None
@@ -701,7 +723,8 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         commits = self._chain.read()
         published = self._find_published_end(read_log(self._store))
         position = published.position if published else get_end_position(commits)
-        if (published or (commits and commits[-1].sealed)) and is_same_position(position, expected):
+        is_closed = published or (commits and commits[-1].sealed)
+        if is_closed and is_same_position(position, expected):
             return build_published_error(self._context.run)
         return PositionMoved(position)
 
@@ -742,10 +765,12 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
 
     def _publish_run(self, run: RunSummary) -> None:
         owner = self._claim_folder(run.task)
+        is_guest = owner != run.task
+        summary = alias_run(read_log(self._store), run) if is_guest else run
         RunPublisher(
             folder=self._build_folder(owner),
-            summary=run if owner == run.task else alias_run(read_log(self._store), run),
-            guest_run=None if owner == run.task else run,
+            summary=summary,
+            guest_run=run if is_guest else None,
             replace_by=(self.options.replace_by or "").replace(":", "_"),
             path=self._path,
             suffix=SUFFIXES[self.format][0],

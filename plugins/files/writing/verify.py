@@ -39,24 +39,29 @@ _Problem = tuple[str, str, str]
 
 def describe_missing_files(store: FileStore) -> str:
     """Describe the published files that are gone; "" if none were found."""
-    while missing := _list_missing_files(store, log := read_log(store)):
+    while True:
+        log = read_log(store)
+        missing = _list_missing_files(store, log)
+        if not missing:
+            return ""
         if is_current_version(store, log.sequence):  # otherwise another node may have replaced them
-            return f"the folder lacks {missing[0]}" + (
-                f" and {format_count(len(missing) - 1, 'more file')}" if missing[1:] else ""
-            )
-    return ""
+            more = f" and {format_count(len(missing) - 1, 'more file')}" if len(missing) > 1 else ""
+            return f"the folder lacks {missing[0]}{more}"
 
 
 def _list_missing_files(store: FileStore, log: PublishLog) -> list[str]:
     runs = log.list_visible_runs()
     missing = []
-    if (archive := log.archive) is not None and archive.files:
-        if (oldest := archive.oldest_file) and oldest not in log.renames and not store.has_file(oldest):
+    archive = log.archive
+    if archive is not None and archive.files:
+        oldest = archive.oldest_file
+        if oldest and oldest not in log.renames and not store.has_file(oldest):
             missing.append(oldest)
         try:
             runs += log.read_page(store, log.next_check or archive.page).runs
         except PageLost:
             missing.append(log.next_check or archive.page)
+
     missing += [part.file for part in _find_lost_parts(store, log, [part for run in runs for part in run.parts])]
     return list(dict.fromkeys(missing))
 
@@ -96,17 +101,22 @@ def verify_shards(
     parts = {shard: [part for commit in commits[shard] for part in commit.parts] for shard in shards}
     with store.cache_folder(TEMP_FOLDER):
         lost = {shard for shard in shards if not all(store.has_file(part.temp) for part in parts[shard])}
+
     # read the log last: a publish changes it before it takes the chains and their parts away
     published = read_log(store).find_run(store, generation, run)
     ends = published.shards if published else {}
-    for shard in lost - ends.keys() if discard else ():
-        store.remove_folder(chains[shard].folder)
-        store.remove_files([part.temp for part in parts[shard]])
-    return {
-        shard: ends[shard].position if shard in ends else get_end_position(commits[shard])
-        for shard in shards
-        if shard in ends or shard not in lost
-    }
+    if discard:
+        for shard in lost - ends.keys():
+            store.remove_folder(chains[shard].folder)
+            store.remove_files([part.temp for part in parts[shard]])
+
+    positions = {}
+    for shard in shards:
+        if shard in ends:
+            positions[shard] = ends[shard].position
+        elif shard not in lost:
+            positions[shard] = get_end_position(commits[shard])
+    return positions
 
 
 def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: bool) -> FolderReport:
@@ -114,6 +124,7 @@ def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: b
     store = FolderStore(roots, folder)
     if read_guest_identity(store, task):
         raise Permanent("the folder is shared, and is checked with the task that has created it", code="folder-taken")
+
     repaired = False
     log, problems = _check_manifest(store, task)
     if problems and repair:
@@ -121,6 +132,7 @@ def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: b
         log, left = _check_manifest(store, task)
         problems = left or problems
         repaired = written and not left
+
     runs = log.list_visible_runs() if log else []
     parts = [part for run in runs for part in run.parts]
     problems += [problem for part in parts if (problem := _check_part(store, part, deep=deep)) is not None]
@@ -144,7 +156,8 @@ def _check_manifest(store: FileStore, task: str) -> tuple[PublishLog | None, lis
     if manifest.get("task") != task:
         return None, [("manifest", MANIFEST_FILE, f"belongs to task {manifest.get('task')}")]
     try:
-        expected = _rebuild_manifest(store, task, log := read_log(store))
+        log = read_log(store)
+        expected = _rebuild_manifest(store, task, log)
         log.load_pages(store)
     except CollectError as error:
         return None, [("manifest", COMMITS_FOLDER, str(error))]
@@ -165,7 +178,8 @@ def _repair_manifest(store: FileStore, task: str) -> bool:
     before = b""
     try:  # a run may be published meanwhile
         while (content := _rebuild_manifest(store, task, read_log(store))) != before:
-            store.replace_file(MANIFEST_FILE, before := content)
+            store.replace_file(MANIFEST_FILE, content)
+            before = content
     except (CollectError, OSError):
         return False
     return True
