@@ -72,9 +72,8 @@ class AirbyteSource(CatalogSource[AirbyteOptions]):
 
     def parse_catalog_stream(self, entry: Record) -> Stream:
         paths = entry.get("source_defined_primary_key") or ()
-        key = (
-            [path[0] for path in paths] if all(len(path) == 1 for path in paths) else ()
-        )  # a nested field is no column
+        is_flat = all(len(path) == 1 for path in paths)  # a nested field is no column
+        key = [path[0] for path in paths] if is_flat else ()
         return Stream(name=entry["name"], schema=parse_json_schema(entry.get("json_schema"), key))
 
     def has_cursor(self, entry: Record) -> bool:

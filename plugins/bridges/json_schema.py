@@ -31,13 +31,19 @@ TYPE_BY_KEYWORD = {
 KEYWORDS_BY_KIND = {
     "boolean": {"type": "boolean"},
     **{f"{sign}int{bits}": {"type": "integer"} for sign in ("", "u") for bits in (8, 16, 32, 64)},
-    **{kind: {"type": "number"} for kind in ("float32", "float64")},
+    "float32": {"type": "number"},
+    "float64": {"type": "number"},
     "decimal": {"type": "number", "format": "singer.decimal"},
-    **{kind: {"format": "date-time"} for kind in ("datetime", "timestamp")},
-    **{kind: {"format": kind} for kind in ("date", "time", "uuid")},
+    "datetime": {"format": "date-time"},
+    "timestamp": {"format": "date-time"},
+    "date": {"format": "date"},
+    "time": {"format": "time"},
+    "uuid": {"format": "uuid"},
     "binary": {"contentEncoding": "base64"},
-    **{kind: {"type": "object"} for kind in ("json", "struct")},
-    **{kind: {"type": "array"} for kind in ("list", "map")},
+    "json": {"type": "object"},
+    "struct": {"type": "object"},
+    "list": {"type": "array"},
+    "map": {"type": "array"},
 }
 """What a Singer target is told. The default `type` is string; the other keywords describe strings."""
 INT64_DIGITS = 19
@@ -54,11 +60,13 @@ def parse_json_schema(schema: Any, key: Any) -> Schema:
     Numbers count as inferred: a fraction in an integer field then widens its column, and is not a dead letter.
     """
     properties = schema.get("properties") if isinstance(schema, dict) else None
-    fields = [
-        Field(name, parsed, inferred=parsed.kind in ("int64", "float64", "decimal"))
-        for name, part in (properties.items() if isinstance(properties, dict) else ())
-        if isinstance(part, dict) and (parsed := _parse_property(part))
-    ]
+    fields = []
+    if isinstance(properties, dict):
+        for name, part in properties.items():
+            parsed = _parse_property(part) if isinstance(part, dict) else None
+            if parsed:
+                fields.append(Field(name, parsed, inferred=parsed.kind in ("int64", "float64", "decimal")))
+
     key = [key] if isinstance(key, str) else key or ()
     return Schema(tuple(fields), tuple(key))
 
@@ -69,7 +77,9 @@ def _list_type_names(part: Record) -> list[Any]:
 
 
 def _parse_property(part: Record) -> Type | None:
-    options = [option for option in part.get("anyOf") or part.get("oneOf") or () if isinstance(option, dict)]
+    """Return the type of a field, which may be a union; None if its schema names no known type."""
+    union = part.get("anyOf") or part.get("oneOf") or ()
+    options = [option for option in union if isinstance(option, dict)]
     variants = {
         *map(_parse_property, options),
         *(_parse_variant({**part, "type": type_name}) for type_name in _list_type_names(part)),
@@ -77,6 +87,7 @@ def _parse_property(part: Record) -> Type | None:
     variants.discard(None)
     if len(variants) < 2:
         return next(iter(variants), None)
+
     if all(option and option.kind in ("int64", "float64", "decimal") for option in variants):
         return FLOAT64 if variants == {INT64, FLOAT64} else DECIMAL
     return TEXT if all(_list_type_names(option) in ([], ["string"]) for option in (part, *options)) else JSON

@@ -207,9 +207,11 @@ class ProgramProcess:
         for name, content in invocation.files.items():
             (folder / name).write_bytes(content if isinstance(content, bytes) else to_json(content))
         self._config = (folder / CONFIG_FILE).read_bytes() if CONFIG_FILE in invocation.files else None
+
         paths = {name: str(folder / name) for name in invocation.files}
         variables = {name: value for name, value in os.environ.items() if INHERITED_VARIABLES.fullmatch(name)}
         variables |= {name: paths.get(value, value) for name, value in invocation.variables.items()}
+
         try:
             return subprocess.Popen(  # noqa: S603 -- the command is the operator's, the arguments are ours
                 [*program.command, *(paths.get(word, word) for word in invocation.arguments)],

@@ -40,7 +40,9 @@ class ConfigWatcher:
         text = self._partial_line + data
         end = text.rfind(b"\n") + 1
         self._partial_line = text[end:][-MAX_MESSAGE_BYTES:]
-        for line in text[:end].splitlines() if _MARKER in text else ():
+        if _MARKER not in text:
+            return
+        for line in text[:end].splitlines():
             with contextlib.suppress(msgspec.DecodeError, RecursionError):
                 match msgspec.json.decode(line) if _MARKER in line else None:
                     case {"type": "CONTROL", "control": {"connectorConfig": {"config": dict(config)}}}:
@@ -80,12 +82,14 @@ class ConfigWatcher:
         except OSError as error:
             is_secret = True
             problem = f"this node cannot replace the secret ({error.strerror})"
+
         if not (is_secret or REFRESH_TOKEN.search(option)):
             return
         table = context.options.config  # the next start of the program gets the new value
         for key in path[:-1]:
             table = table[key]
         table[path[-1]] = value
+
         if problem:
             text = (
                 f"{context.options.program} has replaced {option}, and the new value is not stored, because {problem}"

@@ -122,7 +122,8 @@ class TapSource(CatalogSource[TapOptions]):
             aliases = (other, entry.get("stream"), entry.get("stream_alias"))
             self._is_wanted |= {alias: other == name for alias in aliases if alias}
         while name in named:
-            _select_stream(entry := named.pop(name))
+            entry = named.pop(name)
+            _select_stream(entry)
             name = _get_stream_metadata(entry).get("parent-tap-stream-id", "")
         return catalog
 
@@ -130,7 +131,8 @@ class TapSource(CatalogSource[TapOptions]):
         if self._is_wanted and stream not in self._is_wanted:
             raise self.build_shared_state_error(f"prints the stream {stream!r}, which is not in its catalog")
         wanted = self._is_wanted.get(stream, True)
-        self._got_stream |= wanted
+        if wanted:
+            self._got_stream = True
         return wanted
 
     def interpret_message(
@@ -138,8 +140,10 @@ class TapSource(CatalogSource[TapOptions]):
     ) -> RecordMessage | StateMessage | None:
         if isinstance(message, Rejected):
             return handle_stray_line(message, process)
-        self._got_message |= "type" in message
+        if "type" in message:
+            self._got_message = True
         message["type"] = str(message.get("type")).upper()
+
         match message:
             case {"type": "RECORD", "stream": str(stream), "record": dict(record)}:
                 return RecordMessage(stream, record) if self._accepts_stream(stream) else None
@@ -163,7 +167,8 @@ class TapSource(CatalogSource[TapOptions]):
                 f'{self.options.program} has printed no Singer message; an old tap needs catalog = "--properties"',
                 code="program",
             )
-        if self.request.stream and not self._got_stream and not (self.request.since and self.request.since.value):
+        has_state = self.request.since and self.request.since.value
+        if self.request.stream and not self._got_stream and not has_state:
             await self.context.alert(
                 f"{self.options.program} has printed neither a schema nor a row of {self.request.stream!r}. If it "
                 f"reads this stream only together with another, {COMBINE_REMEDY}"
@@ -173,8 +178,10 @@ class TapSource(CatalogSource[TapOptions]):
 def _get_stream_metadata(entry: Record) -> Record:
     """Return the metadata of the stream itself. It is added to the entry if it is missing."""
     entry["metadata"] = entry.get("metadata") or []
-    if (item := next((part for part in entry["metadata"] if not part["breadcrumb"]), None)) is None:
-        entry["metadata"].append(item := {"breadcrumb": [], "metadata": {}})
+    item = next((part for part in entry["metadata"] if not part["breadcrumb"]), None)
+    if item is None:
+        item = {"breadcrumb": [], "metadata": {}}
+        entry["metadata"].append(item)
     metadata: Record = item["metadata"]
     return metadata
 

@@ -108,11 +108,14 @@ class _Batcher:
         batch = self._batch
         if batch and (batch.stream != row.stream or len(batch.records) + len(batch.rejected) >= self._size):
             yield self.close_batch()
-        self._hash.update(data := _SORTED.encode(row))
+
+        data = _SORTED.encode(row)
+        self._hash.update(data)
         if self.skip:
             self.skip -= 1
             self.differs = not self.skip and self._hash.hexdigest() != self._checkpoint.digest
             return
+
         batch = self._ensure_batch(row.stream)
         self._checkpoint.rows += 1
         batch.bytes += len(data)
@@ -178,10 +181,12 @@ class ProgramSource(Source[OptionsT]):
                     batch.stream = self.request.stream or batch.stream or next(iter(self.schemas), "records")
                     schema = self.schemas.get(batch.stream, Schema())
                     is_empty = is_empty and not batch.records
+                    # A stream without any record announces its columns before its last batch.
                     if is_empty and self.request.stream and ProgramCheckpoint(*batch.end).done:
                         yield Batch(batch.stream, [], batch.start, batch.start, schema=schema)
                     batch.schema = schema if batch.records else Schema()
                     yield batch
+
             if not (batcher.skip or batcher.differs):
                 return
             self.context.log("the program gives other rows now, so some may come twice", records=checkpoint.rows)
@@ -304,12 +309,16 @@ class CatalogSource(ProgramSource[CatalogOptionsT]):
         key = self._build_run_key(self.request)
         shared = await self.context.cache.get("catalog", [key]) if request.stream else {}
         run, catalog = from_json(shared[key]) if shared else (None, [])
-        catalog = catalog if run == request.run else await self.load_catalog()
+        if run != request.run:
+            catalog = await self.load_catalog()
+
         selected = self.select_entries(catalog)
-        if request.stream and request.stream not in selected:
-            raise Permanent(f"{self.options.program} no longer has this stream", code="source-missing")
-        selected = {request.stream: selected[request.stream]} if request.stream else selected
+        if request.stream:
+            if request.stream not in selected:
+                raise Permanent(f"{self.options.program} no longer has this stream", code="source-missing")
+            selected = {request.stream: selected[request.stream]}
         self.schemas = {name: self.parse_catalog_stream(entry).schema for name, entry in selected.items()}
+
         is_first_increment = request.mode == "incremental" and request.since is None
         if is_first_increment and len({schema.key for schema in self.schemas.values()}) > 1:
             await self.context.alert(
@@ -329,7 +338,8 @@ class CatalogSource(ProgramSource[CatalogOptionsT]):
                 await self._discover_catalog(self.build_discovery_invocation(), WARM_LEAD_SECONDS)
 
     async def load_catalog(self) -> list[Record]:
-        key = self._build_cache_key(invocation := self.build_discovery_invocation())
+        invocation = self.build_discovery_invocation()
+        key = self._build_cache_key(invocation)
         if cached := await self.context.cache.get("catalog", [key]):
             return list(from_json(cached[key]))
         return await self._discover_catalog(invocation, self.options.catalog_ttl)

@@ -16,6 +16,7 @@ import msgspec
 from collect_node.plugin import (
     Batch,
     Checkpoint,
+    Field,
     PluginOptions,
     Position,
     PositionMoved,
@@ -84,11 +85,13 @@ def encode_part(path: Path | None, columns: list[str]) -> tuple[memoryview, int]
     table = pa.ipc.open_stream(data).read_all()
     if table.schema.equals(schema):
         return memoryview(data), table.num_rows
+
     known = wanted.index_fields()
     for field in arrow.from_arrow_schema(table.schema).fields:
         if field.name not in known:
             raise ValueError(f"the column {field.name!r} has appeared during the read")
-        if (column := known[field.name].type) != field.type and types.widen_type(column, field.type) == field.type:
+        column = known[field.name].type
+        if column != field.type and types.widen_type(column, field.type) == field.type:
             raise ValueError(f"the column {field.name!r} has changed from {column} to {field.type} during the read")
     return arrow.serialize_table(conform_table(table, schema)), table.num_rows
 
@@ -135,12 +138,10 @@ class CallerSink(Sink[CallerSinkOptions]):
             reason = "it has no fields, and an Arrow table needs a column"
             raise RecordsRefused([RecordError(record, reason, code="column") for record in batch.records])
         self._large_integers = self._large_integers.union(find_large_integers(table))
-        settled = {
-            field.name
-            for field in batch.schema.fields
-            if not (field.inferred or field.type == types.NULL or parquet_columns.has_unsized_decimal(field.type))
-        }
-        self._may_change |= any(column.name not in settled.union(self.options.types) for column in columns)
+
+        settled = {field.name for field in batch.schema.fields if _has_fixed_type(field)}.union(self.options.types)
+        if any(column.name not in settled for column in columns):
+            self._may_change = True
         if batch.records:
             self._tables.append(table)
 
@@ -152,11 +153,14 @@ class CallerSink(Sink[CallerSinkOptions]):
         outbox = read_outbox(self._folder)
         tables = self._tables
         self._tables = []
-        if (position := outbox.positions.get(self._shard)) != msgspec.json.decode(msgspec.json.encode(expected)):
+        position = outbox.positions.get(self._shard)
+        if position != msgspec.json.decode(msgspec.json.encode(expected)):
             raise PositionMoved(position)
+
         oldest = self._folder / str(outbox.parts - MAX_WAITING_COMMITS)
         while oldest.exists() and (self._folder / SENDING).exists():
             await asyncio.sleep(POLL_INTERVAL)
+
         if tables:
             await asyncio.to_thread(self._write_part, tables, outbox.parts)
             outbox.parts += 1
@@ -177,3 +181,8 @@ class CallerSink(Sink[CallerSinkOptions]):
         with pa.ipc.new_stream(str(self._folder / str(number)), schema) as writer:
             for table in tables:
                 writer.write_table(conform_table(table, schema))
+
+
+def _has_fixed_type(field: Field) -> bool:
+    """Check whether the type of a column does not depend on its values."""
+    return not (field.inferred or field.type == types.NULL or parquet_columns.has_unsized_decimal(field.type))

@@ -109,15 +109,18 @@ class CallerSource(Source[CallerSourceOptions]):
     async def _read_parts(
         self, manifest: SentData, context: CollectContext, position: int | None
     ) -> AsyncIterator[Batch]:
+        """Yield the rows of the shard after a position, from the parts that the caller has sent so far."""
         schema = manifest.schema if context.accepts_columns else _declare_floats(manifest.schema)
         selection = build_record_filter(context)
-        if not manifest.parts and schema.fields:
+        if not manifest.parts and schema.fields:  # data without rows still has columns
             yield Batch("", [], position, position, schema=schema)
+
         starts = itertools.accumulate((part.rows for part in manifest.parts), initial=0)
         for number, (part, first) in enumerate(zip(manifest.parts, starts, strict=False)):
             skipped = max((position or context.shard.start or 0) - first, 0)
             if skipped >= part.rows or (context.shard.end is not None and first >= context.shard.end):
                 continue
+
             rows = await asyncio.to_thread(self._read_part, number, part, schema)
             for start in range(skipped, part.rows, context.batch_records):
                 stop = min(start + context.batch_records, part.rows)
@@ -138,7 +141,7 @@ class CallerSource(Source[CallerSourceOptions]):
 
 
 def _declare_floats(schema: Schema) -> Schema:
-    """The pipeline converts a declared field only for the sinks that need it, so that a transform sees NaN."""
+    """Declare the float fields. The pipeline converts these only for sinks that need it, so a transform sees NaN."""
     fields = (replace(field, inferred=False) if field.type == types.FLOAT64 else field for field in schema.fields)
     return Schema(tuple(fields))
 

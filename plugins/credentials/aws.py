@@ -55,7 +55,8 @@ def _ask_botocore(label: str, environment: Mapping[str, str], *arguments: str) -
     if (output := _run_key_command(command)) is None:
         raise command.build_error("has printed no keys")
     if output.error:
-        raise (Retryable if output.temporary else Permanent)(f"{label}: {output.error}", code="role")
+        error_type = Retryable if output.temporary else Permanent
+        raise error_type(f"{label}: {output.error}", code="role")
     return output
 
 
@@ -86,7 +87,7 @@ class CallerIdentity:
         self._has_keys = False
 
     def issue_keys(self) -> tuple[AwsKeys, Issued]:
-        """Raises CollectError. Keys that were found once do not give way to anonymous requests."""
+        """Fetch the keys. Raises CollectError, also if keys that were found once are gone."""
         label = "your AWS credentials"
         is_installed = importlib.util.find_spec("botocore") is not None
         output = _ask_botocore(label, self._environment) if is_installed else _ProcessOutput()

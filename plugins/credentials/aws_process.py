@@ -16,7 +16,7 @@ _TEMPORARY_CODES = ("Throttling", "ThrottlingException", "RequestLimitExceeded",
 
 
 def find_keys(role: str = "", external_id: str = "", session_name: str = "") -> dict[str, Any]:
-    """Raises the errors of botocore."""
+    """Return the keys of this host, or of a role that it assumes. Raises the errors of botocore."""
     from botocore.config import Config
     from botocore.session import Session
 

@@ -43,12 +43,14 @@ class SecretCommand(NamedTuple):
                 f"{self.words[0]} cannot be started ({error.strerror}); install it, or give its full path",
                 code="secret-command",
             ) from None
+
         with process:
             try:
                 output, _ = process.communicate(timeout=COMMAND_TIMEOUT)
             except subprocess.TimeoutExpired:
                 kill_process_group(process.pid)
                 raise self.build_error(f"has not ended within {COMMAND_TIMEOUT:g} s") from None
+
         if process.returncode:
             raise self.build_error(f"has failed with the exit status {process.returncode}")
         text = output.decode(errors="replace").rstrip("\r\n")

@@ -103,10 +103,12 @@ class Renewable(Generic[ValueT]):
                     code="expired",
                 )
         except CollectError:
-            if not self._clock() + 2 * RETRY_DELAY < self._expires_at < math.inf:
+            stays_valid = self._expires_at < math.inf and self._clock() + 2 * RETRY_DELAY < self._expires_at
+            if not stays_valid:
                 raise
             self.due_at = self._clock() + RETRY_DELAY
             return
+
         now = self._clock()
         self._value = value
         self._expires_at = issued.expires_at

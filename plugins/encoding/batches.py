@@ -36,7 +36,7 @@ _BSON = FIRST_FREE_CODE
 
 
 def encode_batch(batch: Batch) -> EncodedBatch:
-    """Raises RecordError for a record with a value of an unknown class."""
+    """Encode and compress a batch. Raises RecordError for a record with a value of an unknown class."""
     records = batch.records
     table = _decode_dictionaries(records.table) if isinstance(records, Columns) else None
     is_arrow = table is not None and table.num_columns > 0 and not _has_expanding_type(table.schema)
@@ -66,7 +66,7 @@ def decode_site_batch(encoded: EncodedBatch, number: int) -> tuple[Batch, int]:
 
 
 def _weigh_cells(batch: Batch) -> int:
-    """A sink fills in each field that a record lacks. Raises ValueError if that gives too many values."""
+    """Estimate the memory of all cells, since a sink fills in missing fields. Raises ValueError if too many."""
     records = batch.records
     names = set(records.table.column_names) if isinstance(records, Columns) else set[str]().union(*records)
     return 4 * check_value_count(len(records) * len(names.union(batch.schema.index_fields())))
@@ -174,7 +174,8 @@ def _is_compressed(metadata: pa.Buffer) -> bool:
         offsets = table - read_number("<i", table)
         return read_number("<H", offsets + 4 + 2 * index) if 4 + 2 * index < read_number("<H", offsets) else 0
 
-    header = (message := read_number("<I", 0)) + locate_field(message, 2)
+    message = read_number("<I", 0)
+    header = message + locate_field(message, 2)
     return bool(locate_field(header + read_number("<I", header), 3))
 
 

@@ -28,13 +28,14 @@ def count_packed_values(data: bytes | bytearray) -> int:
     """Count the values in MessagePack. Raises ValueError above `MAX_VALUES`."""
     count = offset = 0
     while offset < len(data) and count <= MAX_VALUES:
-        count = count + 1
+        count += 1
         first = data[offset]
         if width := _LENGTHS.get(first):
             length = int.from_bytes(data[offset + 1 : offset + 1 + width])
             is_extension = 0xC7 <= first <= 0xC9
             offset += 1 + width + is_extension + length
-            count += is_extension * length // 16  # JSON or BSON, which a sink may decode
+            if is_extension:  # JSON or BSON, which a sink may decode
+                count += length // 16
         else:
             offset += _STEPS.get(first, 1)
     return check_value_count(count)

@@ -219,7 +219,8 @@ class NetworkRules:
         """Raise Permanent if a tunnel must not lead there. Only `deny` applies, and only to a literal address."""
         require_valid_host(host)
         with contextlib.suppress(ValueError):
-            if self.find_block_reason(address := str(ipaddress.ip_address(host))) == "denied":
+            address = str(ipaddress.ip_address(host))
+            if self.find_block_reason(address) == "denied":
                 self.check_address(host, address)
 
     async def check_host(self, host: str, port: int) -> list[str]:

@@ -59,7 +59,9 @@ class SshSession:
         """End the session and its connections. The next use opens a new one."""
         task = self._session
         self._session = None
-        if task is not None and not task.cancel() and (session := _get_open_session(task)) is not None:
+        if task is None or task.cancel():  # it was still connecting
+            return
+        if (session := _get_open_session(task)) is not None:
             session.close()
 
     def _add_user(self) -> None:
@@ -73,7 +75,7 @@ class SshSession:
             self._idle_timer = asyncio.get_running_loop().call_later(IDLE_TIMEOUT, self.close)
 
     async def _ensure_session(self) -> "SSHClientConnection":
-        """Callers that arrive together share one attempt, and its error."""
+        """Return the session, and open it if needed. Callers that arrive together share one attempt, and its error."""
         if self._session is None or (self._session.done() and _get_open_session(self._session) is None):
             self._session = asyncio.create_task(self._open_session())
             self._session.add_done_callback(_get_open_session)  # marks an error as seen, in case all callers have left
@@ -219,7 +221,8 @@ class _ChannelEnd(_RelayEnd):
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 -- the protocol's
         """Reset the driver's connection, unless the server has ended it, so that a break is not taken for the end."""
         self.is_closed = True
-        if not (transport := self._local.transport).is_closing():
+        transport = self._local.transport
+        if not transport.is_closing():
             with contextlib.suppress(OSError):
                 transport.get_extra_info("socket").setsockopt(
                     socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)

@@ -200,13 +200,20 @@ def _substitute_secret(
     value: Any,
     location: str,
 ) -> Any:
-    if isinstance(value, dict) and len(value) == 1 and isinstance(name := value.get("secret"), str) and name:
+    """Replace `{secret = NAME}` at one place. Adds a problem for any other value that is not allowed there.
+
+    `strict`: the flag of `_list_secret_paths`.
+    """
+    name = value.get("secret") if isinstance(value, dict) and len(value) == 1 else None
+    if isinstance(name, str) and name:
         return secret(name)
+
     if strict is None and isinstance(value, dict | list):
         inner = functools.partial(_substitute_secret, strict, secret, problems)
         if isinstance(value, dict):
             return {key: inner(item, location) for key, item in value.items()}
         return [inner(item, location) for item in value]
+
     if value is None or strict is None or (not strict and isinstance(value, str)):
         return value
     problems.append(
@@ -253,7 +260,8 @@ def _find_field_problems(kind: type[msgspec.Struct], data: Mapping[str, Any], lo
 
 def _format_examples(kind: Any) -> str:
     """Return the end of a remedy, with the texts that `about` gives as examples of an option; "" without any."""
-    examples = [example for meta in get_args(kind) if isinstance(meta, msgspec.Meta) for example in meta.examples or ()]
+    metas = [meta for meta in get_args(kind) if isinstance(meta, msgspec.Meta)]
+    examples = [example for meta in metas for example in meta.examples or ()]
     texts = [msgspec.json.encode(example).decode() for example in examples if isinstance(example, str)]
     return f", such as {' or '.join(texts)}" if texts else ""
 

@@ -36,7 +36,8 @@ def select_arguments(function: Any, offered: Mapping[str, Any]) -> dict[str, Any
 
 
 def _abandon_thread(thread: ThreadPoolExecutor) -> None:
-    _hung_threads.add(end := thread.submit(int))
+    end = thread.submit(int)  # it ends when the thread is free again
+    _hung_threads.add(end)
     end.add_done_callback(_hung_threads.discard)
     if len(_hung_threads) > MAX_HUNG_THREADS:
         watch_call(end)

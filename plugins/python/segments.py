@@ -96,15 +96,18 @@ class RowSegments:
     def _add_row(self, item: Any, declared: tuple[Field, ...]) -> Iterator[None]:
         self._count += 1
         try:
-            data = to_json(row := _to_record(item))
+            row = _to_record(item)
+            data = to_json(row)
         except (ValueError, TypeError) as error:
             raise Permanent(f"row {self._count:,}: {error}", code="function") from None
+
         self._hash.update(data)
         if self._skip:
             self._skip -= 1
             if not self._skip and self._hash.hexdigest() != self._checkpoint.digest:
                 raise RowsDiffer
             return
+
         segment = self._open
         segment.rows.append(row)
         segment.size += len(data)
@@ -140,8 +143,10 @@ class RowSegments:
 
         A column has the type of its frames if they all agree. Otherwise the sink infers it from the values.
         """
-        if not (closed := [self._closed.popleft() for _ in range(len(self._closed))]):
+        closed = [self._closed.popleft() for _ in range(len(self._closed))]
+        if not closed:
             return None
+
         rows = [row for segment, _ in closed for row in segment.rows]
         declared = {fields for segment, _ in closed for fields in segment.declared}
         common = tuple(field for field in next(iter(declared), ()) if all(field in other for other in declared))
@@ -164,7 +169,7 @@ def _to_record(item: Any) -> Record:
 
 
 def _encode_state(state: Mapping[str, Any]) -> str:
-    """Refuse a state that would come back changed, such as the key 7 as "7"."""
+    """Encode the state as JSON. Refuse one that would come back changed, such as the key 7 as "7"."""
     if (text := _encode_exactly(state)) is None:
         key = next(key for key, value in state.items() if _encode_exactly({key: value}) is None)
         raise Permanent(

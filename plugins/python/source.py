@@ -103,6 +103,7 @@ class PythonSource(Source[PythonSourceOptions]):
         offered = {"config": copy.deepcopy(self.options.config), "state": segments.state}
         arguments = select_arguments(self._function, offered)
         call = FunctionCall(functools.partial(self._function, **arguments), segments)
+
         timeout = self.options.timeout
         try:
             while True:
@@ -117,6 +118,7 @@ class PythonSource(Source[PythonSourceOptions]):
                     break
         finally:
             await call.close()
+
         if call.error is not None:
             raise self._convert_exception(call.error)
 
@@ -127,7 +129,7 @@ class PythonSource(Source[PythonSourceOptions]):
         return batch
 
     def _convert_exception(self, error: BaseException) -> CollectError:
-        """A function may raise `Permanent` or `Retryable` itself."""
+        """Return the error for an exception of the function. It may raise `Permanent` or `Retryable` itself."""
         if isinstance(error, Permanent | Retryable):
             return error
         fault = describe_exception(error, self.options.function.rpartition(":")[2], has_row=False)

@@ -74,7 +74,8 @@ def _convert_logical_value(target: Type, value: Any, schema: dict[str, Any], _: 
             return f"P{months}M{days}DT{Decimal(milliseconds) / 1000:f}S"
         case "time":
             return times.format_clock(value * types.NANOSECONDS[target.unit])
-    return times.format_instant(value * types.NANOSECONDS[target.unit]) + "Z" * (target.kind == "timestamp")
+    instant = times.format_instant(value * types.NANOSECONDS[target.unit])
+    return f"{instant}Z" if target.kind == "timestamp" else instant
 
 
 def _translate_schema(schema: Any, named: dict[str, Type]) -> Type:
@@ -99,15 +100,16 @@ def _translate_schema(schema: Any, named: dict[str, Type]) -> Type:
 
 
 def _translate_logical_type(schema: dict[str, Any]) -> Type | None:
-    """Returns None for a logical type that is unknown or invalid. The specification says to ignore it."""
+    """Return a logical type, and register its reader. An unknown or invalid one gives None: Avro says to ignore it."""
     from fastavro.read import LOGICAL_READERS
 
     name = schema.pop("logicalType", None)
     target = _LOGICAL_TYPES.get((schema["type"], name))
-    if target is None or (
-        schema["type"] == "fixed" and {"uuid": 16, "duration": 12}.get(name) not in (None, schema["size"])
-    ):
+    if target is None:
         return None
+    if schema["type"] == "fixed" and {"uuid": 16, "duration": 12}.get(name) not in (None, schema["size"]):
+        return None
+
     schema["logicalType"] = f"exact-{name}"
     LOGICAL_READERS[f"{schema['type']}-exact-{name}"] = functools.partial(_convert_logical_value, target)
     if name == "decimal" and 0 < schema.get("precision", 0) <= types.MAX_PRECISION:

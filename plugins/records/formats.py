@@ -138,6 +138,7 @@ def _translate_layout(name: str) -> str:
     """Translate a layout of `strptime` directives into a regular expression. Raises ValueError."""
     if len(name) > MAX_LAYOUT_LENGTH:
         raise ValueError(f"it is longer than {MAX_LAYOUT_LENGTH} characters")
+
     text = ""
     seen = set()
     for piece in re.findall(r"%.?|[^%]+", name, re.DOTALL):
@@ -149,10 +150,15 @@ def _translate_layout(name: str) -> str:
             raise ValueError(f"{piece} cannot be used {'twice' if letter in seen else 'here'}")
         seen.add(letter if letter not in "a%" else "")
         text += _DIRECTIVE_PATTERNS[letter]
-    if not ({"d", "Y"} <= seen or {"d", "y"} <= seen) or not seen & {"m", "b"}:
+
+    has_full_date = "d" in seen and seen & {"Y", "y"} and seen & {"m", "b"}
+    if not has_full_date:
         raise ValueError("it needs a day, a month and a year")
-    groups = "".join(f"(?P<{name}>)?" for name in "MSpzf" if "H" in seen and f"(?P<{name}>" not in text)
-    return text + groups if "H" in seen else text + _TIME
+    if "H" not in seen:
+        return text + _TIME
+
+    # `_parse_timestamp` expects all groups of a time, so the missing ones are added as empty.
+    return text + "".join(f"(?P<{name}>)?" for name in "MSpzf" if f"(?P<{name}>" not in text)
 
 
 def _parse_timestamp(value: Any, *, pattern: re.Pattern[str]) -> SortKey | None:

@@ -24,18 +24,27 @@ def to_json_batch(batch: Batch, count_changed: Callable[[str, str, int], None] |
     if count_changed:
         report_duplicate_keys(batch.records, fields, count_changed)
     records = batch.records.to_json_records() if isinstance(batch.records, Columns) else batch.records
-    for field in fields if records and isinstance(records[0], dict) else ():
-        values = [record.get(field.name) for record in records]
-        if not _are_json_values(values, field.type):
-            values = list(map(to_json_value, values))
-            if records is batch.records:  # other sinks get the same batch
-                records = list(map(dict, records))
-            for record, value in zip(records, values, strict=True):
-                if field.name in record:
-                    record[field.name] = value
-        if count_changed and (count := _count_not_finite(values, field.type)):
-            count_changed(field.name, "NaN or infinity was stored as text", count)
+    if records and isinstance(records[0], dict):
+        for field in fields:
+            values = [record.get(field.name) for record in records]
+            if not _are_json_values(values, field.type):
+                values = list(map(to_json_value, values))
+                if records is batch.records:  # other sinks get the same batch
+                    records = list(map(dict, records))
+                _replace_values(records, field.name, values)
+
+            if count_changed is None:
+                continue
+            if count := _count_not_finite(values, field.type):
+                count_changed(field.name, "NaN or infinity was stored as text", count)
     return batch if records is batch.records else replace(batch, records=records)
+
+
+def _replace_values(records: Sequence[Record], name: str, values: Sequence[Any]) -> None:
+    """Give a field its new values, in the records that have it."""
+    for record, value in zip(records, values, strict=True):
+        if name in record:
+            record[name] = value
 
 
 def convert_inferred_fields(
@@ -52,9 +61,12 @@ def convert_inferred_fields(
 
 def _are_json_values(values: Sequence[Any], declared: Type) -> bool:
     classes = set(map(type, values)) - JSON_CLASSES
-    if classes in ({float}, {Decimal}):  # NaN is not equal to itself, and infinity minus infinity is NaN
+    if classes in ({float}, {Decimal}):
         numbers = [value for value in values if type(value) in classes]
-        return all(map(Decimal.is_finite, numbers)) if Decimal in classes else (total := sum(numbers)) - total == 0
+        if Decimal in classes:
+            return all(map(Decimal.is_finite, numbers))
+        total = sum(numbers)
+        return bool(total - total == 0)  # NaN is not equal to itself, and infinity minus infinity is NaN
     return not classes or (declared.kind == "json" and classes <= {list, dict})
 
 
@@ -67,6 +79,7 @@ def _count_not_finite(values: Sequence[Any], declared: Type) -> int:
             items: list[Any] = [value.get(child.name) for value in values if isinstance(value, dict)]
         else:
             items = [item for value in values if isinstance(value, list) for item in value]
-            items = [pair[index] for pair in items] if declared.kind == "map" else items
+            if declared.kind == "map":
+                items = [pair[index] for pair in items]
         count += _count_not_finite(items, child.type)
     return count

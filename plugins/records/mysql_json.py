@@ -45,7 +45,7 @@ def _respell_token(match: re.Match[str]) -> str:
             return repr(value)
         for spelling in _iter_exact_spellings(abs(value), 2**63 if value < 0 else 2**64 - 1):
             if float(spelling) == abs(value):
-                return "-" * (value < 0) + spelling
+                return f"-{spelling}" if value < 0 else spelling
     raise ValueError(f'MySQL would round the number {text[:40]}; name the type "text" in the sink\'s `types`')
 
 
@@ -57,7 +57,8 @@ def _iter_exact_spellings(value: float, limit: int) -> Iterator[str]:
     """
     digits, exponent = _split_digits(value, 17)
     for length in (17, 18, 19, 20):
-        if (longer := _split_digits(value, length))[0] <= limit:
+        longer = _split_digits(value, length)
+        if longer[0] <= limit:
             digits, exponent = longer
             if _apply_exponent(float(digits), exponent) == value:
                 yield f"{digits}e{exponent}"

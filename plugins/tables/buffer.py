@@ -39,7 +39,10 @@ class WriteBuffer:
 
     def add(self, end: Position, writes: list[Any], size: int) -> None:
         fits = self._batches and 0 < len(self._batches[-1].writes) + len(writes) <= self._merge_limit
-        self._batches.append(BufferedBatch(end, self._batches.pop().writes + writes if fits else writes))
+        if fits:
+            self._batches[-1] = BufferedBatch(end, self._batches[-1].writes + writes)
+        else:
+            self._batches.append(BufferedBatch(end, writes))
         self._count += len(writes)
         self._size += size
 

@@ -103,7 +103,7 @@ def compare_definitions(source: Definitions, sink: Definitions, copied: Mapping[
 def _iter_missing_objects(
     source: Definitions, sink: Definitions, copied: Mapping[str, CopiedPlace]
 ) -> Iterator[DatabaseObject]:
-    """Parts of tables are matched by their columns, because their names differ between databases."""
+    """Yield the objects that the sink lacks. Parts of tables match by their columns, because their names differ."""
     present = Counter((kind, table, columns.casefold()) for kind, table, columns in sink.objects)
     keyed = {table for kind, table, _ in sink.objects if kind == "primary key"}
     for wanted in source.objects:
@@ -116,12 +116,15 @@ def _iter_missing_objects(
             columns = wanted.columns.casefold()
             if kind == "primary key" and (table in keyed or table not in sink.columns):
                 continue  # a transform may have renamed it, and only a database is expected to have it
+
+            # A primary key or a unique index on the same columns serves as any index.
             is_index = kind in ("primary key", "unique index", "index")
             if is_index and (present["primary key", table, columns] or present["unique index", table, columns]):
                 continue
-            present[kind, table, columns] -= 1
-            if present[kind, table, columns] < 0:
-                present[kind, table, columns] = 0
+
+            if present[kind, table, columns] > 0:  # each object of the sink stands for one of the source
+                present[kind, table, columns] -= 1
+            else:
                 yield wanted
 
 
@@ -153,7 +156,8 @@ def explain_other_fields(source: Sequence[Field], stored: Sequence[Field]) -> di
     reasons = {}
     for column in stored:
         candidates = [given[column.name]] if column.name in given else given.values()
-        if (names := _get_field_names(column)) and names not in candidates:
+        names = _get_field_names(column)
+        if names and names not in candidates:
             reasons[column.name] = f"its fields in the sink ({names}) are not those of the source, in that order"
     return reasons
 

@@ -56,7 +56,7 @@ def build_missing_column_error(table: str, scope: Scope) -> Permanent:
 
 
 def build_lost_rows_error(table: str, noun: str, refresh: Rerun) -> Permanent:
-    """Another scope may have created a dropped table again, so a mirror must look for its own rows."""
+    """Build the error for a scope whose rows are gone. Another scope may have created the dropped table again."""
     return Permanent(
         f"table {table!r} was dropped or emptied, so the copy of this {noun} is incomplete",
         code="sink-behind",

@@ -52,6 +52,7 @@ class ArrowBatch:
         return self._values.get(name) or [None] * len(records)
 
     def _build_column(self, field: Field) -> pa.Array | pa.ChunkedArray:
+        """Return a column in the Arrow type of its field. A value that does not fit is noted in `_errors`."""
         records = self._batch.records
         if isinstance(records, Columns) and field.name in records.table.column_names and field.type != types.NULL:
             column = records.table[field.name]
@@ -60,12 +61,15 @@ class ArrowBatch:
             is_json_form = column.type == pa.string() and field.type.kind in ("binary", "json")
             if not is_json_form and (cast := arrow.cast_column(column, field.type)) is not None:
                 return cast
+
+        # Arrow cannot do it alone, so each value is converted.
         values = list_typed_values(self._list_original_values(field.name), field)
         target = infer_type(values) if field.type == types.NULL else field.type
         converted, misfits = _convert_values(values, target)
         if misfits and field.inferred:
             target = widen_for_values(target, [values[index] for index in misfits])
             converted, misfits = _convert_values(values, target)
+
         for index, reason in misfits.items():
             self._errors.setdefault(
                 index,
@@ -105,14 +109,19 @@ class ArrowBatch:
         return Columns(pa.table(columns)), Schema(tuple(fields), self._batch.schema.key)
 
     def _restore_column(self, name: str, column: pa.ChunkedArray) -> tuple[Field, pa.ChunkedArray]:
+        """Return the field and the values of a column of the result. Values that were given get their old form back."""
         own = arrow.from_arrow_type(column.type)
         if column.type != arrow.to_arrow_type(own):  # such as the string views of Polars
             column = column.cast(arrow.to_arrow_type(own))
+
+        # The column is new, or has another type.
         given = self._fields.get(name)
         if given is None or column.type != self.table[name].type:
             if self._decimals and pa.types.is_decimal(column.type):
                 return _infer_decimal_field(name, column)
             return Field(name, own, inferred=own == types.NULL), column
+
+        # It was parsed by `_parse_numbers`.
         if name in self._decimals:
             numbers, originals = self._decimals[name]
             if originals.type == pa.float64():
@@ -121,6 +130,7 @@ class ArrowBatch:
                 return given, originals
             indexes = pc.index_in(column, numbers)
             return _infer_decimal_field(name, column) if indexes.null_count else (given, originals.take(indexes))
+
         if given.inferred:
             return Field(name, own, native=given.native, inferred=True), column
         if self._has_given_values(name, column):
@@ -153,7 +163,8 @@ class ArrowBatch:
 
 def _parse_decimals(texts: pa.Array | pa.ChunkedArray) -> pa.Array:
     """Return the numbers with the scale that they need. Their precision leaves room for a product, if it can."""
-    texts = texts.combine_chunks() if isinstance(texts, pa.ChunkedArray) else texts
+    if isinstance(texts, pa.ChunkedArray):
+        texts = texts.combine_chunks()
     scale = pc.max(pc.binary_length(pc.replace_substring_regex(texts, r"^[^.]*\.?|[eE].*", ""))).as_py() or 0
     with contextlib.suppress(ValueError):  # an exponent may need a larger scale, and a long number more digits
         if scale <= SHORT_DECIMAL_DIGITS:

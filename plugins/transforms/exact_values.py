@@ -59,12 +59,15 @@ def _list_exact_values(values: Sequence[Any], field: Field) -> Sequence[Any]:
     typed = list_typed_values(values, field)
     if set(map(type, typed)) <= JSON_CLASSES:
         return typed
-    has_floats = field.native is not None if field.inferred else field.type.kind != "json"
+    has_floats = field.native is not None if field.inferred else field.type.kind != "json"  # see `_to_exact_value`
     return [_to_exact_value(value, has_floats=has_floats) for value in typed]
 
 
 def _to_exact_value(value: Any, *, has_floats: bool) -> Any:
-    """`has_floats`: the source stores binary floats. Otherwise a float stands for a number that was written as text."""
+    """Return a value in plain Python classes, with JSON parsed.
+
+    `has_floats`: the source stores binary floats. Otherwise a float stands for a number that was written as text.
+    """
     match value:
         case JsonText():
             with contextlib.suppress(ValueError, RecursionError):
@@ -127,6 +130,7 @@ class ExactValues:
             return result
         if not result.records:  # nothing shows which fields the transform would return
             return replace(result, schema=Schema((), result.schema.key))
+
         columns = transpose_records(result.records)
         fields = []
         changed = set()
@@ -142,8 +146,10 @@ class ExactValues:
             fields.append(field)
         if not changed:  # otherwise the values of a dropped field may have moved into another one
             self._unaffected.update(self._fields)
+
         key = result.schema.key
-        if not (columns.keys() >= set(key) and changed.isdisjoint(key) and _has_unique_rows(key, columns, origins)):
+        keeps_key = columns.keys() >= set(key) and changed.isdisjoint(key) and _has_unique_rows(key, columns, origins)
+        if not keeps_key:
             key = ()
         return replace(result, records=_build_records(columns, result.records), schema=Schema(tuple(fields), key))
 
@@ -165,7 +171,7 @@ class ExactValues:
         return given if len(given) == len(result.records) else None
 
     def _list_given_values(self, name: str) -> Sequence[Any]:
-        """The transform may have changed the lists and dicts that it got, so these are converted again."""
+        """Return the values that the transform got. It may have changed lists and dicts, so these are made again."""
         if {dict, list}.isdisjoint(map(type, self._exact[name])):
             return self._exact[name]
         return _list_exact_values(self._originals[name], self._fields[name])
@@ -249,9 +255,11 @@ def convert_inferred_fields(batch: Batch) -> Batch:
     declared = {field.name for field in batch.schema.fields if not field.inferred}
     columns = transpose_records(batch.records)
     native = {field.name: field for field in batch.schema.fields if field.native}
-    converted = {
-        name: _list_native_forms(values, native[name]) if name in native else list(map(to_json_value, values))
-        for name, values in columns.items()
-        if name not in declared and not set(map(type, values)) <= JSON_CLASSES
-    }
+
+    converted = {}
+    for name, values in columns.items():
+        if name not in declared and not set(map(type, values)) <= JSON_CLASSES:
+            converted[name] = (
+                _list_native_forms(values, native[name]) if name in native else list(map(to_json_value, values))
+            )
     return replace(batch, records=_build_records(columns | converted, batch.records)) if converted else batch

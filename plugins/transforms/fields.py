@@ -156,6 +156,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
         for option in ("keep", "rename", "types", "mask"):
             for name in getattr(self, option):
                 self._check_old_name(option, name)
+
         kinds = {name: self._parse_type(name).kind for name in self.types}
         if untyped := [name for name in self.formats if kinds.get(name) not in LAYOUT_WORDS]:
             raise InvalidOption(
@@ -163,6 +164,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
                 f"{untyped[0]!r} has no type with a format",
                 remedy=f'types = {{ {untyped[0]} = "date" }}, or another type',
             )
+
         if ("hash" in self.mask.values()) != bool(self.mask_key):
             problem = "has no meaning without hash" if self.mask_key else "is missing, and hash needs it"
             raise InvalidOption("mask_key", problem, remedy='use both hash and mask_key = { secret = "NAME" }')
@@ -200,20 +202,21 @@ class FieldsOptions(PluginOptions, kw_only=True):
         expressions = self.expressions
         uses = [("where", name) for condition in expressions.conditions for name in condition.inputs]
         uses += [("compute", name) for expression in expressions.computed.values() for name in expression.inputs]
+
         options = ("mask", "drop", "keep", "rename", "types")
         changed = [(option, name) for option in options for name in getattr(self, option) if name not in self.compute]
-        outputs = [new_name for _, name in changed if (new_name := self.get_new_name(name))]
+        outputs = list(filter(None, (self.get_new_name(name) for _, name in changed)))
+        run_fields = [name for name, value in self.set.items() if value in _RUN_VALUES]
+        run_fields += [name for name, expression in expressions.computed.items() if expression.reads_clock]
+
         return TransformNames(
             stream=self.stream,
             uses=[*dict.fromkeys(uses), *changed],
             optional=self.optional,
             outputs=[*outputs, *self.compute, *self.set],
-            hides=bool(self.mask or self.drop or self.keep),
+            hides=any((self.mask, self.drop, self.keep)),
             keeps_rows=not expressions.conditions,
-            run_fields=[
-                *(name for name, value in self.set.items() if value in _RUN_VALUES),
-                *(name for name, expression in expressions.computed.items() if expression.reads_clock),
-            ],
+            run_fields=run_fields,
             computed={name: expression.inputs for name, expression in expressions.computed.items()},
             filters_by_time=any(condition.reads_clock for condition in expressions.conditions),
         )
@@ -281,6 +284,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
                     raise InvalidOption(option, f"{name!r} is computed", remedy="do that in a second transform")
             if name in self.types and name not in expression.inputs:
                 raise InvalidOption("types", f"{name!r} is computed", remedy="use CAST(... AS ...) in its expression")
+
             masked = next(filter(self._touches_mask, (*expression.inputs, *expression.aliases)), None)
             if masked is not None and name not in self.mask:
                 remedy = (
@@ -332,9 +336,11 @@ class FieldsTransform(Transform[FieldsOptions]):
         self._now = context.load_time or dt.datetime.fromtimestamp(context.clock(), dt.UTC)
         self._changed: dict[tuple[str, str], int] = {}
         """How many values of the current batch were changed, by field and reason."""
+
         self._step = self._build_expression_step(options.expressions)
         self.runs_in_thread = self._step is not None
         self._narrowed = functools.lru_cache(maxsize=16)(self._build_narrowed)
+
         self._casts = {
             name: build_converter(word, options.formats.get(name), options.null) for name, word in options.types.items()
         }
@@ -344,6 +350,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         self._changes = list(self._types | options.mask)
         self._choose_change = functools.lru_cache(maxsize=1024)(self._build_change)
         self._names = functools.lru_cache(maxsize=1024)(self._map_field_names)
+
         named = {*options.keep, *options.drop, *options.rename, *self._changes}
         self._hidden_names = {*options.mask, *options.drop}
         """Names that must not miss a nested value."""
@@ -398,11 +405,11 @@ class FieldsTransform(Transform[FieldsOptions]):
         return result
 
     def _note_changed(self, name: str, reason: str, count: int) -> None:
-        """Do not add the counts: several steps may parse the same values, and the row path repeats the steps."""
+        """Keep the highest count, not the sum: several steps, or both paths, may parse the same values."""
         self._changed[name, reason] = max(count, self._changed.get((name, reason), 0))
 
     def _note_hashed_json(self, records: Sequence[Record], schema: Schema) -> None:
-        """JSON is parsed before it is hashed, so a text that repeats a key gets the hash of another one."""
+        """Count the hashed JSON texts that repeat a key. They are parsed first, so they get another text's hash."""
         hashed = [field for field in schema.fields if self.options.mask.get(field.name) == "hash"]
         report_duplicate_keys(records, hashed, self._note_changed)
 
@@ -463,15 +470,18 @@ class FieldsTransform(Transform[FieldsOptions]):
 
         from plugins.transforms import columns
 
-        missing = {*self._nested_names}.difference(table.column_names)
+        missing = set(self._nested_names).difference(table.column_names)
         if any(outer in table.column_names for name in missing for outer in iter_outer_names(name, "")):
-            return None
-        if (evaluated := self._step.apply_to_table(table, schema) if self._step else (table, schema)) is None:
-            return None
-        table, schema = evaluated
+            return None  # a name may lead into an object, which only the row path checks
+        if self._step:
+            evaluated = self._step.apply_to_table(table, schema)
+            if evaluated is None:
+                return None
+            table, schema = evaluated
         names, fault = self._names(tuple(table.column_names))
         if fault or not names:
             return None
+
         self._note_hashed_json(Columns(table), schema)
         declared = schema.index_fields()
         output = {new: table[old] for old, new in names}
@@ -499,39 +509,50 @@ class FieldsTransform(Transform[FieldsOptions]):
     # ---- rows
 
     def _change_records(self, batch: Batch) -> Batch:
+        """Apply all steps to rows. `errors` collects the reasons, by the number of the record, for rejecting one."""
         options = self.options
         records = list(batch.records)
         errors = dict[int, str]()
-        schema = flatten_schema(batch.schema, options.flatten) if options.flatten else batch.schema
-        inputs = (
-            self._flatten_records(batch, schema, errors, options.flatten)
-            if options.flatten
-            else dict(enumerate(records))
-        )
+        if options.flatten:
+            schema = flatten_schema(batch.schema, options.flatten)
+            inputs = self._flatten_records(batch, schema, errors, options.flatten)
+        else:
+            schema = batch.schema
+            inputs = dict(enumerate(records))
         for name in self._nested_names:
             refuse_nested_name(inputs.values(), name, options.flatten, must_reach=name in self._hidden_names)
-        seen = inputs.values()
+
+        unfiltered = inputs.values()
         if self._step:
             inputs, schema = self._step.apply_to_records(inputs, schema, errors)
+
         self._note_hashed_json(list(inputs.values()), schema)
-        declared = schema.index_fields()
         output = {number: self._reshape_record(number, record, errors) for number, record in inputs.items()}
+        self._cast_and_mask(inputs, output, schema, errors)
+
+        kept = [number for number in output if number not in errors]
+        return replace(
+            batch,
+            records=[output[number] for number in kept],
+            origins=None if batch.origins is None else kept,
+            rejected=[Rejected(records[number], reason, "field") for number, reason in sorted(errors.items())],
+            schema=self._map_schema(schema, chain.from_iterable(unfiltered)),
+        )
+
+    def _cast_and_mask(
+        self, inputs: Mapping[int, Record], output: Mapping[int, Record], schema: Schema, errors: dict[int, str]
+    ) -> None:
+        """Apply `types` and `mask` to the inputs, column by column, and put the new values into the output."""
+        declared = schema.index_fields()
         for old in self._changes:
             change = self._choose_change(old, declared.get(old))
             having = [number for number, record in inputs.items() if old in record]
-            new = options.rename.get(old, old)
+            new = self.options.rename.get(old, old)
             values = list_json_forms([inputs[number][old] for number in having], declared.get(old))
             for number, value in zip(having, change(values), strict=True):
                 if isinstance(value, ValueError):
                     errors.setdefault(number, f"{old}: {value}")
                 output[number][new] = value
-        return replace(
-            batch,
-            records=[record for number, record in output.items() if number not in errors],
-            origins=None if batch.origins is None else [number for number in output if number not in errors],
-            rejected=[Rejected(records[number], reason, "field") for number, reason in sorted(errors.items())],
-            schema=self._map_schema(schema, chain.from_iterable(seen)),
-        )
 
     def _flatten_records(self, batch: Batch, flat: Schema, errors: dict[int, str], separator: str) -> dict[int, Record]:
         kept = flat.index_fields()
@@ -573,9 +594,11 @@ class FieldsTransform(Transform[FieldsOptions]):
         if not fields.keys() >= self.options.types.keys():
             # To declare a cast field in its place, the other undeclared fields get a type that sinks infer.
             more = {name: Field(name, NULL, inferred=True) for name in dict.fromkeys(present) if name not in fields}
-            fields |= more if more.keys() & self.options.types else {}
+            if more.keys() & self.options.types:
+                fields |= more
         if not fields:
             return schema
+
         names = dict(self._names(tuple(fields))[0])
         output = {
             new: replace(self._change_field(fields[old], is_key=old in schema.key), name=new)
@@ -600,7 +623,8 @@ class FieldsTransform(Transform[FieldsOptions]):
         makes_nulls = field.type.kind == "json"  # it may hold JSON's null
         if word := self._types.get(name):
             may_be_empty = field.type.kind in ("text", "binary") and parse_type(word).kind != "text"
-            makes_nulls |= bool(options.null) or may_be_empty
+            if options.null or may_be_empty:
+                makes_nulls = True
         return Field(name, target, nullable=field.nullable or (makes_nulls and (name in options.mask or not is_key)))
 
     def _get_new_type(self, name: str) -> Type:
@@ -609,7 +633,8 @@ class FieldsTransform(Transform[FieldsOptions]):
 
 def _accept_booleans(change: ColumnTransform, word: str | None, field: Field | None) -> ColumnTransform:
     """Let a cast to the type `word` take a declared boolean, such as `tinyint(1)`, as 0 or 1."""
-    if word and field and not field.inferred and field.type.kind == "boolean" and get_domain(word) == NUMBER:
+    is_boolean = field and not field.inferred and field.type.kind == "boolean"
+    if is_boolean and word and get_domain(word) == NUMBER:
         return lambda values: change([int(value) if isinstance(value, bool) else value for value in values])
     return change
 

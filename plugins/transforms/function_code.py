@@ -74,6 +74,7 @@ class FunctionCode:
             if not self._file.name:
                 _refuse_name_clash(self._module, self._root)
                 raise InvalidFunction(f"there is no module {self._module!r}; install it, or write path/file.py:name")
+
         self._add_module("" if self._is_file else self._module, self._file)
         digests = sorted((name, _analyze_source(source)[0]) for name, (_, source) in self._sources.items())
         self.digest = hashlib.blake2b(repr(digests).encode(), digest_size=8).hexdigest()
@@ -88,6 +89,7 @@ class FunctionCode:
             raise InvalidFunction(f"SyntaxError in {file}, line {error.lineno}: {error.msg}") from None
         except (ValueError, RecursionError):
             raise InvalidFunction(f"{file} is not Python code") from None
+
         package = name if file.stem == "__init__" else name.rpartition(".")[0]
         for imported in (package, *imports):
             with contextlib.suppress(ImportError):  # a relative import without a package
@@ -125,7 +127,7 @@ class FunctionCode:
         return members[self._name]
 
     def _run_module(self) -> ModuleType:
-        """A worker outlives edits of the code, so it forgets the modules of earlier versions first."""
+        """Import the module. A worker outlives edits of the code, so it first forgets those of earlier versions."""
         for name in _imported_names.intersection(self._sources):
             sys.modules.pop(name, None)
         _imported_names.update(self._sources.keys() - sys.modules.keys())
@@ -205,7 +207,13 @@ def _find_root(package: str, folder: Path) -> Path:
     """Return the folder that holds a top-level module: where it is installed, or else the given one."""
     with contextlib.suppress(ImportError, ValueError):
         spec = None if package in INTERNAL_PACKAGES else importlib.util.find_spec(package)
-        if spec and (places := [*(spec.submodule_search_locations or ()), *[spec.origin] * spec.has_location]):
+        if spec is None:
+            return folder
+
+        places = list(spec.submodule_search_locations or ())
+        if spec.has_location:
+            places.append(str(spec.origin))
+        if places:
             root = Path(str(places[0])).parent
             return folder if str(root) in _own_folders else root
     return folder
@@ -226,7 +234,8 @@ def _analyze_source(source: bytes) -> tuple[str, tuple[str, ...]]:
             imports += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
             base = "." * node.level + (node.module or "")
-            imports += [base, *(f"{base}{'.' * bool(node.module)}{alias.name}" for alias in node.names)]
+            prefix = f"{base}." if node.module else base
+            imports += [base, *(prefix + alias.name for alias in node.names)]
     return hashlib.blake2b("\0".join(_iter_words(tree)).encode()).hexdigest(), tuple(imports)
 
 

@@ -42,7 +42,8 @@ def _track_call(call: Callable[[], T]) -> T:
 
 def watch_call(call: Future[T]) -> None:
     """Count a call of any other thread as in progress until it has ended."""
-    running_calls.add(number := next(_call_numbers))
+    number = next(_call_numbers)
+    running_calls.add(number)
     call.add_done_callback(lambda _: running_calls.remove(number))
 
 

@@ -62,7 +62,7 @@ def _spell_value(value: Any) -> str:
 
 
 def _spell_item(value: Any) -> str:
-    """Within an object, too, a decimal is a number in one source and a text in another."""
+    """Spell a value inside a list or an object. There, too, a decimal is a number in one source and text in another."""
     if value is None:
         return "null"
     is_text = isinstance(value, str) and not ((match := _SPELLING.fullmatch(value)) and match["number"])

@@ -41,11 +41,11 @@ def flatten_schema(schema: Schema, separator: str) -> Schema:
     declared = schema.index_fields()
     template = flatten_record({name: build_template(field) for name, field in declared.items()}, separator)
     fields = {name: declared.get(name, field) for name, field in template.items()}
-    kept = {
-        name: replace(field, name=name, nullable=field.nullable or name not in declared)
-        for name, field in fields.items()
-        if isinstance(field, Field) and field.type.kind != "json"
-    }
+
+    kept = {}
+    for name, field in fields.items():
+        if isinstance(field, Field) and field.type.kind != "json":
+            kept[name] = replace(field, name=name, nullable=field.nullable or name not in declared)
     return Schema(tuple(kept.values()), schema.key if kept.keys() >= set(schema.key) else ())
 
 

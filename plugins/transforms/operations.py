@@ -128,7 +128,7 @@ def _build_hmac(key: bytes) -> Callable[[str], str]:
 
 
 def _keep_last_four(text: str) -> str:
-    """The last four characters of a short text would reveal too much."""
+    """Hide all but the last four characters. A short text is hidden as a whole, since four would reveal too much."""
     return REDACTED + text[-4:] if len(text) >= 8 else REDACTED
 
 

@@ -174,23 +174,28 @@ class PythonTransform(Transform[PythonOptions]):
         return replace(batch, records=records, rejected=rejected, origins=origins)
 
     def _check_row_key(self, key: Sequence[str], given: Record, rows: Sequence[Record]) -> None:
+        """Check the rows that the function has made of one row against the source's key, and against the task's."""
         for name in key:
             for row in rows:
                 if name not in row:
                     self._give_up_key(f"drops the column {name!r} of the primary key")
                 elif row[name] != given.get(name) or type(row[name]) is not type(given.get(name)):
                     self._give_up_key(f"changes the column {name!r} of the primary key")
-        if len(rows) > 1:
-            if key:
-                self._give_up_key(f"returns several rows with the same primary key ({', '.join(key)})")
-            own = self.context.task_key
-            keys = [repr([row[name] for name in own]) for row in rows if own and row.keys() >= set(own)]
-            if len(set(keys)) < len(keys):
-                raise Permanent(
-                    f"{self._function.name} makes several rows with the same key ({', '.join(own)}) of one row, "
-                    f"so only one would be stored; {SET_KEY} {_OWN_KEY}",
-                    code="key",
-                )
+        if len(rows) <= 1:
+            return
+
+        if key:
+            self._give_up_key(f"returns several rows with the same primary key ({', '.join(key)})")
+        own = self.context.task_key
+        if not own:
+            return
+        keys = [repr([row[name] for name in own]) for row in rows if row.keys() >= set(own)]
+        if len(set(keys)) < len(keys):
+            raise Permanent(
+                f"{self._function.name} makes several rows with the same key ({', '.join(own)}) of one row, "
+                f"so only one would be stored; {SET_KEY} {_OWN_KEY}",
+                code="key",
+            )
 
     def _give_up_key(self, reason: str) -> None:
         if self.context.needs_source_key:
@@ -212,11 +217,13 @@ class PythonTransform(Transform[PythonOptions]):
             raise Permanent(self._describe_fault(table), code="function")
         if table is None or isinstance(table, FunctionFault):  # a function need not expect an empty batch
             return replace(batch, records=[], rejected=given.rejected, schema=Schema((), batch.schema.key))
+
         try:
             records, schema = given.restore_types(table)
         except ValueError as error:
             raise Permanent(f"the result of {self._function.name} cannot be stored: {error}", code="function") from None
-        if reason := not self._has_lost_key and given.explain_lost_key(table):
+        reason = "" if self._has_lost_key else given.explain_lost_key(table)
+        if reason:
             self._give_up_key(reason)
         return replace(batch, records=records, rejected=given.rejected, schema=schema)
 

@@ -88,9 +88,12 @@ class SchemaTransform(Transform[SchemaOptions]):
         stream = batch.stream
         if options.stream not in ("", stream):
             return batch
+
         shapes = _list_shapes(batch.records)
         if not all(map(set(options.required).issubset, shapes)):
             batch = _reject_incomplete_records(batch, options.required)
+
+        # Until a run is published, no field is known, and all are accepted.
         known = options.fields or self.context.known_fields.get(stream, ())
         new = [name for name in dict.fromkeys(chain.from_iterable(shapes)) if name not in known]
         if new and known and options.new_fields == "freeze":
@@ -100,6 +103,7 @@ class SchemaTransform(Transform[SchemaOptions]):
                 f"accept it, or to discard to leave it out, then {Phrase('apply-and-retry')}",
                 code="schema",
             )
+
         if known and options.new_fields != "evolve":  # a field may be declared although no record has it
             batch = msgspec.structs.replace(batch, schema=_keep_known_fields(batch.schema, known))
         if new and known and options.new_fields == "discard":
@@ -160,7 +164,8 @@ def _drop_fields(batch: Batch, new: Sequence[str], *, shows_examples: bool) -> B
             count = len(given)
             values = Columns(given.table.slice(0, 1)).list_values(name)
         else:
-            count = len(values := [record[name] for record in given if name in record])
+            values = [record[name] for record in given if name in record]
+            count = len(values)
         if count:
             reason = f"values of the new field {_qualify_field(batch.stream, name)!r}"
             example = values[0] if isinstance(values[0], str) else to_text(to_json_value(values[0]))

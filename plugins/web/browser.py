@@ -81,8 +81,11 @@ class _Profile:
             domain = cookie["domain"]
             if (name, value) not in self._known:
                 self._known.add((name, value))
-                header = f"{name}={value}; Path={cookie['path']}" + "; Secure" * cookie["secure"]
-                header += f"; Domain={domain}" * domain.startswith(".")
+                header = f"{name}={value}; Path={cookie['path']}"
+                if cookie["secure"]:
+                    header += "; Secure"
+                if domain.startswith("."):
+                    header += f"; Domain={domain}"
                 client.cookies.update_cookies_from_headers([header], URL(f"https://{domain.lstrip('.')}/"))
 
 
@@ -209,6 +212,7 @@ class Browser:
             "args": _FLAGS,
             "env": {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ},
         }
+
         try:
             try:
                 browser = await chromium.launch(chromium_sandbox=not is_root_user(), **settings)
@@ -280,17 +284,21 @@ class _Tab:
         """Wait until the page is quiet and has the selector. The time that its requests take or wait does not count."""
         self._active_at = time.monotonic()
         left = self._options.timeout
-        grace = GRACE_SECONDS
-        grace = grace if self._stays else left  # a login may take several requests
+        grace = GRACE_SECONDS if self._stays else left  # a login may take several requests
+
         while self._outcome is None and self._failure is None:
             began = time.monotonic()
             await asyncio.sleep(POLL_SECONDS)
             async with asyncio.timeout(self._options.timeout):
                 is_found = await self.page.locator(f"css={selector or 'html'}").count() > 0
+
             spent = time.monotonic() - began
             is_quiet = not self._pending and began - self._active_at > QUIET_SECONDS
-            left = left - spent * (not self._pending)
-            grace = grace - spent * bool(selector and is_found)
+            if not self._pending:
+                left -= spent
+            if selector and is_found:
+                grace -= spent
+
             if (is_found and is_quiet) or grace <= 0:
                 return
             if left <= 0:
@@ -306,10 +314,13 @@ class _Tab:
             raise self._failure
         if self._outcome is not None:
             return self._outcome
+
         async with asyncio.timeout(self._options.timeout):
             text = mask_text(await self.page.content(), self._client.echoes.bound_secrets)
-        if len(body := text.encode(errors="replace")) > self._options.max_bytes:
+        body = text.encode(errors="replace")
+        if len(body) > self._options.max_bytes:
             raise Permanent(f"{self._document.url}: the rendered page is larger than max_bytes", code="page-size")
+
         if self._stays and self._options.login and self._is_login_page(self.page.url):
             return SiteResponse(self._document.url, 302, CIMultiDict(Location=self._options.login.url))
         if _HASH_ROUTE.search(text):
@@ -321,15 +332,20 @@ class _Tab:
         from playwright.async_api import Error
 
         with contextlib.suppress(Error):  # the page has been closed
-            if (response := await self._find_response(route.request)) is None:
-                await (route.fulfill(status=204) if route.request.is_navigation_request() else route.abort())
-            else:
+            response = await self._find_response(route.request)
+            if response is not None:
                 await route.fulfill(status=response.status, headers=_build_headers(response), body=response.body)
+            elif route.request.is_navigation_request():
+                await route.fulfill(status=204)  # the browser stays on its page
+            else:
+                await route.abort()
 
     async def _find_response(self, request: Any) -> SiteResponse | None:
+        """Return the answer to a request of the browser, or None if it gets none."""
         self._requests += 1
-        if self._requests == 1:
+        if self._requests == 1:  # the page itself, which was fetched already
             return self._document
+
         address = request.url.partition("?")[0]
         url = normalize_url(request.url) or normalize_url(address)  # the query of an API may be very long
         if url is None or request.resource_type not in _LOADED_KINDS:
@@ -340,11 +356,14 @@ class _Tab:
         if self._requests > MAX_REQUESTS:
             self._failure = Permanent(f"{self._document.url} makes more than {MAX_REQUESTS} requests", code="render")
             return None
+
         is_navigation = request.is_navigation_request() and request.frame == self.page.main_frame
         if is_navigation and self._stays and url != self._document.url:
             self._outcome = SiteResponse(self._document.url, 302, CIMultiDict(Location=url))
             return None
-        self._pending.add(task := asyncio.create_task(self._send_request(request)))
+
+        task = asyncio.create_task(self._send_request(request))
+        self._pending.add(task)
         try:
             await asyncio.wait([task])
             response = None if task.cancelled() else task.result()
@@ -354,9 +373,12 @@ class _Tab:
         finally:
             self._pending.discard(task)
             self._active_at = time.monotonic()
-        if response is not None and self._stays:
+
+        if response is None:
+            return None
+        if self._stays:
             self._note_response(request, response, is_navigation=is_navigation)
-        if response is not None and response.is_redirect:  # the browser would follow it past the client
+        if response.is_redirect:  # the browser would follow it past the client
             location = self._client.read_location(response)
             fragment = "".join(location.partition("#")[1:]).replace("<", "%3C")
             target = json.dumps((normalize_url(location, url) or "about:blank") + fragment)
@@ -369,7 +391,7 @@ class _Tab:
         url = request.url
         if is_navigation and response.status != 200:  # the page has loaded itself again
             self._outcome = response._replace(url=self._document.url)
-        elif not (self._is_own(url) or "authorization" in request.headers):
+        elif not (self._is_own(url) or "authorization" in request.headers):  # a third party, such as an advertiser
             return
         elif login and response.url != url and self._is_login_page(response.url):
             self._outcome = SiteResponse(self._document.url, 302, CIMultiDict(Location=login.url))
@@ -394,6 +416,7 @@ class _Tab:
         is_static = request.resource_type in ("script", "stylesheet")
         if not is_static:
             await self._profile.import_cookies(client)
+
         sent = SiteRequest(
             request.url, headers, request.method, request.post_data_buffer, obeys_robots=self._stays,
             is_anonymous=not self._may_use_credentials(request, sender), referrer=sender, is_scripted=True,
@@ -448,7 +471,7 @@ def _find_frame_url(frame: "Frame | None") -> str | None:
 
 
 def _build_headers(response: SiteResponse) -> dict[str, str]:
-    """Playwright would allow every origin to read a response that has no header for CORS."""
+    """Return the headers for the browser. Without one for CORS, Playwright would let every origin read the response."""
     names = {name.lower() for name in response.headers} - _TRANSFER_HEADERS
     headers = {name: ", ".join(response.headers.getall(name)).encode(errors="replace").decode() for name in names}
     headers = {"access-control-allow-origin": get_origin(response.url), "content-type": "text/html", **headers}

@@ -217,6 +217,7 @@ class SiteClient:
         robots = server.robots if request.obeys_robots else None
         if robots is not None and not robots.can_fetch(request.url, self.options.user_agent):
             raise Permanent(f"{request.url.partition('?')[0]}: {FORBIDDEN_REASON}", code="robots")
+
         async with throttle_request(self.context, lambda: server.wait_for_delay(self.crawls)) as report_status:
             self.context.metrics.count("requests")
             built = self._build_request(request)
@@ -238,11 +239,14 @@ class SiteClient:
         headers = CIMultiDict({"User-Agent": options.user_agent})
         headers.update(own)
         headers.update(request.headers)
-        if not request.is_anonymous and (cookies := self.list_cookies(request.url)):
+
+        cookies = {} if request.is_anonymous else self.list_cookies(request.url)
+        if cookies:
             header = headers.get("Cookie", "")
             pairs = (pair.strip().partition("=") for pair in header.split(";") if pair.strip())
             merged = {name: value for name, _, value in pairs} | cookies
             headers["Cookie"] = "; ".join(f"{name}={value}" for name, value in merged.items())
+
         return HttpRequest(
             method=request.method,
             url=URL(request.url, encoded=True),
@@ -259,9 +263,10 @@ class SiteClient:
         origins = {get_origin(request.url), get_origin(request.referrer)}
         if len(origins) == 1 or origins <= self.trusted:
             return
-        if not all(await self._classify_addresses(request.url)) and any(
-            await self._classify_addresses(request.referrer)
-        ):
+
+        if all(await self._classify_addresses(request.url)):
+            return
+        if any(await self._classify_addresses(request.referrer)):
             raise Permanent(f"{get_origin(request.url)}: a public page may not use a private address", code="network")
 
     async def _classify_addresses(self, url: str) -> list[bool]:
@@ -279,7 +284,7 @@ class SiteClient:
         return server.are_public or [True]
 
     def _refuse_bound_secrets(self, request: SiteRequest) -> None:
-        """A script or a form may pass on the password that was typed into its page."""
+        """Raise Permanent if a secret would go to another host. A script or a form may pass on a typed password."""
         if not self.echoes.bound_secrets or get_origin(request.url) in self.trusted:
             return
         host = normalize_host(URL(request.url, encoded=True).raw_host or "")
@@ -328,12 +333,14 @@ class SiteClient:
 
 
 def _redirect_request(request: SiteRequest, status: int, location: str) -> SiteRequest:
+    """Return the request that follows a redirect. Raises Permanent if it must not be followed."""
     old = URL(request.url, encoded=True)
     new = resolve_redirect(old, location)
     if new.scheme not in ("http", "https"):
         raise Permanent(f"{request.url.partition('?')[0]}: redirects to {new.scheme}:, which is not HTTP", code="url")
     url = f"{new.scheme}://{new.host_port_subcomponent}{new.raw_path_qs}"
-    if status not in (307, 308):
+
+    if status not in (307, 308):  # only these keep the method and the body
         request = msgspec.structs.replace(
             request,
             method="GET",
@@ -342,6 +349,7 @@ def _redirect_request(request: SiteRequest, status: int, location: str) -> SiteR
         )
     if is_same_origin(old, new):
         return msgspec.structs.replace(request, url=url)
+
     if request.body is not None:
         raise Permanent(f"{old.origin()} redirects a form to {new.origin()}, which is refused", code="redirects")
     return msgspec.structs.replace(

@@ -226,6 +226,7 @@ class _Crawl:
         self._seeds = seeds
         sites = {*map(get_site, seeds), *options.hosts, *(f"{host}:*" for host in options.hosts)}
         self._scope = CrawlScope(sites, options.include, options.exclude)
+
         self._frontier = Frontier(context.cache)
         self._visitor = visitor
         self._visits: deque[_Visit] = deque()
@@ -240,6 +241,7 @@ class _Crawl:
         """A URL without its numbers -> how many such pages in a row had no new items."""
         self._lists: defaultdict[str, set[str]] = defaultdict(set)
         """A URL without its numbers -> digests of the items of such pages."""
+
         self._is_followed = compile_path_patterns([*filter(is_url_pattern, options.follow), *options.store])
         self.tally = SelectorTally(self._visitor.extractor)
         self._pending = _PendingBatch()
@@ -257,33 +259,35 @@ class _Crawl:
                 before = self._frontier.visited, len(self._frontier.items)
                 failure = await self._fill_batch(context)
                 if (self._frontier.visited, len(self._frontier.items)) != before:
-                    position = (batch := await self._flush_batch(position)).end
+                    batch = await self._flush_batch(position)
+                    position = batch.end
                     yield batch
                 if failure is not None:
                     raise failure
         finally:
             await _cancel_visits(self._visits)
             await _cancel_visits(self._details.values())  # afterwards, because a visit starts details
+
         self._warn_of_unused_follow()
         review = CrawlReview(self._context, self._visitor, self._frontier, self._history, self._recorder)
         for record in self._recorder.list_last_records(await review.find_deleted_items(self._seeds)):
             self._pending.records.append(record)
             if len(self._pending.records) >= context.batch_records:
-                position = (batch := await self._flush_batch(position)).end
+                batch = await self._flush_batch(position)
+                position = batch.end
                 yield batch
         if self._frontier.has_unsaved_entries:
-            position = (batch := await self._flush_batch(position)).end
+            batch = await self._flush_batch(position)
+            position = batch.end
             yield batch
         await self._history.save_crawl(position)
 
     def _warn_of_unused_follow(self) -> None:
-        """A crawl that never leaves its first pages looks complete, even if `follow` is only misspelt."""
+        """Warn if the crawl never left its first pages. It looks complete, even if `follow` is only misspelt."""
         options = self._options
-        if (
-            options.follow
-            and options.depth is None
-            and len(self._frontier.known) == len(self._seeds) < options.max_pages
-        ):
+        has_only_seeds = len(self._frontier.known) == len(self._seeds)
+        could_go_on = options.depth is None and len(self._seeds) < options.max_pages
+        if options.follow and has_only_seeds and could_go_on:
             self._context.warn(f"follow = {options.follow} matches no new link, so only the pages in urls were read")
 
     async def _restore_state(self, context: CollectContext) -> None:
@@ -309,21 +313,25 @@ class _Crawl:
         entries = self._entries
         while self._visits or self._frontier.waiting:
             try:
-                if not entries:
+                if not entries:  # go to the next page
                     await self._start_visits()
-                    if not self._frontier.has_record((visit := self._visits[0]).url):
+                    visit = self._visits[0]
+                    if not self._frontier.has_record(visit.url):  # else it was taken as a canonical or a detail page
                         await self._handle_outcome(visit, await self._await_outcome(visit))
                 if entries and isinstance(entries[0], _ItemEntry):
                     await self._take_item(entries[0])
                     entries.popleft()
             except CollectError as error:
                 return error
+
+            # After its last item, the page gets its result and counts as visited.
             if entries and not isinstance(entries[0], _ItemEntry):
                 self._frontier.set_result(*entries[0])
                 entries.popleft()
             if not entries:
                 self._visits.popleft()
                 self._frontier.visited += 1
+
             is_full = (
                 len(pending.records) + len(pending.rejected) >= context.batch_records
                 or pending.size >= context.batch_bytes
@@ -377,35 +385,36 @@ class _Crawl:
                 self._details[url] = _Visit(url, depth, cached.get(url), time.monotonic(), outcome)
 
     async def _take_item(self, entry: _ItemEntry) -> None:
+        """Complete an item from its detail page, and add it to the batch as a record, a dead letter or a repetition."""
         item = entry.item
         lost = False
         record = entry.item.fields
         if has_items(self._options):
             record = {"url": item.link or entry.page, **record}
+
         if self._options.detail and not (item.error or self._recorder.is_known(item)):
             detail = await self._read_detail(entry) if item.link else Permanent("detail.link finds no link in the item")
             if isinstance(detail, dict):
-                record |= {
-                    name: value
-                    for name, value in detail.items()
-                    if name not in record or (value is not None and name != "url")
-                }
+                _merge_detail(record, detail)
             else:
-                reason = f"{detail.reason} ({detail.example})" if isinstance(detail, Dropped) else str(detail)
-                item = Item(item.fields, item.link, f"its detail page cannot be read: {reason}")
+                item = Item(item.fields, item.link, f"its detail page cannot be read: {_describe_failure(detail)}")
                 lost = not is_page_gone(detail)
+
         key = None if item.error and not item.link else self._recorder.identify_item(record, entry.page, entry.repeats)
         if key is None or key not in self._frontier.items:
-            result = self._recorder.add_item(key, record, entry.page, item, lost=lost)
-            if isinstance(result, Rejected):
-                self._pending.rejected.append(result)
-            elif result is not None:
-                self._pending.records.append(result)
-            elif self._options.download:
-                self._pending.unsent.append(record)
+            self._queue_result(self._recorder.add_item(key, record, entry.page, item, lost=lost), record)
         elif entry.repeats[key] > 0 or self._frontier.items[key].page != entry.page:  # else an earlier attempt took it
             self._drop_repeated_item(key, differs=self._recorder.differs_from_recorded(key, record, entry.page, item))
         entry.repeats[key or ""] += 1
+
+    def _queue_result(self, result: Record | Rejected | None, record: Record) -> None:
+        """Add the result of `ItemRecorder.add_item` to the next batch."""
+        if isinstance(result, Rejected):
+            self._pending.rejected.append(result)
+        elif result is not None:
+            self._pending.records.append(result)
+        elif self._options.download:
+            self._pending.unsent.append(record)
 
     def _drop_repeated_item(self, key: str, *, differs: bool) -> None:
         reason = "an earlier item has the same key" + (", but other values" if differs else "")
@@ -423,19 +432,22 @@ class _Crawl:
         is_diverted = False
         if url in self._shared_details:
             return self._shared_details[url]
-        if url not in self._details:
+        if url not in self._details:  # the details that were requested ahead are used up
             waiting = (other.item for other in self._entries if isinstance(other, _ItemEntry))
             await self._start_details(self._list_detail_links(waiting), entry.depth + 1)
+
         for _ in range(MAX_REDIRECTS + 1):
             if not (url and self._scope.has_site(url)):
                 return Permanent(f"{url} is on a site that is not in hosts")
             await self._start_details([url], entry.depth + 1)
-            page = await self._await_outcome(visit := self._details[url])
+            visit = self._details[url]
+            page = await self._await_outcome(visit)
             del self._details[url]
             if not isinstance(page, WebPage):
                 return page
             if page.kind != "redirect":
                 return self._accept_detail(entry, visit, page, is_suspect=is_diverted or page.login)
+
             url = "".join(page.links)
             is_diverted = is_diverted or page.temporary
             if is_login_url(url):
@@ -445,7 +457,7 @@ class _Crawl:
         return Permanent("it redirects too often")
 
     def _is_way_back(self, url: str, entry: _ItemEntry) -> bool:
-        """Many shops send the visitors of a removed product to the home page, or back to its list."""
+        """Check whether a redirect leads home or back to the list. Many shops do that for a removed product."""
         is_start = url in self._seeds or (url and url == f"{get_origin(url)}/")
         return bool(self._options.items and (is_start or url == entry.page))
 
@@ -470,21 +482,22 @@ class _Crawl:
     async def _await_outcome(self, visit: _Visit) -> VisitOutcome:
         """Await a visit. Raises Retryable if the site is down, has locked the crawler out, or asks for a long wait."""
         outcome = await visit.outcome
+
+        # One retry, unless the first URL fails too: then the whole site is down.
         if isinstance(outcome, Retryable) and outcome.give_up_after is None:
             await asyncio.sleep(visit.started + RETRY_DELAY - time.monotonic())
             if isinstance(await self._visitor.fetch_page(self._seeds[0], start=False), Retryable):
                 raise outcome
             outcome = await self._visitor.fetch_page(visit.url, start=not visit.depth)
-        if isinstance(outcome, Retryable) and outcome.give_up_after is not None:
+        if isinstance(outcome, Retryable) and outcome.give_up_after is not None:  # the server asks for a long wait
             raise outcome
+
         must_read = not self._options.max_lost_pages and was_url_read(self._history.results or {}, visit.url)
         if isinstance(outcome, Retryable) and must_read:
             raise Retryable(f"{outcome}; the last crawl could read it. {suggest_smaller_result()}", code=outcome.code)
-        if (
-            _is_page_refused(outcome)
-            and visit.url not in self._seeds
-            and _is_page_refused(await self._visitor.fetch_page(self._seeds[0], start=False))
-        ):
+
+        may_be_locked_out = _is_page_refused(outcome) and visit.url not in self._seeds
+        if may_be_locked_out and _is_page_refused(await self._visitor.fetch_page(self._seeds[0], start=False)):
             raise Retryable(
                 f"{get_site(self._seeds[0])} now refuses its first URL too; raise delay, or check headers",
                 code="refused",
@@ -492,6 +505,7 @@ class _Crawl:
         return outcome
 
     async def _handle_outcome(self, visit: _Visit, outcome: VisitOutcome) -> None:
+        """Record what a visit has found, follow its links, and queue its items."""
         url = visit.url
         if not isinstance(outcome, WebPage):
             self._skip_page(url, outcome)
@@ -501,20 +515,24 @@ class _Crawl:
             self._handle_sitemap(visit, outcome)
         elif self._frontier.is_sitemap(url):
             self._skip_page(url, Dropped("a web page instead of a sitemap", example=url))
-        elif self._is_noindex(outcome) and (
-            outcome.items if has_items(self._options) else self._visitor.extractor.is_stored(url)
-        ):
-            self._follow_links(visit, outcome)
-            self._pending.dropped.append(Dropped("the page says noindex", example=url))
-            if outcome.items:
-                self._context.warn("the items of pages that say noindex are left out; robots = false collects them")
-            self._frontier.set_result(url, CrawlResult("failed", "the page says noindex"))
+        elif self._is_noindex(outcome) and self._has_rows(url, outcome):
+            self._handle_noindex_page(visit, outcome)
         elif original := await self._find_canonical_url(visit, outcome):
             self._follow_links(visit, outcome)
             self._pending.dropped.append(Dropped("a duplicate of its canonical page", example=url))
             self._frontier.set_result(url, CrawlResult("duplicate", original))
         else:
             self._add_page(visit, outcome)
+
+    def _has_rows(self, url: str, page: WebPage) -> bool:
+        return bool(page.items) if has_items(self._options) else self._visitor.extractor.is_stored(url)
+
+    def _handle_noindex_page(self, visit: _Visit, page: WebPage) -> None:
+        self._follow_links(visit, page)
+        self._pending.dropped.append(Dropped("the page says noindex", example=visit.url))
+        if page.items:
+            self._context.warn("the items of pages that say noindex are left out; robots = false collects them")
+        self._frontier.set_result(visit.url, CrawlResult("failed", "the page says noindex"))
 
     def _handle_redirect(self, visit: _Visit, page: WebPage) -> None:
         url = visit.url
@@ -559,7 +577,7 @@ class _Crawl:
 
     def _skip_page(self, url: str, why: Dropped | CollectError) -> None:
         """Drop a link that leads nowhere. A URL of the task, a sitemap and a refused page become dead letters."""
-        reason = f"{why.reason} ({why.example})" if isinstance(why, Dropped) else str(why)
+        reason = _describe_failure(why)
         result = CrawlResult("gone" if is_page_gone(why) else "failed", reason)
         if isinstance(why, Dropped):
             if url in self._seeds:
@@ -568,6 +586,7 @@ class _Crawl:
                 why = Permanent(f"a sitemap of the index cannot be read: {reason}", code="sitemap")
             elif _is_page_refused(why) and why.example.startswith(("401", "403")):
                 why = Permanent(f"{reason}; check headers, or set exclude", code="refused")
+
         if isinstance(why, Dropped):
             self._pending.dropped.append(why)
         elif url in self._seeds and len(self._options.urls) == 1:
@@ -584,11 +603,16 @@ class _Crawl:
         self._pending.size += len(data)
         if page.validators and page is not visit.cached_page:
             self._pending.changed[self._cache_prefix + visit.url] = data
-        depth = visit.depth + (page.kind == "html")
-        if only_caches or (page.nofollow and options.robots) or (options.depth is not None and depth > options.depth):
+
+        depth = visit.depth + 1 if page.kind == "html" else visit.depth  # a redirect or a sitemap adds no level
+        is_too_deep = options.depth is not None and depth > options.depth
+        if only_caches or is_too_deep or (page.nofollow and options.robots):
             return
+
+        # `include` and `exclude` do not apply to the redirects of a start URL, or to the sitemaps of an index.
         within = self._scope.has_site if depth == 0 and page.kind != "sitemap" else self._scope.has_url
-        for url in self._select_links(page) if options.follow else page.links:
+        links = self._select_links(page) if options.follow else page.links
+        for url in links:
             if url not in frontier.known and within(url):
                 if endless and _NUMBER.sub("0", url) == endless:
                     self._pending.dropped.append(Dropped("links of an endless list", example=url, expected=True))
@@ -644,17 +668,18 @@ class _Crawl:
         url = page.canonical
         if not self._options.canonical or url is None or url == visit.url or not self._scope.has_url(url):
             return None
-        if not (
-            self._visitor.extractor.is_stored(url)
-            and (page.items or not has_items(self._options))
-            and self._visitor.extractor.is_stored(visit.url)
-        ):
+        is_stored = self._visitor.extractor.is_stored
+        has_content = page.items or not has_items(self._options)
+        if not (is_stored(url) and has_content and is_stored(visit.url)):
             return None
+
         earlier_result = self._frontier.results.get(url) or self._originals.get(url)
         if earlier_result is not None and not _is_duplicate_page(visit.url, page, url, earlier_result):
             return None
         if self._frontier.has_record(url):
             return url
+
+        # Its visit may be under way already.
         ahead = next((other for other in self._visits if other.url == url), None)
         ahead = ahead or (await self._schedule_visits([(url, visit.depth)]))[0]
         original = await ahead.outcome
@@ -674,9 +699,11 @@ class _Crawl:
         await self._visitor.update_files(pending.unsent)
         size = max(self._visitor.client.bytes, pending.size)
         self._visitor.client.bytes = 0
+
         await self._cache.put("page", pending.changed, ttl=VALIDATOR_TTL)
         await self._history.log_sent_items(self._recorder.take_sent_items())
         end = await self._frontier.save_position()
+
         dropped = pending.dropped
         if self._recorder.is_incremental and self._history.items:  # a run without records is no fault then
             dropped = [msgspec.structs.replace(drop, expected=True) for drop in dropped]
@@ -690,6 +717,17 @@ class _Crawl:
             dropped,
             schema=self._recorder.schema,
         )
+
+
+def _merge_detail(record: Record, detail: Record) -> None:
+    """Add the fields of a detail page. They override those of the list, except with null, and except `url`."""
+    for name, value in detail.items():
+        if name not in record or (value is not None and name != "url"):
+            record[name] = value
+
+
+def _describe_failure(failure: Dropped | CollectError) -> str:
+    return f"{failure.reason} ({failure.example})" if isinstance(failure, Dropped) else str(failure)
 
 
 def _summarize_page(page: WebPage) -> CrawlResult:

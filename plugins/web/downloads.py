@@ -124,9 +124,11 @@ class Downloader:
             await cancel_and_wait(*downloads)
 
     async def _download_file(self, link: str, *, only_stored: bool) -> Rejected | None:
+        """Store a file and note its path. Returns a dead letter if it fails and no earlier version is stored."""
         self._paths[link] = None
         if (url := normalize_url(link)) is None:
             return Rejected(link, "download: this is no URL; select a link, as in `a.manual@href`", "download")
+
         assert self._store is not None
         name = name_file(url)
         async with self._slots:
@@ -135,6 +137,7 @@ class Downloader:
                 del self._paths[link]
                 return None
             error = None if self._is_preview else await self._store_new_version(url, name, stored)
+
         if error is not None and stored is None:
             return Rejected(url, f"download: {error}", "download")
         if error is not None and not self._has_unchecked_file:
@@ -190,9 +193,13 @@ class Downloader:
         )
         fetch = functools.partial(self._client.follow_redirects, request, read, is_large=True)
         response = await (self._session.fetch_logged_in(url, fetch, is_page=False) if self._session else fetch())
+
         if response.status != 200 and not (conditions and response.status == 304):
             return Permanent(f"{url} answers {response.status}", code="download")
-        if response.body and (_FILE_SUFFIX.search(path) or (stored and stored.digest and not stored.is_page)):
+
+        # Only a web page has a body here; see `_copy_body`.
+        was_file = stored and stored.digest and not stored.is_page
+        if response.body and (_FILE_SUFFIX.search(path) or was_file):
             return Permanent(f"{url} answers with a web page instead of the file", code="download")
         if response.body and not path.endswith((".htm", ".html")) and not (stored or self._has_warned):
             self._has_warned = True
@@ -207,6 +214,7 @@ class Downloader:
         file.truncate()
         if response.status != 200:
             return SiteResponse(str(request.url), response.status, response.headers)
+
         bound = self._client.echoes.bound_secrets
         limit = self._client.context.max_download
         recent = b""
@@ -219,6 +227,7 @@ class Downloader:
                 raise Permanent(f"{request}: the file contains a secret that is bound to hosts", code="secret")
             file.write(block)
         self._client.bytes += file.tell()
+
         file.seek(0)
         is_attachment = response.headers.get("Content-Disposition", "").lower().startswith("attachment")
         start = file.read(BLOCK_BYTES) if response.content_type == "text/html" and not is_attachment else b""

@@ -65,12 +65,13 @@ class Document:
 
     def extract_fields(self, fields: _Fields, node: "LexborNode", data: Record | None = None) -> Record:
         """Extract fields from within a node. `data`: the JSON-LD object of the item, if it has one."""
-        return {
-            name: next(self.find_values(parts[0], node, data), None)
-            if not parts[0].all
-            else [value for part in parts for value in self.find_values(part, node, data)]
-            for name, parts in fields.items()
-        }
+        record: Record = {}
+        for name, parts in fields.items():
+            if parts[0].all:
+                record[name] = [value for part in parts for value in self.find_values(part, node, data)]
+            else:
+                record[name] = next(self.find_values(parts[0], node, data), None)
+        return record
 
     def find_links(self, selector: FieldSelector, node: "LexborNode", data: Record | None = None) -> list[str]:
         values = self.find_values(selector, node, data, is_link=True)
@@ -117,13 +118,15 @@ class Document:
             raise _build_selector_error(xpath, error) from None
         if isinstance(result, bool | float):
             return [str(result).lower().removesuffix(".0")]
-        matches = (
-            self._resolve_attribute(getattr(each, "attrname", None), " ".join(each.split()))
-            if isinstance(each, str)
-            else self._nodes.get(each)
-            for each in (result if isinstance(result, list) else [result])
-        )
-        return [each for each in matches if each is not None and not (isinstance(each, str) and not each)]
+
+        matches: list[LexborNode | str] = []
+        for each in result if isinstance(result, list) else [result]:
+            if isinstance(each, str):  # a text or the value of an attribute
+                if text := self._resolve_attribute(getattr(each, "attrname", None), " ".join(each.split())):
+                    matches.append(text)
+            elif (original := self._nodes.get(each)) is not None:
+                matches.append(original)
+        return matches
 
     def _copy_tree(self) -> None:
         from lxml import etree
@@ -138,7 +141,8 @@ class Document:
                 element.set(_NOT_IN_NAME.sub("_", name), _NOT_XML.sub(" ", value or ""))
             for child in node.iter(include_text=True):
                 if child.is_element_node:
-                    stack.append((child, last := etree.SubElement(element, _NOT_IN_NAME.sub("_", child.tag or "_"))))
+                    last = etree.SubElement(element, _NOT_IN_NAME.sub("_", child.tag or "_"))
+                    stack.append((child, last))
                 elif child.is_text_node and last is None:
                     element.text = (element.text or "") + _NOT_XML.sub(" ", child.text_content or "")
                 elif child.is_text_node and last is not None:
@@ -146,7 +150,7 @@ class Document:
 
 
 def _select_nodes(node: "LexborNode", css: str) -> list["LexborNode"]:
-    """The parser returns an element once for each selector of a list that it matches."""
+    """Select each element once. The parser returns it for each selector of a list that it matches."""
     nodes = node.css(css) if css else [node]
     return list({each.mem_id: each for each in nodes}.values()) if "," in css else nodes
 

@@ -133,6 +133,7 @@ def _parse_entries(response: HttpResponse) -> list[Record]:
     headers = {"content-type": response.headers.get("Content-Type", "application/xml")}
     body = _REFERENCES.sub(_join_surrogates, response.body)
     parsed = feedparser.parse(io.BytesIO(body), response_headers=headers)
+
     if not parsed.get("version"):
         raise Retryable(
             f"{response.request}: no RSS or Atom feed; check {THE_URL}: {response.excerpt}", code="unreadable"
@@ -143,6 +144,7 @@ def _parse_entries(response: HttpResponse) -> list[Record]:
         raise Permanent(
             f"{response.request}: more than {MAX_ENTRIES} entries; read it with the plugin http", code="page-size"
         )
+
     # With a base URL, feedparser resolves all links, also in the HTML. It changes the ids too, which must stay.
     base = response.url.with_query(None).with_user(None)
     resolved = feedparser.parse(io.BytesIO(body), response_headers=headers | {"content-location": str(base)})

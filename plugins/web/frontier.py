@@ -156,5 +156,9 @@ class Frontier:
 
 def _encode_segments(entries: list[FrontierEntry], count: int) -> Iterator[bytes]:
     for first in range(0, len(entries), count):
-        data = msgspec.json.encode(part := entries[first : first + count])
-        yield from _encode_segments(part, count // 2) if len(data) > SEGMENT_BYTES and count > 1 else [data]
+        part = entries[first : first + count]
+        data = msgspec.json.encode(part)
+        if len(data) > SEGMENT_BYTES and count > 1:
+            yield from _encode_segments(part, count // 2)
+        else:
+            yield data

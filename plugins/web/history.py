@@ -47,6 +47,7 @@ class CrawlHistory:
         if isinstance(self._last, str):
             stored = await self._cache.get("frontier", [f"{self._last} {self._shard}"], durable=True)
             positions = list(map(msgspec.json.decode, stored.values())) or [None]
+
         results: dict[str, CrawlResult] = {}
         for position in positions:
             if (frontier := await self._load_frontier(position)) is None:
@@ -62,7 +63,7 @@ class CrawlHistory:
         self.results = results
 
     async def _load_frontier(self, position: Position) -> Frontier | None:
-        """Return None if it has expired, or if the task is from another mesh."""
+        """Load the frontier of a crawl. Returns None if it has expired, or if the task is from another mesh."""
         if position is None:
             return None
         frontier = Frontier(self._cache)
@@ -79,13 +80,15 @@ class CrawlHistory:
         while hits := await self._cache.get("frontier", [self._log_key], durable=True):
             name, sent = msgspec.json.decode(hits[self._log_key])
             self._log_length += 1
-            for key, page in sent.items() if name != self._name else ():
+            if name == self._name:  # an earlier attempt of this crawl
+                continue
+            for key, page in sent.items():
                 self.items[key] = msgspec.structs.replace(
                     self.items.get(key, ItemState(page, status="missed")), digest=""
                 )
 
     async def log_sent_items(self, sent: Mapping[str, str]) -> None:
-        """`sent`: key -> page."""
+        """Log the items of a batch before it is sent. `sent`: key -> page."""
         pairs = list(sent.items())
         for first in range(0, len(pairs), SEGMENT_ENTRIES):
             entry = {self._log_key: msgspec.json.encode([self._name, dict(pairs[first : first + SEGMENT_ENTRIES])])}

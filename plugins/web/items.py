@@ -81,11 +81,13 @@ class ItemRecorder:
         self.is_incremental = incremental
         self._key = choose_key(options)
         self._has_items = has_items(options)
+
         self._selectors = {name: parts[0] for name, parts in {**extractor.fields, **extractor.detail_fields}.items()}
         self._optional = {name for name, selector in self._selectors.items() if selector.optional}
         self._implied = {"url"} if self._has_items else {"url", "depth", "title", "links"}
         self._implied -= self._selectors.keys()
         """The fields that no selector gives."""
+
         named = {name: selector.type for name, selector in self._selectors.items() if selector.type} | options.types
         plain = FieldSelector(
             decimal_separator="." if options.jsonld or (options.detail and options.detail.jsonld) else None
@@ -93,6 +95,7 @@ class ItemRecorder:
         self._types = {
             name: FieldConverter.parse(text, self._selectors.get(name, plain)) for name, text in named.items()
         }
+
         self._needs_detail = not self._key or any(
             name in extractor.detail_fields or name not in {"url", *extractor.fields} for name in self._key
         )
@@ -100,6 +103,7 @@ class ItemRecorder:
         wanted = extractor.detail_fields.keys() - self._optional
         self.expects_detail = len(wanted) > 1 or bool(options.detail and options.detail.jsonld)
         """A detail page without any value is not a gap in the data, but some other page, such as a captcha."""
+
         present = list_present_items(before)
         self._usual = {name for name, count in _count_values(present).items() if 2 * count >= len(present)}
         self._last_rejection = ""
@@ -153,6 +157,7 @@ class ItemRecorder:
             item.link or "",
             listed=self._digest_record(item.fields, page) if self._options.detail else "",
         )
+
         try:
             if item.error:
                 raise ValueError(item.error)
@@ -160,19 +165,18 @@ class ItemRecorder:
             if key is None:
                 raise ValueError(f"its key has no value: {', '.join(self._key)}")
         except ValueError as error:
-            if (key := key or NO_KEY + hash_value([page, record])) in self._frontier.items:
+            key = key or NO_KEY + hash_value([page, record])
+            if key in self._frontier.items:  # the same faulty item was reported already
                 return None
             self._frontier.set_item(key, replace(state, digest="", status="lost" if lost else "rejected"))
-            code = "key" if key.startswith(NO_KEY) else "type"
             self._last_rejection = f"{record.get('url') or page}: {error}"
-            return Rejected(record, self._last_rejection, "item" if item.error else code)
+            return Rejected(record, self._last_rejection, _choose_rejection_code(item, key))
+
+        # A new or changed item that lacks an expected value waits until the selectors are judged.
         old = self.before.get(key)
         expected = self._usual if old is None or not old.filled else set(old.filled.split("\t"))
-        if (
-            expected
-            and (old is None or old.digest != state.digest)
-            and expected.difference(filled, self._optional, [""])
-        ):
+        has_changed = old is None or old.digest != state.digest
+        if expected and has_changed and expected.difference(filled, self._optional, [""]):
             self._frontier.set_item(key, replace(state, status="held", held=record))
             return None
         return self._send_record(key, state, converted)
@@ -180,9 +184,8 @@ class ItemRecorder:
     def list_last_records(self, deleted: Iterable[str]) -> Iterator[Record]:
         """Release the held items, and report the deleted ones. Each is noted only when it is taken."""
         for key, state in [pair for pair in self._frontier.items.items() if pair[1].held is not None]:
-            if record := self._send_record(
-                key, replace(state, status="", held=None), self._convert_record(state.held or {})
-            ):
+            released = replace(state, status="", held=None)
+            if record := self._send_record(key, released, self._convert_record(state.held or {})):
                 yield record
         for key in deleted:
             self._frontier.set_item(key, ItemState(self.before[key].page, status="deleted"))
@@ -209,7 +212,9 @@ class ItemRecorder:
                 "select the value under another name in `fields`",
                 code="column",
             )
-        if (old := self.before.get(key)) is not None and old.digest == state.digest:
+
+        old = self.before.get(key)
+        if old is not None and old.digest == state.digest:
             return None
         change = "update" if old and (old.filled or old.digest) else "insert"
         self.sent[key] = record | {CHANGE: change} if self._options.report_deleted else record
@@ -254,16 +259,14 @@ class ItemRecorder:
     def find_broken_field(self, *, edited: bool) -> str:
         """Describe a selector that has lost most of its values. `edited`: the last crawl may have had other options."""
         old = list_present_items(self.before)
-        new = [
-            state
-            for state in self._frontier.items.values()
-            if state.status in ("", "held") or (state.status == "rejected" and (state.link or not self._options.detail))
-        ]
+        new = [state for state in self._frontier.items.values() if self._was_read_in_full(state)]
         counts = _count_values(new)
+
         for name, had in _count_values(old).items():
             filled = counts[name]
             expected = had * len(new) / len(old)
-            if name in self._optional or (edited and (filled or name not in self._selectors)) or 2 * filled >= expected:
+            may_be_intended = edited and (filled or name not in self._selectors)
+            if name in self._optional or may_be_intended or 2 * filled >= expected:
                 continue
             if expected - filled >= MIN_LOST_VALUES or (not filled and name in self._usual):
                 selector = f" ({self._selectors[name]})" if name in self._selectors else ""
@@ -273,6 +276,12 @@ class ItemRecorder:
                 )
         return ""
 
+    def _was_read_in_full(self, state: ItemState) -> bool:
+        """Check whether all selectors were applied to an item. Without a link, those of `detail` were not."""
+        if state.status == "rejected":
+            return bool(state.link) or not self._options.detail
+        return state.status in ("", "held")
+
     def find_rejected_majority(self) -> str:
         """Describe the fault if most of the items that had records have become dead letters."""
         old, new = (
@@ -281,16 +290,24 @@ class ItemRecorder:
         )
         had = len(list_present_items(self.before))
         has = len(list_present_items(self._frontier.items))
-        if not 2 * has < had < 2 * (len(new) - len(old)):
+        newly_rejected = len(new) - len(old)
+        if not (2 * has < had and 2 * newly_rejected > had):
             return ""
         example = self._last_rejection or new[-1].link or new[-1].page
         return f"{len(new):,} of {len(new) + has:,} items have become dead letters, for example {example}"
 
     def list_empty_fields(self) -> list[str]:
         """Name the fields that have no value in any item."""
-        counts = _count_values(items := self._frontier.items.values())
+        items = self._frontier.items.values()
+        counts = _count_values(items)
         names = [*self._selectors, *self._options.types] if items else []
         return [name for name in dict.fromkeys(names) if not (counts[name] or name in self._optional | self._implied)]
+
+
+def _choose_rejection_code(item: Item, key: str) -> str:
+    if item.error:
+        return "item"
+    return "key" if key.startswith(NO_KEY) else "type"
 
 
 def describe_item_selector(extractor: Extractor) -> SelectorMatches | None:

@@ -65,13 +65,15 @@ class LoginSession:
         async with self._slots:  # or the request would queue up again, and the new session expire meanwhile
             for _ in range(MAX_LOGINS + 1):
                 session = await self._renew_session(session)
-                if self._is_logged_out(response := await fetch()):
+                response = await fetch()
+                if self._is_logged_out(response):
                     if folder in self._closed_folders and await self._is_session_valid(session):
-                        break
+                        break  # another login would not help
                 elif response.status not in _AMBIGUOUS_STATUSES or await self._is_session_valid(session):
                     if is_page and (response.body or response.status == 304):
                         self._probe = fetch
                     return response
+
         self._closed_folders.add(folder)
         if response.status in (401, 403):
             return response
@@ -79,7 +81,8 @@ class LoginSession:
 
     async def _is_session_valid(self, session: int) -> bool:
         """Check whether the session with this number is the current one, and can still read what it could."""
-        if (probe := self._probe) is not None and session == self._logins:
+        probe = self._probe
+        if probe is not None and session == self._logins:
             response = await probe()
             if response.status in _AMBIGUOUS_STATUSES or self._is_logged_out(response):
                 return False
@@ -102,13 +105,18 @@ class LoginSession:
             return self._logins
 
     def _is_logged_out(self, response: SiteResponse) -> bool:
+        """Check whether a response asks for a login: by its redirect, its status, or its content."""
         if response.status in REDIRECT_STATUSES:
             target = normalize_url(self._client.read_location(response), response.url) or ""
             return is_login_url(target) or (self.is_form_url(target) and response.status not in (301, 308))
-        if response.status in (401, 403) or not (response.body and response.is_html):
-            return response.status in (401, 403)
+        if response.status in (401, 403):
+            return True
+        if not (response.body and response.is_html):
+            return False
         if self._login.logged_in:
             return parse_html(response.body, response.charset).css_first(self._login.logged_in) is None
+
+        # Without `logged_in`, a page with the login form means that the session has ended.
         may_have_form = all(name.encode() in response.body for name in self._login.fields if name.isascii())
         if not may_have_form:
             return False
@@ -124,11 +132,13 @@ class LoginSession:
         return next((form for form in forms if len(_find_container(form).css(_MASKED_INPUT)) <= 1), None)
 
     async def _log_in(self) -> None:
-        """Use new cookies, because the answers to other requests may set those of an expired session meanwhile."""
+        """Submit the login form. Raises Permanent if there is none, or if the site refuses the login."""
+        # Use new cookies, because the answers to other requests may set those of an expired session meanwhile.
         client = self._client.fork_session()
         page = await self._fetch_login_page(client)
         tree = parse_html(page.body, page.charset)
         form = self._find_form(tree)
+
         if form is not None and _is_posted(form):
             self._require_own_origin(_resolve_action(form, page), "sends its form to")
             answer = await _pass_relays(client, await _submit_form(client, form, page, self._login.fields))
@@ -141,12 +151,13 @@ class LoginSession:
                 f"forms are: {forms:.300}. Correct login.fields, or set render = true if it needs JavaScript",
                 code="login",
             )
+
         if answer.status >= 400 or self._is_logged_out(answer):
             raise self._explain_refusal(answer)
         self._client.cookies = client.cookies
 
     async def _fetch_login_page(self, client: SiteClient) -> SiteResponse:
-        """With single sign-on, the form works only if the site has redirected to it."""
+        """Fetch the page with the form. With single sign-on, the form works only if the site has redirected to it."""
         if get_origin(self._url) != get_origin(self._start):
             with contextlib.suppress(Permanent):
                 page = await client.follow_redirects(SiteRequest(self._start, obeys_robots=False, referrer=self._start))
@@ -160,7 +171,7 @@ class LoginSession:
         return page
 
     def _require_own_origin(self, url: str, verb: str) -> None:
-        """The password may be bound to the host of `login.url`."""
+        """Raise Permanent for a URL on another server. The password may be bound to the host of `login.url`."""
         if not is_same_origin(URL(self._url, encoded=True), URL(url, encoded=True)):
             raise Permanent(
                 f"the login page {self._url} {verb} {url.partition('?')[0] or 'a script'}, but the password goes only "
@@ -213,7 +224,7 @@ def _resolve_action(form: "LexborNode", page: SiteResponse) -> str:
 
 
 def _choose_encoding(form: "LexborNode", page: SiteResponse) -> str:
-    """A form is sent in the encoding of its page."""
+    """Choose the encoding in which a form is sent, which is usually that of its page."""
     import webencodings
 
     meta = form.parser.css_first("meta[charset], meta[content*=charset]")
@@ -224,7 +235,7 @@ def _choose_encoding(form: "LexborNode", page: SiteResponse) -> str:
 
 
 def _find_container(form: "LexborNode") -> "LexborNode":
-    """The parser empties a form that is written between the rows of a table, but its inputs still belong to it."""
+    """Return the element with the inputs of a form. The parser empties a form between the rows of a table."""
     node = form
     while form.child is None and node.parent is not None and node.parent.tag in ("tr", "tbody", "table"):
         node = node.parent
@@ -243,12 +254,10 @@ def _list_default_values(form: "LexborNode") -> list[tuple[str, str]]:
         attributes = control.attributes
         kind = (attributes.get("type") or ("submit" if control.tag == "button" else "")).lower()
         value = attributes.get("value") or ""
-        if (
-            "disabled" in attributes
-            or kind in ("button", "reset", "file", "image")
-            or (kind == "submit" and has_button)
-        ):
+        is_second_button = kind == "submit" and has_button
+        if "disabled" in attributes or kind in ("button", "reset", "file", "image") or is_second_button:
             continue
+
         if kind in ("checkbox", "radio"):
             if "checked" not in attributes:
                 continue
@@ -258,6 +267,8 @@ def _list_default_values(form: "LexborNode") -> list[tuple[str, str]]:
             value = (option.attributes.get("value", option.text()) or "") if option else ""
         elif control.tag == "textarea":
             value = control.text()
-        has_button |= kind == "submit"
+
+        if kind == "submit":
+            has_button = True
         values.append((attributes["name"] or "", value))
     return values

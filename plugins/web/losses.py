@@ -54,24 +54,28 @@ def was_url_read(results: CrawlResults, url: str) -> bool:
 
 def list_failed_urls(results: CrawlResults) -> CrawlLosses:
     """List the losses of a crawl that cannot be compared with the last one: every URL that failed may be lost."""
-    reasons = {
-        url: result.detail
-        for url, result in results.items()
-        if result.kind == "failed" or (result.kind == "gone" and result.sitemap)
-    }
+    reasons = {}
+    for url, result in results.items():
+        if result.kind == "failed" or (result.kind == "gone" and result.sitemap):
+            reasons[url] = result.detail
     return CrawlLosses(reasons, [], len(reasons))
 
 
 def compare_crawls(before: CrawlResults, current: CrawlResults) -> CrawlLosses:
+    """List the losses of a crawl against the last one, which had the same options."""
     pages = [
         url for url, old in before.items() if old.kind in RECORDED_KINDS and resolve_result_kind(current, url) != "gone"
     ]
     missing = [url for url in pages if url not in current or current[url].kind not in RECORDED_KINDS]
+
     reasons = {url: reason for url in before if (reason := _explain_lost_page(before, current, url))}
     reasons |= _find_replaced_pages(before, current)
     read = sum(result.kind in RECORDED_KINDS for result in current.values())
     count = max(len(reasons), len(pages) - read) if reasons else 0
-    if missing and (broken := _find_broken_sitemaps(before, current)):
+
+    # The pages that only a broken sitemap names are missing without any reason of their own.
+    broken = _find_broken_sitemaps(before, current) if missing else {}
+    if broken:
         reasons = broken | reasons
         count = max(count, len(missing))
     return CrawlLosses(reasons, missing, count, halved=2 * read < len(pages))
@@ -123,21 +127,22 @@ def _find_replaced_pages(before: CrawlResults, current: CrawlResults) -> dict[st
         was_recorded = url in before and before[url].kind in RECORDED_KINDS
         if was_recorded and result.kind in RECORDED_KINDS and result.detail not in known:
             changed[result.detail].append(url)
-    return {
-        url: f"it is one of {len(urls)} pages that now have the same title and fields"
-        for urls in changed.values()
-        if len({before[url].detail for url in urls}) > 1
-        for url in urls
-    }
+
+    reasons: dict[str, str] = {}
+    for urls in changed.values():
+        if len({before[url].detail for url in urls}) > 1:
+            reasons |= dict.fromkeys(urls, f"it is one of {len(urls)} pages that now have the same title and fields")
+    return reasons
 
 
 def _find_broken_sitemaps(before: CrawlResults, current: CrawlResults) -> dict[str, str]:
     """Find the sitemaps that cannot be read, except those that could not be read in the last crawl either."""
-    return {
-        url: result.detail if result.kind in ("gone", "failed") else "it does not lead to a sitemap"
-        for url, result in current.items()
-        if (_is_sitemap(before, url) if url in before else result.sitemap) and not _is_sitemap(current, url)
-    }
+    reasons = {}
+    for url, result in current.items():
+        is_expected = _is_sitemap(before, url) if url in before else result.sitemap
+        if is_expected and not _is_sitemap(current, url):
+            reasons[url] = result.detail if result.kind in ("gone", "failed") else "it does not lead to a sitemap"
+    return reasons
 
 
 def _is_sitemap(results: CrawlResults, url: str) -> bool:

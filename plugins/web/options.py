@@ -194,6 +194,7 @@ class CrawlOptions(PluginOptions, kw_only=True):
             require_package("urls", package, "web")
         self._check_browser_options()
         check_headers({**self.headers, "User-Agent": self.user_agent})
+
         for url in self.urls:
             check_web_url("urls", url)
         if any("/" in host for host in self.hosts):
@@ -203,6 +204,7 @@ class CrawlOptions(PluginOptions, kw_only=True):
         for text in self.follow:
             if not is_url_pattern(text):
                 check_selector("follow", text)
+
         _check_stream(self)
         if self.streams:
             for name in (*StreamOptions.__struct_fields__, "stream"):
@@ -216,10 +218,13 @@ class CrawlOptions(PluginOptions, kw_only=True):
             raise InvalidOption("report_deleted", "needs the fields that identify an item", remedy='key = ["name"]')
 
     def _check_download_fields(self) -> None:
+        if self.download is None:
+            return
         streams: list[StreamOptions | CrawlOptions] = list(self.streams.values()) if self.streams else [self]
         parts = streams + [stream.detail for stream in streams if stream.detail]
-        if self.download is None or any(part.jsonld for part in parts) or any(stream.table for stream in streams):
+        if any(part.jsonld for part in parts) or any(stream.table for stream in streams):  # the pages name the fields
             return
+
         known = {"url", *(["links"] if self.links else []), *(name for part in parts for name in part.fields)}
         if unknown := sorted(set(self.download.fields) - known):
             raise InvalidOption("download", f"there is no field {unknown[0]!r}", allowed=sorted(known))
@@ -280,15 +285,8 @@ def _check_patterns(option: str, patterns: list[str]) -> None:
 
 def _check_stream(stream: StreamOptions | CrawlOptions) -> None:
     _check_patterns("store", stream.store)
-    if len(given := [name for name in ("items", "jsonld", "table") if getattr(stream, name)]) > 1:
-        raise InvalidOption(given[1], f"cannot be combined with {given[0]}", remedy="make a table of each in `streams`")
-    for option, text in (("items", stream.items), ("table", stream.table)):
-        if text and isinstance(text, str):
-            check_selector(option, text)
-            if "/" not in text and split_attribute(text)[0] != text:
-                raise InvalidOption(option, "must select elements", remedy="take attributes and texts in fields")
-    if stream.items and not (stream.fields or stream.detail):
-        raise InvalidOption("items", "needs fields", remedy='fields = { name = "h2" }')
+    _check_item_selectors(stream)
+
     for name, selector in stream.fields.items():
         if name in ("url", "depth") and not has_items(stream):
             raise InvalidOption("fields", f"every row has {name!r} already", remedy="choose another name")
@@ -298,9 +296,31 @@ def _check_stream(stream: StreamOptions | CrawlOptions) -> None:
             parse_type(kind if isinstance(kind, str) else kind.type)
         except ValueError as error:
             raise InvalidOption("types", str(error), key=name) from None
-    if not (stream.jsonld or stream.table or (stream.detail and stream.detail.jsonld)):
-        known = {"url", *stream.fields, *(stream.detail.fields if stream.detail else ())}
-        known |= set() if has_items(stream) else {"title", "depth"}
-        for option, names in (("key", stream.key), ("types", stream.types)):
-            if unknown := sorted(set(names) - known):
-                raise InvalidOption(option, f"there is no field {unknown[0]!r}", allowed=sorted(known))
+    _check_field_names(stream)
+
+
+def _check_item_selectors(stream: StreamOptions | CrawlOptions) -> None:
+    given = [name for name in ("items", "jsonld", "table") if getattr(stream, name)]
+    if len(given) > 1:
+        raise InvalidOption(given[1], f"cannot be combined with {given[0]}", remedy="make a table of each in `streams`")
+
+    for option, text in (("items", stream.items), ("table", stream.table)):
+        if text and isinstance(text, str):
+            check_selector(option, text)
+            if "/" not in text and split_attribute(text)[0] != text:
+                raise InvalidOption(option, "must select elements", remedy="take attributes and texts in fields")
+    if stream.items and not (stream.fields or stream.detail):
+        raise InvalidOption("items", "needs fields", remedy='fields = { name = "h2" }')
+
+
+def _check_field_names(stream: StreamOptions | CrawlOptions) -> None:
+    """Raise InvalidOption if `key` or `types` names a field that no row can have."""
+    if stream.jsonld or stream.table or (stream.detail and stream.detail.jsonld):  # the pages name the fields
+        return
+
+    known = {"url", *stream.fields, *(stream.detail.fields if stream.detail else ())}
+    if not has_items(stream):
+        known |= {"title", "depth"}
+    for option, names in (("key", stream.key), ("types", stream.types)):
+        if unknown := sorted(set(names) - known):
+            raise InvalidOption(option, f"there is no field {unknown[0]!r}", allowed=sorted(known))

@@ -9,7 +9,7 @@ Windows-1252, and an unknown label is skipped. A page that names nothing is UTF-
 import codecs
 import html
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Literal
 
 import msgspec
@@ -66,11 +66,27 @@ class WebPage(msgspec.Struct, array_like=True):
 
 
 def extract_html_page(url: str, body: bytes, charset: str | None, extractor: Extractor | None = None) -> WebPage:
+    """Parse a page, and apply the selectors of a stream. Raises Permanent if one cannot be applied."""
     tree = parse_html(body, charset)
     page = WebPage("html", fields={"title": None})
+    base = _read_links_and_head(page, tree, url)
+    page.login = tree.css_first('input[type="password" i]') is not None
+
+    if extractor is not None and tree.root is not None:
+        try:
+            _apply_selectors(page, Document(tree.root, base), extractor, is_stored=extractor.is_stored(url))
+        except Permanent as error:
+            extractor.failure = error
+            raise
+    return page
+
+
+def _read_links_and_head(page: WebPage, tree: "LexborHTMLParser", url: str) -> str:
+    """Set the title, the robots rules, the links and the canonical URL of a page. Returns the base of its links."""
     base = None
     canonical = ""
     links = [node.attrs.get("href") or "" for node in tree.tags("a")]
+
     for node in (node for tag in _HEAD_AND_FRAMES for node in tree.tags(tag)):
         tag = node.tag
         attributes = node.attributes
@@ -79,27 +95,28 @@ def extract_html_page(url: str, body: bytes, charset: str | None, extractor: Ext
         if tag == "title":
             page.fields["title"] = page.fields["title"] or " ".join(node.text().split())
         elif tag == "meta":
-            if (attributes.get("name") or "").lower() == "robots":
-                apply_robots_rules(page, attributes.get("content") or "")
-            elif (attributes.get("http-equiv") or "").lower() == "refresh":
-                links += _REFRESH.findall(attributes.get("content") or "")
+            links += _read_meta_element(page, attributes)
         elif tag == "base":
             base = base or normalize_url(target, url)
         elif "canonical" in relations:
             canonical = target
         elif tag != "link" or _RELATED.intersection(relations):
             links.append(target)
+
     base = base or url
     page.links = resolve_links(links, base)
-    page.login = tree.css_first('input[type="password" i]') is not None
     page.canonical = normalize_url(canonical, base) if canonical else None
-    if extractor is not None and tree.root is not None:
-        try:
-            _apply_selectors(page, Document(tree.root, base), extractor, is_stored=extractor.is_stored(url))
-        except Permanent as error:
-            extractor.failure = error
-            raise
-    return page
+    return base
+
+
+def _read_meta_element(page: WebPage, attributes: Mapping[str, str | None]) -> list[str]:
+    """Apply the robots rules of a meta element, or return the target of its refresh."""
+    content = attributes.get("content") or ""
+    if (attributes.get("name") or "").lower() == "robots":
+        apply_robots_rules(page, content)
+    elif (attributes.get("http-equiv") or "").lower() == "refresh":
+        return _REFRESH.findall(content)
+    return []
 
 
 def _apply_selectors(page: WebPage, document: Document, extractor: Extractor, *, is_stored: bool) -> None:
@@ -117,11 +134,15 @@ def _apply_selectors(page: WebPage, document: Document, extractor: Extractor, *,
 
 def filter_robots_headers(agent: str, headers: Iterable[str]) -> str:
     """Return the X-Robots-Tag headers, without those that name another crawler."""
-    named = ((_CRAWLER.match(header), header) for header in headers)
     own = agent.partition("/")[0].lower()
-    return ",".join(
-        header[match.end() if match else 0 :] for match, header in named if not match or match[1].lower() == own
-    )
+    rules = []
+    for header in headers:
+        crawler = _CRAWLER.match(header)
+        if crawler is None:
+            rules.append(header)
+        elif crawler[1].lower() == own:
+            rules.append(header[crawler.end() :])
+    return ",".join(rules)
 
 
 def apply_robots_rules(page: WebPage, rules: str) -> None:
@@ -143,15 +164,18 @@ def parse_sitemap(url: str, body: bytes) -> WebPage | None:
     if is_robots_url(url):
         links = resolve_links(_SITEMAP_LINE.findall(text), url)
         return WebPage("index", links) if links else WebPage("sitemap", [f"{get_origin(url)}/"])
-    if re.match(r"\s*https?://\S+\s*?(\n|$)", text):
+    if re.match(r"\s*https?://\S+\s*?(\n|$)", text):  # a plain list of URLs
         return WebPage("sitemap", resolve_links(text.splitlines(), url))
+
     text = _COMMENT_OR_CDATA.sub(lambda match: (match[1] or "").replace("&", "&amp;").replace("<", "&lt;"), text)
-    if not (root := _ROOT.search(text, 0, 16_384)) or root[2].lower() in ("html", "body"):
+    root = _ROOT.search(text, 0, 16_384)
+    if not root or root[2].lower() in ("html", "body"):
         return None
     prefix = root[1] or ""
     name = root[2].lower()
     if not root[0].endswith("/>") and f"</{prefix}{root[2]}" not in text:
         raise UnreadableBody("a sitemap that is cut off")
+
     if name == "feed":
         pages = (tag for tag in re.findall(r"<link\b[^<>]*>", text) if "rel=" not in tag or "alternate" in tag)
         locations = [link for tag in pages for link in re.findall(r"""href=["']([^"']*)""", tag)]
@@ -181,6 +205,7 @@ def parse_html(body: bytes, declared: str | None) -> "LexborHTMLParser":
             return LexborHTMLParser(body[len(mark) :].decode(name, "replace"))
     if encoding := webencodings.lookup(declared or ""):
         return LexborHTMLParser(_decode_page(body, encoding.name))
+
     tree = LexborHTMLParser(_decode_page(body, "utf-8"))
     encoding = next(filter(None, map(webencodings.lookup, _find_charset_labels(tree, body))), None)
     name = _IN_PAGE.get(encoding.name, encoding.name) if encoding else "utf-8"

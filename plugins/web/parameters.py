@@ -47,6 +47,7 @@ class ParameterFilter:
         return _remove_parameters(path, query, names, "&") if names else url
 
     def _choose_names(self, links: Sequence[tuple[str, str]], cookies: set[str]) -> set[str]:
+        """Choose the parameters to remove from these links, each a path and a query."""
         ignored = set[str]()
         values = defaultdict[tuple[str, str], set[str]](set)
         for path, query in links:
@@ -55,11 +56,13 @@ class ParameterFilter:
                     ignored.add(name)
                 elif re.fullmatch(_SESSION_NAME, name, re.IGNORECASE) and not _matches_name(name, self._kept):
                     values[name, _remove_parameters(path, query, {name}, "&")].add(value)
-        content = {
-            name
-            for (name, _), seen in values.items()
-            if len(seen) > 1 or any(_SHORT_NUMBER.fullmatch(value) for value in seen - cookies)
-        }
+
+        # A parameter selects content if links differ only in it, or if it is a short number that no cookie has.
+        content = set()
+        for (name, _), seen in values.items():
+            if len(seen) > 1 or any(_SHORT_NUMBER.fullmatch(value) for value in seen - cookies):
+                content.add(name)
+
         sessions = {name for name, _ in values} - content
         for name in sorted(sessions):
             self._warn(

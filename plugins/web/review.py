@@ -58,13 +58,18 @@ class CrawlReview:
 
         Raises Permanent if the crawl must not replace the last published one.
         """
-        problem = self._find_broken_items() or self._recorder.find_broken_field(edited=self._history.edited)
-        if problem := problem or self._recorder.find_rejected_majority():
+        problem = (
+            self._find_broken_items()
+            or self._recorder.find_broken_field(edited=self._history.edited)
+            or self._recorder.find_rejected_majority()
+        )
+        if problem:
             await self._refuse_result(
                 f"{problem}. The last result stays. Correct the task with the help of {_PREVIEW}. If the site is "
                 f"right, use {Phrase('reset-state')}, or give the field `optional = true`",
                 "selector",
             )
+
         losses = await self._count_lost_pages(seeds)
         uncertain = await self._probe_unlinked_pages(losses)
         if losses.count > self._options.max_lost_pages:
@@ -76,7 +81,11 @@ class CrawlReview:
                 "lost-pages",
             )
         self._warn_of_empty_selectors()
-        uncertain |= self._vanished.keys() if losses.count or self._is_cut_off else self._list_unreadable_items()
+
+        if losses.count or self._is_cut_off:  # any vanished item may be on a page that was not read
+            uncertain |= self._vanished.keys()
+        else:
+            uncertain |= self._list_unreadable_items()
         for key in sorted(uncertain):
             self._frontier.set_item(key, msgspec.structs.replace(self._vanished[key], status="missed"))
         if uncertain and self._options.report_deleted:
@@ -103,7 +112,8 @@ class CrawlReview:
             for state in before
             if state.page not in filled and resolve_result_kind(results, state.page) in RECORDED_KINDS
         ]
-        has_lost_most = 2 * len(now) < len(before) < 2 * len(emptied) and not self._history.edited
+        is_halved = 2 * len(now) < len(before)
+        has_lost_most = is_halved and 2 * len(emptied) > len(before) and not self._history.edited
         if not (has_lost_most or (emptied and not now)):
             return ""
         counts = f"{format_count(len(now), 'item')} instead of {len(before):,}"
@@ -134,10 +144,14 @@ class CrawlReview:
             losses = compare_crawls_after_edit(before, now, seeds)
         else:
             losses = compare_crawls(before, now)
+
         lost = dict.fromkeys(self._recorder.list_lost_details(), "this detail page gives no fields now")
-        if lost := lost | dict.fromkeys(self._list_replaced_lists(), "it has another title now, and no items"):
+        lost |= dict.fromkeys(self._list_replaced_lists(), "it has another title now, and no items")
+        if lost:
             losses.reasons = lost | losses.reasons
             losses.count = max(losses.count, len(losses.reasons))
+
+        # The site has shrunk by half without an error. A sample shows whether the missing pages are really gone.
         if losses.count <= allowed and losses.halved and len(losses.missing) > allowed:
             for url in losses.missing[:: -(-len(losses.missing) // MAX_PROBES)]:
                 if not is_page_gone(await self._visitor.fetch_page(url, start=False)):
@@ -152,13 +166,16 @@ class CrawlReview:
         now = self._frontier.results
         if self._history.edited or not (self._options.items or self._options.table):
             return []
-        empty = f":{hash_value({})}"
-        return [
-            url
-            for url in dict.fromkeys(state.page for state in list_present_items(self._vanished))
-            if url in before and url in now and now[url].kind in RECORDED_KINDS and now[url].detail.endswith(empty)
-            if not before[url].detail.startswith(now[url].detail.removesuffix(empty))
-        ]
+
+        empty = f":{hash_value({})}"  # ends the detail of a page without items; the digest of the title precedes it
+        replaced = []
+        for url in dict.fromkeys(state.page for state in list_present_items(self._vanished)):
+            if url not in before or url not in now:
+                continue
+            is_empty = now[url].kind in RECORDED_KINDS and now[url].detail.endswith(empty)
+            if is_empty and not before[url].detail.startswith(now[url].detail.removesuffix(empty)):
+                replaced.append(url)
+        return replaced
 
     async def _probe_unlinked_pages(self, losses: CrawlLosses) -> set[str]:
         """Request the pages of vanished items that the crawl did not reach. Returns the items that may still exist.
@@ -169,19 +186,21 @@ class CrawlReview:
         is_decided = self._is_cut_off or self._history.edited or losses.count > self._options.max_lost_pages
         if is_decided or not (is_list or self._options.report_deleted):
             return set()
+
         by_page: defaultdict[str, dict[str, ItemState]] = defaultdict(dict)
         for key, state in self._vanished.items():
             if state.page not in self._frontier.results:
                 by_page[state.page][key] = state
-        pages = list(by_page)
-        step = self._options.concurrency
+
         uncertain = set[str]()
-        for urls in chunk_by_count(pages, step):
+        for urls in chunk_by_count(list(by_page), self._options.concurrency):
             outcomes = await asyncio.gather(*(self._visitor.fetch_page(url, start=False) for url in urls))
             for url, outcome in zip(urls, outcomes, strict=True):
                 if not isinstance(outcome, WebPage):
-                    uncertain.update(() if is_page_gone(outcome) else by_page[url])
-                elif outcome.kind == "html" and (listed := self._list_remaining_items(url, outcome, by_page[url])):
+                    if not is_page_gone(outcome):
+                        uncertain.update(by_page[url])
+                elif outcome.kind == "html":
+                    listed = self._list_remaining_items(url, outcome, by_page[url])
                     uncertain.update(listed)
                     if is_list and any(not by_page[url][key].status for key in listed):
                         losses.reasons[url] = "it still has items, but no link that the task follows leads there"
@@ -205,8 +224,10 @@ class CrawlReview:
         failed = {url for url, result in self._frontier.results.items() if result.kind in ("failed", "redirect")}
         places = failed | set(keyless.values())
         new_places = failed | {place for key, place in keyless.items() if key not in self._history.items}
-        return {
-            key
-            for key, state in self._vanished.items()
-            if state.link in places or state.page in (places if state.status == "missed" else new_places)
-        }
+
+        unreadable = set()
+        for key, state in self._vanished.items():
+            pages = places if state.status == "missed" else new_places
+            if state.link in places or state.page in pages:
+                unreadable.add(key)
+        return unreadable

@@ -175,7 +175,8 @@ class FieldConverter(msgspec.Struct, frozen=True):
     def _convert_value(self, value: Any) -> Any:
         kind = self.item.kind
         if isinstance(value, str) and kind != "text":
-            if not (value := value.strip()):
+            value = value.strip()
+            if not value:
                 return None
             if kind in INTEGER_RANGES or kind in FLOAT_KINDS or kind == "decimal":
                 separator = self.selector.decimal_separator
@@ -200,6 +201,7 @@ def _normalize_number(text: str, separator: str, *, is_whole: bool) -> str:
     text = " ".join(text.replace("\N{MINUS SIGN}", "-").split())
     if len(text) <= MAX_NUMBER_LENGTH and (amount := _AMOUNT.fullmatch(text)):
         text = amount[1] + amount[2]
+
     if is_whole and separator in text and _THOUSANDS.fullmatch(text):
         raise ValueError(f"it is not a number with the decimal_separator {separator!r}, or it has needless decimals")
     if _GROUPED_NUMBERS[separator].fullmatch(text):

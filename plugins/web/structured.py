@@ -23,10 +23,12 @@ _BETWEEN_DIGITS = re.compile(r"(?<=\d)\uffff+(?=\d)")
 
 def extract_text(node: "LexborNode") -> str:
     """Return the text as a reader sees it, on one line."""
-    has_elements = (child := node.child) is not None and (child.next is not None or not child.is_text_node)
+    child = node.child
+    has_elements = child is not None and (child.next is not None or not child.is_text_node)
     special = f"script, style, {_BLOCKS}, {_SET_APART}"
     if not has_elements or node.tag in ("script", "style") or node.css_first(special) is None:
         return " ".join(node.text().split())
+
     node = node.clone()
     node.strip_tags(["script", "style"])
     for selector, mark in ((_BLOCKS, " "), (_SET_APART, "\uffff")):
@@ -51,14 +53,18 @@ def parse_jsonld(node: "LexborNode", lossy: set[bytes]) -> tuple[list[Record], l
             content = re.sub(r"(?<=[}\]])(?:\s|;|//|/\*|\*/|-->|\]\]>)++$", "", text).encode()
             data = decode_json(content, lambda _: None)
         except (ValueError, RecursionError):
-            damaged += [text] if text.strip() else []
+            if text.strip():
+                damaged.append(text)
             continue
         if has_lost_member(data, content):
             lossy.add(content)
+
         for part in _as_list(data):
-            if isinstance(part, dict) and ("@graph" not in part or "@type" in part):
+            if not isinstance(part, dict):
+                continue
+            if "@graph" not in part or "@type" in part:  # otherwise it only wraps the graph
                 objects.append({name: value for name, value in part.items() if name != "@graph"})
-            objects += _as_list(part.get("@graph")) if isinstance(part, dict) else []
+            objects += _as_list(part.get("@graph"))
     return [part for part in objects if isinstance(part, dict)], damaged
 
 
@@ -115,7 +121,8 @@ def read_table(table: "LexborNode") -> Iterator[tuple["LexborNode", Record]]:
         if is_header and not names:
             headers.append(texts)
         elif any(texts) and not (is_header and texts in headers):
-            names = names if len(names) >= len(texts) else _name_columns(headers, len(texts))
+            if len(names) < len(texts):
+                names = _name_columns(headers, len(texts))
             yield row, dict.fromkeys(names) | {name: text or None for name, text in zip(names, texts, strict=False)}
 
 
@@ -135,8 +142,10 @@ def _expand_rows(table: "LexborNode") -> Iterator[tuple["LexborNode", list[str],
                     while column in above:
                         column += 1
                     above[column] = text, last
+
             texts = [above.get(column, ("", 0))[0] for column in range(max(above, default=-1) + 1)]
-            tags = {cell.tag for cell in cells if number or cell is not cells[0] or cell.text().strip()}
+            has_empty_corner = number == 0 and cells and not cells[0].text().strip()  # it may be a td in a header
+            tags = {cell.tag for cell in (cells[1:] if has_empty_corner else cells)}
             yield row, texts, section.tag == "thead" or tags == {"th"}
 
 

@@ -81,10 +81,12 @@ class PageFetcher:
             return Dropped("a link to log in or out", example=url)
         if self._downloader and url in self._downloader.expected_urls:
             return Dropped("a file to download", example=url, expected=True)
+
         browser = self._browser if self._browser is not None and self._rendered.has_url(url) else None
         validators = cached_page.validators if cached_page and not browser else {}
         request = SiteRequest(url, validators, obeys_robots=not is_robots_url(url))
         fetch = functools.partial(self._request_page, request, browser, start=start)
+
         try:
             async with self._tabs if browser else contextlib.nullcontext():
                 response = await (self._session.fetch_logged_in(url, fetch) if self._session else fetch())
@@ -93,9 +95,9 @@ class PageFetcher:
                 return self._note_files(cached_page)
             return self._note_files(self._convert_response(url, response, start=start, is_rendered=browser is not None))
         except CollectError as error:
-            if any(
-                part is not None and error is part.failure for part in (self._session, self._browser, self.extractor)
-            ):
+            parts = (self._session, self._browser, self.extractor)
+            affects_all_pages = any(part is not None and error is part.failure for part in parts)
+            if affects_all_pages:
                 raise
             return Dropped(FORBIDDEN_REASON, example=url) if error.code == "robots" else error
 
@@ -144,6 +146,7 @@ class PageFetcher:
         leads_back = url[len(get_origin(url)) :] in unquote(query) or "Set-Cookie" in redirect.headers
         if is_login_url(target) or (self._session is not None and self._session.is_form_url(target)):
             return False
+
         if leads_back and target != url and get_site(target) == get_site(url):
             is_first = path not in self._cookie_checks
             async with self._cookie_checks.setdefault(path, asyncio.Lock()):
@@ -162,6 +165,7 @@ class PageFetcher:
         if response.status not in (200, 203):  # a challenge for bots may come with 202
             reason = NOT_FOUND_REASON if response.status in (404, 410) else REFUSED_REASON
             return Dropped(reason, example=f"{response.status} {url}")
+
         try:
             page = parse_sitemap(url, response.body) if start else None
         except UnreadableBody as error:
@@ -175,8 +179,10 @@ class PageFetcher:
                 self.client.context.count_changed_values("any field", DUPLICATE_KEY, page.duplicate_keys)
         if page is None:
             return Dropped("not an HTML page", example=url)
+
         page.validators = {} if is_rendered else build_conditional_headers(response.headers)
-        if (rules := response.headers.getall("X-Robots-Tag", ())) and page.kind == "html":
+        rules = response.headers.getall("X-Robots-Tag", ())
+        if rules and page.kind == "html":
             apply_robots_rules(page, filter_robots_headers(self._options.user_agent, rules))
         return page
 

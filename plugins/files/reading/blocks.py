@@ -62,7 +62,6 @@ class BlockReader(SegmentReader, ABC):
                 break
             if tables and tables[0].schema != parsed.table.schema:
                 break
-                break
 
             self._skip_block(parsed.size)
             self.position += parsed.size if self._input_file.is_plain else parsed.scanned

@@ -98,7 +98,7 @@ class ExpressionBinder:
         self._column_types = dict(zip(relation.columns, map(str, relation.types), strict=True))
 
     def bind_expression(self, expression: Expression, *, is_condition: bool) -> BoundExpression:
-        """Raises InvalidExpression."""
+        """Check the types of an expression, and write its SQL. Raises InvalidExpression."""
         try:
             tree = self._bind_node(expression.tree)
             sql = format_tree(tree)
@@ -125,11 +125,13 @@ class ExpressionBinder:
         raise InvalidExpression(f"no sink can store its type {name}", "cast it to TEXT")
 
     def _bind_node(self, node: Node) -> Node:
+        """Return a tree with the inputs and the clock filled in, and the casts that keep its numbers exact."""
         if node["class"] == INPUT:
             return parse_own_tree(name_column(self._inputs.index(node["name"])))
         if node["class"] == CLOCK:
             moment = self._now.astimezone(dt.UTC).replace(tzinfo=None)
             return parse_own_tree(f"CAST(TIMESTAMP '{moment}' AS {node['sql_type']})")
+
         node = map_children(node, self._bind_node)
         if node["class"] == "CAST":
             return self._check_cast(node)
@@ -138,6 +140,7 @@ class ExpressionBinder:
             raise InvalidExpression("the length of JSON is ambiguous", "use json_array_length(), or cast it to TEXT")
         if node["class"] == "FUNCTION" and node["function_name"].lower() == "timezone":
             self._check_time_zone(list_arguments(node))
+
         node = _replace_children(node, self._check_operands(_list_operands(node)))
         if node["class"] == "FUNCTION" and node["function_name"] in ("+", "-", "%"):
             operands = list_arguments(node)
@@ -201,15 +204,19 @@ class ExpressionBinder:
             if "VARCHAR" in kinds or "JSON" in kinds:
                 raise InvalidExpression("it mixes text with a number", f"put the value in quotes, or {_CAST_REMEDY}")
             numbers = {key: parse_own_tree(text) for key, text in texts.items() if _NUMBER.fullmatch(text)}
+
+        # The other quoted values must fit the type beside them.
         others = [text for key, text in texts.items() if key not in numbers]
-        if others and (kind := next((kind for kind in kinds if kind not in ("", "VARCHAR", '"NULL"')), "")):
+        kind = next((kind for kind in kinds if kind not in ("", "VARCHAR", '"NULL"')), "")
+        if others and kind:
             try:
                 self._cursor.execute(
                     f"SELECT CAST([{', '.join(map(quote_text, others))}] AS {kind}[]) IS NULL"
                 ).fetchall()
             except duckdb.DataError as error:
                 remedy = "write a number as 12.5 and a date as '2024-01-31'; IS NULL finds a missing value"
-                remedy = "use ->> to read text from JSON" if kind == "JSON" else remedy
+                if kind == "JSON":
+                    remedy = "use ->> to read text from JSON"
                 raise InvalidExpression(describe_error(error), remedy) from None
         return numbers
 
@@ -239,8 +246,10 @@ def _list_operands(node: Node) -> list[Node]:
             return list_arguments(node)
         case "CASE":
             return [*(check["then_expr"] for check in node["case_checks"]), node["else_expr"]]
-        case "FUNCTION" if node["function_name"].lower() in ("nullif", "greatest", "least", "if"):
-            return list_arguments(node)[node["function_name"].lower() == "if" :]
+        case "FUNCTION" if node["function_name"].lower() in ("nullif", "greatest", "least"):
+            return list_arguments(node)
+        case "FUNCTION" if node["function_name"].lower() == "if":
+            return list_arguments(node)[1:]  # without the condition
     return []
 
 

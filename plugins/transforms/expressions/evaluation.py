@@ -105,6 +105,7 @@ class Evaluator:
         """Evaluate `count` rows of lists. The values of an inferred field are in their JSON form."""
         if self._parts and not all(column.is_declared for column in columns.values()):
             return self._evaluate_parts(columns, count)
+
         errors: dict[int, str] = {}
         width = 1 if self._are_conditions else len(self._expressions)
         outputs: list[list[Any]] = [[None] * count for _ in range(width)]
@@ -113,14 +114,18 @@ class Evaluator:
             expected = self._bind_schema(cursor, columns)
             groups = group_rows(columns, count, errors, merges_nulls=True) if count else []
             if any(isinstance(self._find_query(cursor, group.signature), str) for group in groups):
+                # The type that a null has taken from its column may be what does not bind.
                 groups = group_rows(columns, count, errors, merges_nulls=False)
                 self._refuse_unsuited_groups(cursor, columns, groups)
+
             for group in groups:
                 for index, (kind, values) in enumerate(self._evaluate_group(cursor, group, errors)):
                     for row, value in zip(group.rows, values, strict=True):
                         outputs[index][row] = value
                     if values.count(None) < len(values):
                         seen[index].add(kind)
+
+        # The schema decides the types of the results if it can, and else the values do.
         if expected and all(column.expected_type != types.NULL for column in columns.values()):
             kinds = self._list_types(expected)
         else:
@@ -135,7 +140,9 @@ class Evaluator:
         keys: dict[str, set[str]] = {}
         for index, expression in enumerate(self._expressions):
             field = results.fields[0 if self._are_conditions else index]
-            if used := {ANY_KEY} if field.inferred and "json" in str(field.type) else expression.json_keys:
+            is_inferred_json = field.inferred and "json" in str(field.type)
+            used = {ANY_KEY} if is_inferred_json else expression.json_keys
+            if used:
                 for name in expression.inputs:
                     keys.setdefault(name, set()).update(used)
         return keys
@@ -263,15 +270,24 @@ class Evaluator:
             items = [f"CASE WHEN ({') AND ('.join(items)}) THEN true ELSE false END"]
         with contextlib.suppress(*_ROW_ERRORS):
             return _select_items(cursor, items, table), {}
+
+        # Some row fails. The guarded queries give null for it.
         outputs = [_select_guarded(cursor, expression, table) for expression in query.expressions]
-        rejects = outputs[0]
-        for output in outputs[1:] if self._are_conditions else ():
-            rejects = pc.and_kleene(rejects, output)
+        verdicts = outputs[0]
+        if self._are_conditions:
+            for output in outputs[1:]:
+                verdicts = pc.and_kleene(verdicts, output)
+
         failed: dict[int, BoundExpression] = {}
         for expression, output in zip(query.expressions, outputs, strict=True):
-            has_failed = pc.and_(output.is_null(), rejects.is_null()) if self._are_conditions else output.is_null()
+            has_failed = output.is_null()
+            if self._are_conditions:  # a failure does not count if another condition rejects the row
+                has_failed = pc.and_(has_failed, verdicts.is_null())
             failed = dict.fromkeys(pc.indices_nonzero(has_failed.combine_chunks()).to_pylist(), expression) | failed
-        return [rejects] if self._are_conditions else [pc.struct_field(output, "value") for output in outputs], failed
+
+        if self._are_conditions:
+            return [verdicts], failed
+        return [pc.struct_field(output, "value") for output in outputs], failed
 
     def _explain_failure(self, cursor: duckdb.DuckDBPyConnection, expression: BoundExpression, row: pa.Table) -> str:
         """Quote DuckDB's message as a whole. It may show any part of a hidden value, so the node hides all of it."""
@@ -303,6 +319,7 @@ def _select_guarded(cursor: duckdb.DuckDBPyConnection, expression: BoundExpressi
     """Evaluate `guarded_sql`. Halve the rows if it fails nevertheless, as it does for an unknown time zone."""
     items = [expression.guarded_sql]
     result_type = _select_items(cursor, items, table.schema.empty_table())[0].type
+
     chunks = []
     pending = [table]
     halvings = itertools.count(1)
@@ -328,13 +345,10 @@ def _choose_type(seen: set[Type], values: Sequence[Any]) -> Type:
 
 
 def _build_field(kind: Type, expression: Expression, columns: Mapping[str, InputColumn]) -> Field:
-    """A result is inferred if one of its inputs is, so that a sink widens its column for a later value."""
+    """Build the field of a result. It is inferred if an input is, so that a sink widens it for a later value."""
     inputs = [columns[name] for name in expression.inputs]
-    if (
-        kind.kind == "decimal"
-        and expression.tree["class"] != "CAST"
-        and any(column.has_open_scale for column in inputs)
-    ):
+    is_computed_decimal = kind.kind == "decimal" and expression.tree["class"] != "CAST"
+    if is_computed_decimal and any(column.has_open_scale for column in inputs):
         kind = types.DECIMAL
     return Field("", kind, inferred=not all(column.is_declared for column in inputs))
 

@@ -63,7 +63,7 @@ def check_function(name: str) -> None:
 
 
 def _is_allowed(name: str, callers: tuple[str, ...] = ()) -> bool:
-    """`callers`: the macros whose definitions lead to this function."""
+    """Check whether a function depends on its arguments alone. `callers`: the macros that lead to it."""
     if name in _ENGINE_FUNCTIONS or name in callers or name.startswith("__"):
         return False
     overloads = _load_catalogue().get(name, [])

@@ -211,6 +211,7 @@ def group_rows(
     typed = [_type_column(name, column, errors) for name, column in columns.items()]
     if merges_nulls:
         typed = [(_merge_nulls(kinds), values) for kinds, values in typed]
+
     rows_by_signature: dict[Signature, list[int]] = {}
     if not errors and all(kinds.count(kinds[0]) == count for kinds, _ in typed):
         rows_by_signature[tuple(kinds[0] for kinds, _ in typed)] = list(range(count))
@@ -218,6 +219,7 @@ def group_rows(
         for row, signature in enumerate(zip(*(kinds for kinds, _ in typed), strict=True)):
             if row not in errors:
                 rows_by_signature.setdefault(signature, []).append(row)
+
     groups = []
     for signature, rows in rows_by_signature.items():
         arrays = [
@@ -239,9 +241,12 @@ def _type_column(name: str, column: InputColumn, errors: dict[int, str]) -> tupl
     values = column.values
     if column.field and column.field.null_texts and expected != types.TEXT:
         values = [None if type(value) is str and value in column.field.null_texts else value for value in values]
-    is_open = expected == types.NULL or column.is_mixed_text
-    if not (is_open or column.has_open_scale or expected == INTERVAL) and has_python_form(values, expected):
+
+    is_open = expected == types.NULL or column.is_mixed_text  # each value has the type of its class
+    has_one_type = not (is_open or column.has_open_scale or expected == INTERVAL)
+    if has_one_type and has_python_form(values, expected):
         return [expected] * len(values), values
+
     convert = _type_own_value if is_open else _build_typer(column)
     kinds = []
     converted = []
@@ -278,7 +283,7 @@ def _build_typer(column: InputColumn) -> Callable[[Any], tuple[Type, Any]]:
 
 
 def _keep_special_value(target: Type, value: Any) -> Any:
-    """A zero date of MySQL is null, as in a sink."""
+    """Convert a special value for SQL. A zero date of MySQL is null, as in a sink."""
     if isinstance(value, str) and ZERO_DATE.fullmatch(value):
         return None
     return value if value in ("infinity", "-infinity") else arrow.require_arrow_value(target, value)

@@ -98,6 +98,7 @@ class ExpressionStep:
         rows = list(records.values())
         columns = {name: self._cast_input(name, read_record_column(rows, declared, name)) for name in evaluator.inputs}
         results = evaluator.evaluate_rows(columns, len(rows))
+
         errors |= {numbers[row]: reason for row, reason in results.errors.items()}
         for name, keys in evaluator.find_json_keys(results).items():
             self._note_duplicate_keys(name, columns[name], keys)

@@ -155,12 +155,14 @@ def _check_clauses(words: Sequence[str]) -> None:
     for previous, word in itertools.pairwise(words):
         if previous == "(" and word in ("select", "with"):
             raise InvalidExpression(*_SUBQUERY)
-        if (word in _CLAUSES and previous != "within") or previous == ";" != word:
+        is_clause = word in _CLAUSES and previous != "within"
+        is_next_statement = previous == ";" and word != ";"
+        if is_clause or is_next_statement:
             raise InvalidExpression(*SEVERAL_EXPRESSIONS)
 
 
 def _check_case_operands(words: Sequence[str], depths: Sequence[int]) -> None:
-    """The parser copies the operand of a CASE for each WHEN, so 30 nested ones would fill the memory of the node."""
+    """Refuse a CASE with a large operand. The parser copies it for each WHEN, so 30 nested ones fill the memory."""
     start = None
     longest = 0
     for index, word in enumerate(words):
@@ -262,7 +264,10 @@ class _AliasResolver:
         self._total_size = 0
 
     def resolve_tree(self, column: str | None, tree: Node, path: tuple[str, ...] = ()) -> Expression:
-        """`column`: None for a condition. `path`: the computed columns that lead to this tree."""
+        """Return the expression of a tree, linked to the computed columns that it reads. Raises InvalidOption.
+
+        `column`: None for a condition. `path`: the computed columns that lead to this tree.
+        """
         if column is not None and column in self._resolved:
             return self._resolved[column]
         option = "where" if column is None else "compute"
@@ -295,15 +300,18 @@ def _build_expression(label: str, tree: Node, references: Mapping[str, Expressio
     uses = [(references[name], level) for name, level in names if name in references]
     inputs = (references[name].inputs if name in references else (name,) for name in dict(names))
     aliases = ((name, *column.aliases) for name, column in references.items())
+    depth = max([level for _, level in levels] + [level + 1 + column.depth for column, level in uses])
+    reads_clock = any(node["class"] == CLOCK for node, _ in levels) or any(column.reads_clock for column, _ in uses)
+
     return Expression(
         label=label,
         own_tree=tree,
         references=references,
         size=len(levels) + sum(column.size for column, _ in uses),
-        depth=max([level for _, level in levels] + [level + 1 + column.depth for column, level in uses]),
+        depth=depth,
         inputs=tuple(dict.fromkeys(itertools.chain(*inputs))),
         aliases=tuple(dict.fromkeys(itertools.chain(*aliases))),
-        reads_clock=any(node["class"] == CLOCK for node, _ in levels) or any(column.reads_clock for column, _ in uses),
+        reads_clock=reads_clock,
     )
 
 
