@@ -62,7 +62,7 @@ def list_failed_urls(results: CrawlResults) -> CrawlLosses:
 
 
 def compare_crawls(before: CrawlResults, current: CrawlResults) -> CrawlLosses:
-    """List the losses of a crawl against the last one, which had the same options."""
+    """List what a crawl has lost, compared with the last published one."""
     pages = [
         url for url, old in before.items() if old.kind in RECORDED_KINDS and resolve_result_kind(current, url) != "gone"
     ]
