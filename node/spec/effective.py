@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from collect_node.plugin import Plugin, Source, ordering
+from collect_node.plugin.nesting import check_json_depth
+from collect_node.plugin.spelling import spell_like
 from collect_node.schema.spec import ErrorPolicy, Expectations, Limits, PlacementSpec, PluginTable, Retry, TaskSpec
 from plugins.capabilities import BUFFER_SINK
 from plugins.options.decoding import build_converter
@@ -51,6 +53,18 @@ _decode = msgspec.json.Decoder(TaskSpec).decode
 _decode_sections = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_table = msgspec.json.Decoder(PluginTable).decode
 
+_SOLO_MARKS = (
+    b'"placement"',
+    b'"targets"',
+    b'"secret"',
+    b'"program"',
+    b'"function"',
+    b'"connection"',
+    b"{stream}",
+    b"{load_time}",
+    b'"on_partition"',  # the default is left out of the spec
+)
+"""Keys and placeholders that rule out bulk scheduling, wherever a spec has them."""
 _SOLO_OPTIONS = (b'"mask"', b'"drop"', b'"keep"', b'"where"', b'"compute"')
 """Options of transforms that rule out bulk scheduling. A task that hides fields must record its first columns, and an
 expression may need the start time of the run."""
@@ -92,28 +106,23 @@ def find_bulk_kind(specs: list[bytes]) -> BulkKind | None:
     if not specs or not _are_same_kind(specs):
         return None
     spec = decode_spec(specs[0])
+    starts_itself = spec.schedule is not None or spec.after or spec.sites is not None
+    if starts_itself or spec.steps or spec.mode != "full":
+        return None
+    if spec.expect != Expectations() or spec.errors.max != ErrorPolicy().max:
+        return None
+
+    # The other specs are not decoded in full, so their text is searched.
     text = b"".join(specs)
-    plain = (
-        spec.schedule is None
-        and not (spec.after or spec.steps)
-        and spec.sites is None
-        and spec.mode == "full"
-        and spec.expect == Expectations()
-        and spec.errors.max == ErrorPolicy().max
-        and b'"placement"' not in text
-        and b'"targets"' not in text
-        and b'"secret"' not in text
-        and b'"program"' not in text
-        and b'"function"' not in text
-        and not (spec.transform and any(option in text for option in _SOLO_OPTIONS))
-        and b'"connection"' not in text
-        and b"{stream}" not in text
-        and b"{load_time}" not in text
-        and b'"on_partition"' not in text  # the default is left out of the spec
-    )
+    for mark in _SOLO_MARKS:
+        if mark in text:
+            return None
+    if spec.transform and any(option in text for option in _SOLO_OPTIONS):
+        return None
+
     sinks = tuple(str(sink.get("plugin")) for sink in spec.sink)
     transforms = tuple(str(step.get("plugin")) for step in spec.transform)
-    return BulkKind(spec.priority, str(spec.source.get("plugin")), sinks, transforms) if plain else None
+    return BulkKind(spec.priority, str(spec.source.get("plugin")), sinks, transforms)
 
 
 def _are_same_kind(specs: list[bytes]) -> bool:
@@ -131,16 +140,19 @@ def validate_fact(fact: Fact) -> None:
     if isinstance(fact, SubmitPart):
         decode = decode_spec if len(fact.specs) == 1 else _decode
         for spec in set(fact.specs):  # many are equal
+            check_json_depth(spec)
             decode(spec)
     elif isinstance(fact, CommandFact):
         _validate_command(fact.arguments)
     elif isinstance(fact, RunFact) and fact.spec:
+        check_json_depth(fact.spec)
         decode_spec(fact.spec)
 
 
 def _validate_command(arguments: dict[str, Any]) -> None:
     for spec in (arguments.get("spec"), arguments.get("base") or None):
         if isinstance(spec, bytes):
+            check_json_depth(spec)
             decode_spec(spec)
     for name, shape in (("limits", Limits()), ("retry", Retry())):
         if isinstance(changes := arguments.get(name), dict):
@@ -248,7 +260,8 @@ def keeps_rows(sink: PluginTable) -> bool:
 
 def drop_operational_options(plugin: type[Plugin] | None, table: PluginTable) -> PluginTable:
     """Return the options of a plugin, without those that do not affect the result."""
-    table = {name: value for name, value in table.items() if name != "placement"} if "placement" in table else table
+    if "placement" in table:
+        table = {name: value for name, value in table.items() if name != "placement"}
     if plugin is None:
         return table
     if isinstance(url := table.get("url"), str):
@@ -291,16 +304,35 @@ def get_program_name(table: PluginTable) -> str | None:
     return str(table.get("program")) + (COMPONENTS_SUFFIX if table.get("components") else "")
 
 
+_RECENT_SECONDS = (10**9, 4 * 10**9)
+"""The years 2001 to 2096, in seconds since 1970."""
+
+
 def compute_lower_bound(spec: TaskSpec, cursor: Any) -> tuple[Any, bool]:
     """Return where an incremental run starts reading, as `(value, inclusive)`. `cursor`: None before the first run."""
     section = spec.incremental
     assert section is not None
     if cursor is None:
         return section.start, True
-    keyed = has_keys_in_all_sinks(spec)
-    if keyed and (lag := float(section.lag or 0)):
-        return ordering.move_back(cursor, lag), True
-    return cursor, keyed
+
+    if not has_keys_in_all_sinks(spec):
+        return cursor, False
+    if lag := float(section.lag or 0):
+        return spell_like(ordering.move_back(cursor, lag * _count_units_per_second(cursor)), cursor), True
+    return cursor, True
+
+
+def _count_units_per_second(cursor: Any) -> int:
+    """Return 1,000 for a cursor that looks like milliseconds since 1970, and so on; otherwise 1.
+
+    An id may look like that too. The run then only reads more rows again, which the keys of its sinks remove.
+    """
+    key = ordering.to_sort_key(cursor)
+    if key is not None and key[0] == ordering.NUMBER:
+        for units in (10**3, 10**6, 10**9):
+            if _RECENT_SECONDS[0] <= key[1] / units < _RECENT_SECONDS[1]:
+                return units
+    return 1
 
 
 def find_ranges_to_collect(spec: TaskSpec, covered: list[Interval], *, force: bool) -> list[Interval]:

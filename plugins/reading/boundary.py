@@ -10,6 +10,9 @@ If there are too many rows to note their keys, only their number is noted. The n
 With `lag`, the boundary widens from one value to the *overlap*: all values up to `lag` below the upper bound. A row of
 the overlap is noted by its key together with its cursor value, so each new version of it is collected. If there are too
 many, the next run compares a checksum, because a row that leaves the overlap would hide a late one in a count.
+
+If the upper bound lies ahead of the source's clock, new rows will appear below it. The overlap then reaches down to the
+present value, until the clock has passed the cursor; see `plugins.reading.future`.
 """
 
 import base64
@@ -26,6 +29,7 @@ from collect_node.plugin import Permanent, Position, Since, ordering
 from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.values import to_json_value
 from collect_node.plurals import format_count
+from plugins.reading.future import has_zone
 
 MAX_KEYS = 100_000
 """The most keys that a plan reads for one cursor value."""
@@ -35,9 +39,9 @@ MAX_DIGESTS = 50_000
 """The most digests in `Keys`. They take 400 kB in the plan of the run."""
 DIGEST_BYTES = 6
 """With `MAX_DIGESTS` digests, one new key in five billion is mistaken for a noted one."""
-MAX_AHEAD = timedelta(days=2)
-"""A cursor is never further in the future than this. Otherwise a single date like 9999-12-31 would end an incremental
-task. Local times without a zone are up to 14 hours ahead.
+MAX_AHEAD = timedelta(days=8)
+"""A cursor is never further in the future than this. Otherwise a single date like 9999-12-31 would give an incremental
+task an overlap for ever.
 """
 
 Keys = list[tuple[Position, Position]] | str
@@ -49,10 +53,14 @@ concatenated digests of the keys in Base64.
 class BoundaryState(msgspec.Struct, array_like=True):
     """The state that a run saves for the next one.
 
-    `value`: the upper bound of the run. `ties`: the keys of the rows with that value. `null_cursor`: the keys of the
-    rows without a usable value. Both are None if they are unknown or too many. `tie_count`, `null_cursor_count`: the
-    number of these rows. `low`: where the overlap begins; the ties are then all its
-    rows. `checksum`: that of the ties of an overlap.
+    Attributes:
+        value: The upper bound of the run.
+        ties: The keys of the rows with that value, or of all rows of the overlap. None: unknown, or too many.
+        null_cursor: The same for the rows without a usable value.
+        tie_count, null_cursor_count: The numbers of these rows.
+        low: Where the overlap begins; None if there is none.
+        checksum: That of the ties of an overlap.
+
     """
 
     value: Any = None
@@ -67,8 +75,13 @@ class BoundaryState(msgspec.Struct, array_like=True):
 class KeyGroup(msgspec.Struct, omit_defaults=True):
     """Rows to collect by their keys, if they still have the cursor value `value`, or still have none if it is None.
 
-    `keys`: None stands for all rows with that value. `without`: keys to leave out. `low`: the group is an overlap,
-    with all values from this one to `value`. `above_cursor`: only its rows above the cursor, or only the others.
+    Attributes:
+        keys: None stands for all rows with that value.
+        without: Keys to leave out.
+        low: If set, the group is an overlap, with all values from this one to `value`.
+        above_cursor: True: only its rows above the cursor. False: only the others.
+        below: Leave out the rows from this value on.
+
     """
 
     value: Any
@@ -76,6 +89,7 @@ class KeyGroup(msgspec.Struct, omit_defaults=True):
     without: Keys = ""
     low: Any = None
     above_cursor: bool | None = None
+    below: Any = None
 
     @property
     def first_value(self) -> Any:
@@ -85,6 +99,8 @@ class KeyGroup(msgspec.Struct, omit_defaults=True):
         """Return a test for the cursor values of the group, however they are spelled."""
         at_least = ordering.build_cursor_filter(self.first_value, inclusive=True)
         too_high = ordering.build_cursor_filter(self.value)
+        if self.below is not None:
+            too_high = ordering.build_cursor_filter(self.below, inclusive=True)
         is_new = ordering.build_cursor_filter(since.value, inclusive=since.inclusive)
         return lambda value: at_least(value) and not too_high(value) and self.above_cursor in (None, is_new(value))
 
@@ -121,27 +137,54 @@ class BoundaryRows:
     """The rows at the cursor, at the upper bound, and without a usable value. `last_state`: that of the previous run.
 
     Overlaps may share rows, so one scan must find both. Otherwise a row could be noted without being collected.
+    `overlap_start`: the overlap reaches at least down to this value, even without `lag`.
     """
 
-    def __init__(self, since: Since, bound: Any, last_state: BoundaryState) -> None:
+    def __init__(self, since: Since, bound: Any, last_state: BoundaryState, overlap_start: Any = None) -> None:
         if since.lag and ordering.is_text_cursor(bound):
             raise Permanent(
                 f"lag needs times or numbers, but {since.field!r} holds text such as {bound!r}; "
                 "choose another field, or remove lag",
                 code="field",
             )
+
+        # The rows to compare with those that the last run has noted: its overlap, unless the cursor is above that now.
         self.cursor_group = KeyGroup(since.value, None)
         if last_state.low is not None and ordering.build_cursor_filter(since.value, inclusive=True)(last_state.value):
             self.cursor_group = KeyGroup(last_state.value, None, low=last_state.low, above_cursor=False)
+
+        # The rows to note for the next run.
         self.bound_group = KeyGroup(bound, None, low=ordering.move_back(bound, since.lag) if since.lag else None)
+        if overlap_start is not None and _is_below(overlap_start, self.bound_group.first_value):
+            self.bound_group.low = overlap_start
+
         self.at_cursor = KeyList()
         self.at_bound = KeyList()
         self.null_cursor = KeyList()
-        ends = [(self.cursor_group, self.at_cursor)] * (since.value is not None)
-        ends += [(self.bound_group, self.at_bound)] * (bound is not None)
+        ends = []
+        if since.value is not None:  # a first run may have no cursor
+            ends.append((self.cursor_group, self.at_cursor))
+        if bound is not None:
+            ends.append((self.bound_group, self.at_bound))
         self.groups = [group for group, _ in ends]
         self.has_overlap = any(group.low is not None for group in self.groups)
+
+        # An overlap without `lag` is for times in the future. `narrow_overlap` may need it without its lowest value.
+        self.above_present = KeyList()
+        self._future_group = None
+        if not since.lag and has_zone(self.bound_group.low):
+            self._future_group = KeyGroup(bound, None, low=ordering.move_back(self.bound_group.low, -1e-6))
+            ends.append((self._future_group, self.above_present))
         self._tests = [(group.build_value_filter(since), group, keys) for group, keys in ends]
+
+    def narrow_overlap(self) -> None:
+        """Leave the rows at the present value out of an overlap that is too large to note.
+
+        A bulk load gives all its rows one timestamp. The rows that follow it are above that.
+        """
+        if self._future_group is not None and self.at_bound.count > min(MAX_KEYS, MAX_DIGESTS):
+            self.bound_group = self._future_group
+            self.at_bound = self.above_present
 
     def add_row(self, key: Position, value: Any) -> None:
         """Note a row with a usable value, if it is at the boundary."""
@@ -176,15 +219,17 @@ class BoundaryPlan(NamedTuple):
         if self.overflowed:
             return (
                 f"{source}: late rows may be missing from the copy. More than {MAX_DIGESTS:,} rows had a {field!r} "
-                "within lag of the cursor, which is too many to remember, and these rows have changed. Shorten lag or "
-                f"give every sink a key, then {Rerun()}"
+                "within lag of the cursor or in the future, which is too many to remember, and these rows have "
+                f"changed. Shorten lag or give every sink a key, then {Rerun()}"
             )
+        if not self.unidentified:
+            return ""
         return (
             f"{source}: {format_count(self.unidentified, 'new row')} may be missing from the copy. "
             f"They have the same {field!r} as "
             "rows that were already collected, and their keys are not unique or too many to remember. Give every "
             "sink a key, or use a more precise cursor field"
-        ) * bool(self.unidentified)
+        )
 
 
 def find_future_limit(now: float) -> str:
@@ -194,32 +239,72 @@ def find_future_limit(now: float) -> str:
 
 def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -> BoundaryPlan:
     """Decide which rows a run collects by key. `last_state`: that of the previous run."""
+    rows.narrow_overlap()
     bound = rows.bound_group.value
     low = rows.bound_group.low
-    keys = (rows.at_bound.compact_keys(), rows.null_cursor.compact_keys())
-    counts = (rows.at_bound.count, rows.null_cursor.count)
-    state = BoundaryState(bound, *keys, *counts, low, None if low is None else rows.at_bound.checksum)
-    groups = list[KeyGroup]()
-    unidentified = 0
-    overflowed = False
-    cursor = ordering.to_sort_key(rows.cursor_group.value)
-    previous = ordering.to_sort_key(last_state.value)
-    if not since.inclusive and cursor and previous and previous[0] == cursor[0] and previous <= cursor:
-        collected, count = (last_state.ties, last_state.tie_count) if previous == cursor else ([], 0)
-        unidentified += _count_unidentified_rows(rows.at_cursor, collected, count)
-        overflowed = collected is None and last_state.checksum not in (None, rows.at_cursor.checksum)
-        if collected is not None:
-            saved_keys = state.ties if ordering.to_sort_key(bound) == cursor and not rows.has_overlap else None
-            groups += _group_new_rows(rows.cursor_group, rows.at_cursor, collected, saved_keys)
-    if rows.has_overlap and groups and groups[0].keys is None:  # it may collect rows that this plan has not seen
-        state.ties = None
+    state = BoundaryState(
+        value=bound,
+        ties=rows.at_bound.compact_keys(),
+        null_cursor=rows.null_cursor.compact_keys(),
+        tie_count=rows.at_bound.count,
+        null_cursor_count=rows.null_cursor.count,
+        low=low,
+        checksum=None if low is None else rows.at_bound.checksum,
+    )
+    groups, unidentified, overflowed = _plan_rows_at_cursor(since, rows, last_state, state)
+
+    # A group without keys may collect rows that this plan has not seen, and so has not noted for the next run.
+    if rows.has_overlap and groups and groups[0].keys is None:
+        if state.ties is not None and _can_split_overlap(groups[0], low):
+            groups = [replace(groups[0], below=low), replace(groups[0], low=low, keys=state.ties)]
+        else:
+            state.ties = None
+
+    # If the bound is above the cursor, the run collects exactly the rows that it has noted there.
     if state.ties and ordering.build_cursor_filter(since.value, inclusive=since.inclusive)(bound):
         groups.insert(0, KeyGroup(bound, state.ties, low=low, above_cursor=None if low is None else True))
+
+    # Rows without a usable cursor value are new unless the last run has noted them.
     if state.null_cursor:
         collected = last_state.null_cursor or []
         unidentified += _count_unidentified_rows(rows.null_cursor, collected, last_state.null_cursor_count)
         groups += _group_new_rows(KeyGroup(None, None), rows.null_cursor, collected, state.null_cursor)
     return BoundaryPlan(state, groups, unidentified, overflowed)
+
+
+def _plan_rows_at_cursor(
+    since: Since, rows: BoundaryRows, last_state: BoundaryState, state: BoundaryState
+) -> tuple[list[KeyGroup], int, bool]:
+    """Find the rows that have appeared at the cursor, or in the last overlap, since the previous run.
+
+    Returns the `groups`, `unidentified` and `overflowed` of `BoundaryPlan` for them. `state`: that of this run.
+    """
+    cursor = ordering.to_sort_key(rows.cursor_group.value)
+    previous = ordering.to_sort_key(last_state.value)
+    if since.inclusive or cursor is None or previous is None:  # the run reads them anyway, or nothing was noted
+        return [], 0, False
+    if previous[0] != cursor[0] or previous > cursor:  # the notes are about another domain, or a later value
+        return [], 0, False
+
+    # If the cursor is above the last bound, that run has noted no row at the cursor.
+    collected, count = (last_state.ties, last_state.tie_count) if previous == cursor else ([], 0)
+    unidentified = _count_unidentified_rows(rows.at_cursor, collected, count)
+    if collected is None:  # there were too many keys to note, so only a count or a checksum shows a change
+        return [], unidentified, last_state.checksum not in (None, rows.at_cursor.checksum)
+
+    # If the bound is still at the cursor, the keys that this run notes are those of the same rows.
+    is_bound_at_cursor = ordering.to_sort_key(state.value) == cursor and not rows.has_overlap
+    all_keys = state.ties if is_bound_at_cursor else None
+    return _group_new_rows(rows.cursor_group, rows.at_cursor, collected, all_keys), unidentified, False
+
+
+def _can_split_overlap(group: KeyGroup, low: Any) -> bool:
+    """Check whether the new overlap begins at `low` within the last one. Only the rows from there on must be noted."""
+    return group.low is not None and _is_below(group.low, low) and not _is_below(group.value, low)
+
+
+def _is_below(value: Any, limit: Any) -> bool:
+    return ordering.build_cursor_filter(value)(limit)
 
 
 def _group_new_rows(group: KeyGroup, rows: KeyList, collected: Keys, all_keys: Keys | None) -> list[KeyGroup]:
@@ -240,6 +325,7 @@ def _count_unidentified_rows(rows: KeyList, collected: Keys | None, count: int |
 
 
 def _compact_keys(keys: Sequence[Position]) -> Keys | None:
+    """Return the keys as ranges, or else as digests; None if there are too many for both."""
     ranges: list[tuple[Position, Position]] = []
     for key in keys:
         if ranges and type(key) is int and type(ranges[-1][1]) is int and ranges[-1][1] == key - 1:

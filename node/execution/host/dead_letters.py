@@ -32,6 +32,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.changes import TABLE
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys, iter_json_texts
+from collect_node.plugin.nesting import NestedTooDeeply, check_value_depth
 from collect_node.plugin.values import to_json_value
 from collect_node.plurals import format_count
 from node.core.protocol.jobs import DeadLetter
@@ -87,6 +88,7 @@ class DeadLetters:
         reason = replace_surrogates(mask_secrets(mask_reason(reason, stored, hidden or ()), self._secrets))
         if not self._keep:
             raise TableError(batch.stream, f"row {index + 1} of a batch: {reason}", code=code)
+
         with contextlib.suppress(RecursionError):
             if isinstance(record, dict) and count_duplicate_keys(iter_json_texts([record])):
                 reason += f"; in this dead letter, {DUPLICATE_KEY}"
@@ -204,6 +206,10 @@ def _to_json_value(value: Any) -> Any:
         value = bytes(value).decode("utf-8", "replace")
     if isinstance(value, str):
         return replace_surrogates(value[:MAX_RAW_LENGTH])
+    try:
+        check_value_depth(value)
+    except NestedTooDeeply as error:  # no fact could hold it
+        return f"(the row is not kept, because {error})"
     with contextlib.suppress(ValueError, RecursionError):
         value = to_json_value(value)
     plain = msgspec.to_builtins(value, enc_hook=repr, str_keys=True)
@@ -239,7 +245,7 @@ class ReplaySource(Source):
     inline = True
 
     def __init__(self, records: Sequence[Any], types: Sequence[str], stream: str, *, has_tables: bool = False) -> None:
-        """`has_tables`: the records are those of a history, which name their tables."""
+        """Take the records to replay. `has_tables`: they are those of a history, which name their tables."""
         self._has_tables = has_tables
         self._records = records
         self._types = types or [""] * len(records)

@@ -22,7 +22,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.platform.files import get_permissions
+from collect_node.platform.files import get_permissions, path_exists
 from collect_node.platform.paths import find_case_twin, require_no_case_twin
 from collect_node.plugin import Permanent, Retryable
 from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo
@@ -171,7 +171,8 @@ class Secrets:
         for name in self.list_names():
             path = self.folder / name
             with contextlib.suppress(OSError, Retryable):
-                if not path.is_symlink() and (value := _read_secret_file(path, name, self.cipher)):
+                value = None if path.is_symlink() else _read_secret_file(path, name, self.cipher)
+                if value:
                     written = path.stat().st_mtime_ns  # tells whether the mesh has a newer value
                     replace_file(path, self.cipher.encrypt(value.encode()))
                     os.utime(path, ns=(written, written))
@@ -181,7 +182,7 @@ class Secrets:
         assert self.folder is not None
         if find_case_twin(self.folder / name):
             return False
-        existed = (self.folder / name).exists()
+        existed = path_exists(self.folder / name)
         for path in (self.folder / name, self.folder / (name + HOSTS_FILE)):
             path.unlink(missing_ok=True)
         return existed

@@ -20,6 +20,7 @@ from node.execution.host.plugin_host import Cadence
 from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.host.records import list_cursor_values, list_first_records
 from node.execution.pipeline.bookmarks import hash_parts
+from node.execution.pipeline.future_times import select_present_values
 from node.execution.pipeline.sink_check import explain_lost_commits
 from node.execution.pipeline.sinks import is_same_position
 from node.problems import Refused
@@ -53,19 +54,23 @@ class ShardProgress:
         self.cadence = cadence
         self._emit = emit
         self._field = (job.since.field or None) if job.since else None
+
         self._now = plugins.process_host.monotonic
         self._reported_at = self._lap_at = self.committed_at = self._now()
         self.is_first_pass = True
         """Records count only in the first pass over the source; see `sinks`."""
         self._spent = dict.fromkeys(STAGES, 0.0)
+
         self._live = JobCounts()
         self._recurring = bool(plugins.facts.spec.name or plugins.facts.spec.schedule)
         self._streams: dict[str, StreamProfile] = {}
         self.first_fields: list[str] = []
         """The fields of the first batch that had no value for the cursor."""
+
         self._pending_cursor = self._max_cursor = resume_maximum(job.max_cursor)
         self._cursor_is_text = is_text_cursor(job.since.value) if job.since else False
         self._initial_records: int | None = None
+
         self._unsent_letters: list[DeadLetter] = []
         self.letters = DeadLetters(
             job.key.shard,
@@ -74,6 +79,7 @@ class ShardProgress:
             secrets=plugins.credentials.secret_values,
             list_hidden=plugins.list_hidden_fields,
         )
+
         self.counts = JobCounts()
         self.position: Position = job.resume
         self._reached: Position = None
@@ -122,9 +128,11 @@ class ShardProgress:
         if stored.committed_records is not None:
             has_lost_records = stored.committed_records < max(self._job.records, self.records)
             self._initial_records = stored.committed_records - self.counts.written
+
         if self._field is not None:
             self._max_cursor = self._max_cursor.include_cursor(stored.max_cursor)
             self._pending_cursor = self._pending_cursor.include_cursor(stored.max_cursor)
+
         if has_lost_records and not (
             self._plugins.facts.replayable or is_same_position(stored.position, self.position)
         ):
@@ -139,6 +147,7 @@ class ShardProgress:
         if batch.rejected:
             self.letters.add_rejected_records(batch, step)
         self.count_dropped_records(batch.dropped and self._plugins.binder.hide_examples(batch.dropped))
+
         if self._recurring and (batch.records or batch.rejected):
             profile = self._streams.get(batch.stream)
             if profile or (len(self._streams) < MAX_STREAMS and is_storable_name(batch.stream)):
@@ -171,7 +180,9 @@ class ShardProgress:
         """Include the batch in the highest value of the incremental field."""
         if (field := self._field) is not None:
             values = list_cursor_values(batch.records, field) if batch.max_cursor is None else [batch.max_cursor]
-            self._pending_cursor = self._pending_cursor.include_values(values)
+            highest = self._pending_cursor.include_values(values)
+            present = select_present_values(self._plugins, batch, highest.best)
+            self._pending_cursor = highest if present is None else self._pending_cursor.include_values(present)
             if not self.first_fields and batch.records and self.pending_cursor is None:
                 self.first_fields = list(list_batch_fields(batch))
 
@@ -217,6 +228,8 @@ class ShardProgress:
             self._live.changed = merge_drop_counts(self._live.changed, notices.changed)
             self._live.schema_changes = merge_schema_changes(self._live.schema_changes, notices.schema_changes)
             self._live.warnings = merge_schema_changes(self._live.warnings, notices.warnings)
+            self.add_new_fields(notices.fields)
+
         self.counts = msgspec.structs.replace(self._live)
         self._max_cursor = self._pending_cursor
         if not stored:

@@ -182,6 +182,7 @@ async def test_unknown_plugins_and_damaged_specs_fail_for_good(harness: RunnerHa
         assert report.code == ("plugin", "spec")[number]
 
 
+@pytest.mark.costly
 @pytest.mark.processes
 async def test_a_heavy_job_runs_in_a_worker_from_plan_to_publish(harness: RunnerHarness) -> None:
     (harness.folder / "PASS").write_text("canary-9\n")
@@ -204,6 +205,7 @@ async def test_a_heavy_job_runs_in_a_worker_from_plan_to_publish(harness: Runner
     await wait_until(lambda: harness.runner.measure_cpu_seconds() > time.process_time())
 
 
+@pytest.mark.costly
 @pytest.mark.processes
 async def test_a_killed_worker_fails_its_jobs_retryably_and_is_replaced(harness: RunnerHarness) -> None:
     job_ = job(SLOW, FILE)
@@ -246,6 +248,7 @@ async def test_a_worker_that_cannot_start_fails_the_job_retryably(
     assert harness.runner.list_running_jobs() == ()
 
 
+@pytest.mark.costly
 @pytest.mark.processes
 async def test_a_plugin_that_never_awaits_loses_its_worker(
     harness: RunnerHarness, monkeypatch: pytest.MonkeyPatch
@@ -259,6 +262,7 @@ async def test_a_plugin_that_never_awaits_loses_its_worker(
     assert "time limit" in report.error
 
 
+@pytest.mark.costly
 @pytest.mark.processes
 async def test_an_idle_worker_ends_and_another_is_started(harness: RunnerHarness) -> None:
     job_ = job({"plugin": "heavy", "total": 10}, FILE)
@@ -338,6 +342,7 @@ async def test_a_worker_job_drains_and_stops(harness: RunnerHarness) -> None:
     assert harness.read_written() == list(range(1, report.position + 1))
 
 
+@pytest.mark.costly
 @pytest.mark.processes
 async def test_two_workers_racing_on_one_shard_write_every_record_once(harness: RunnerHarness) -> None:
     source = {"plugin": "heavy", "total": 3000, "size": 7, "pause": 0.0001}
@@ -364,6 +369,7 @@ async def test_closing_drains_and_ends_the_workers(tmp_path: Path) -> None:
         os.kill(pid, 0)
 
 
+@pytest.mark.costly
 @pytest.mark.processes
 def test_workers_die_with_their_node(tmp_path: Path) -> None:
     script = tmp_path / "start.py"
