@@ -45,8 +45,10 @@ def collect_bound_names(task: LiveTask, *, without: str = "") -> BoundNames:
     if task.run is not None and not without:
         names = names.add(task.run.shards.sum_totals().names)
     for name in {without, task.run.name if task.run else ""} & task.facts.runs.keys():
-        if (plan := merge.pick_plan(task.facts.runs[name])) and plan.names:
+        plan = merge.pick_plan(task.facts.runs[name])
+        if plan and plan.names:
             names = names.add(plan.names)
+
     columns = names.columns
     for request in task.desired.requests:
         columns = merge_fields(columns, request.accepted)

@@ -101,15 +101,17 @@ def find_superseded_letter_ids(facts: TaskFacts, run: str, root: str, streams: C
     same records again. Replaying their dead letters too would write these records twice. `streams`: those that it
     has replaced.
     """
-    roots = {
-        name: (fact.origin if (fact := merge.pick_run_fact(run.facts)) else "") or name
-        for name, run in facts.runs.items()
-    }
-    return [
-        letter.id
-        for name, letter in merge.list_dead_letters(facts)
-        if name != run and roots.get(name, name) != root and split_shard_key(letter.shard)[0] in streams
-    ]
+    roots = {}
+    for name, other in facts.runs.items():
+        fact = merge.pick_run_fact(other.facts)
+        roots[name] = fact.origin if fact and fact.origin else name
+
+    superseded = []
+    for name, letter in merge.list_dead_letters(facts):
+        is_of_other_run = name != run and roots.get(name, name) != root
+        if is_of_other_run and split_shard_key(letter.shard)[0] in streams:
+            superseded.append(letter.id)
+    return superseded
 
 
 def list_pending_letters(request: RunRequest, facts: TaskFacts, stream: str = "") -> list[dict[str, object]]:

@@ -33,6 +33,7 @@ def may_have_begun_unrecorded(task: LiveTask, request: RunRequest, *, adopted_ms
         return False
     if not task.effective.compute_fingerprint():
         return False
+
     if request.run == FIRST_RUN:
         submitted = decode_spec(task.effective.submitted)
         return submitted.schedule is None and not submitted.after
@@ -50,8 +51,11 @@ def explain_restart(task: LiveTask, run: LiveRun, captures_changes: Callable[[st
     if facts is not None and task.group.conflicting_submits and not (run.fingerprint or count_restarts(run.name)):
         is_shared = any(fact.token != run.token for fact in facts.facts.values())
         return "two different tasks were submitted under its name or key" if is_shared else ""
+
     if run.effective is task.effective or run.request.kind == "letters" or run.loaded is not None:
         return ""
+
+    # An edit applies at once to a run that has not begun, and to one that would never end.
     is_waiting = not (run.has_begun or run.origin) and count_restarts(run.name) < MAX_EDIT_RESTARTS
     spec = run.effective.spec
     is_endless = (run.resumes_by_position or spec.targets) and captures_changes(spec.source["plugin"])

@@ -68,13 +68,16 @@ def list_awaited_tasks(
     repeats = {request.run for request in desired.requests if request.kind != "run" or request.targets}
     if not (runs := list_current_runs(group, facts)):
         return [task for task in upstream.tasks if not task.run]
+
     last = next((fact for name, fact in runs if name not in repeats), runs[-1][1])
     followed, began_ms = (last.upstream, last.started_ms) if last else ({}, group.created_ms)
-    return [
-        task
-        for task in upstream.tasks
-        if (task.run <= followed[task.name] if task.name in followed else task.finished_ms <= began_ms)
-    ]
+    awaited = []
+    for task in upstream.tasks:
+        # If the last run has not noted which run of this task it followed, the times decide.
+        is_old = task.run <= followed[task.name] if task.name in followed else task.finished_ms <= began_ms
+        if is_old:
+            awaited.append(task)
+    return awaited
 
 
 def find_triggered_run(

@@ -47,6 +47,7 @@ def explain_ineligible_node(
     if facts.paused:
         remedy = f"`collect cluster drain {node} --cancel` undoes that"
         reasons.append(f"is drained ({remedy})" if drained else "is paused")
+
     if missing := needs.plugins.difference(facts.plugins):
         reasons += [_explain_missing_plugin(name, facts) for name in sorted(missing)]
     if needs.secrets:
@@ -56,6 +57,7 @@ def explain_ineligible_node(
         ]
     if needs.roots:
         reasons += explain_missing_roots(node, facts, needs)
+
     placed = needs.placement is not None and (needs.placement.region or needs.placement.nodes)
     if region and facts.region not in ("", region) and not placed:
         reasons.append(f"is in region {facts.region}; the task stays in region {region}")

@@ -127,12 +127,14 @@ class Executor:
         self.permits = permits or RunPermits(math.inf)
         self.written = 0
         """Records that the jobs of this node have written. It is only shown, and decides nothing."""
+
         self._steward_of = steward_of
         self._leases: dict[JobKey, _JobLease] = {}
         self._unacked_reports: dict[JobKey, tuple[JobReport, NodeId, float]] = {}
         self._bundles: dict[JobBundle, _BundleLease] = {}
         self._unacked_successes: dict[JobKey, tuple[messages.BundleSucceeded, NodeId, float]] = {}
         """Like `_unacked_reports`, for members of bundles."""
+
         self._quick_until = -math.inf
         self._short_jobs = 0
         self._continuous_jobs = 0
@@ -140,6 +142,7 @@ class Executor:
         self._credit_due: set[NodeId] = set()
         """Stewards that have leased jobs and have not been told the new credit yet."""
         self._mean_seconds = PREFETCH_SECONDS / concurrency
+
         self._outbox: dict[NodeId, list[JobReport]] = {}
         self._effects: list[Effect] = []
         self._jobs_to_start: list[Job] = []
@@ -206,23 +209,28 @@ class Executor:
         return Credit(-(-short // stewards), -(-long // stewards))
 
     def accept_jobs(self, owner: NodeId, jobs: Jobs, now: float) -> None:
+        """Take the jobs that a steward has leased to this node. A job that runs or has ended is not started again."""
         if owner != self.me:
             self._credit_due.add(owner)
         if isinstance(jobs, JobBundle) and self._accept_bundle(owner, jobs, now):
             return
+
         for job in jobs:
-            if (lease := self._find_lease(job.key)) is not None:
+            if (lease := self._find_lease(job.key)) is not None:  # it runs here already
                 if job.token >= lease.token:
                     lease.renew(job, owner)
                     self.permits.set_owner(job.key, owner)
                     self.update_rates([(job.key, job.rate or 0.0)], job.token)
                 continue
+
+            # If this attempt has ended here already, the steward has missed its final report.
             if job.key in self._unacked_successes:
                 self._split_report(job.key)
             final = self._unacked_reports.get(job.key)
             if final is not None and job.attempt <= final[0].attempt and final[0].state != "stopped":
                 self._queue_report(owner, msgspec.structs.replace(final[0], token=job.token))
                 continue
+
             self._unacked_reports.pop(job.key, None)
             self._leases[job.key] = _JobLease(job, owner, now)
             self._short_jobs += job.key.kind in SHORT_KINDS
@@ -280,7 +288,9 @@ class Executor:
         """
         for key, rate in rates:
             lease = self._leases.get(key)
-            if lease is not None and lease.job.rate and lease.token <= tuple(token) and 0 < rate != lease.job.rate:
+            if lease is None or not lease.job.rate or lease.token > tuple(token):
+                continue
+            if rate > 0 and rate != lease.job.rate:
                 lease.job = msgspec.structs.replace(lease.job, rate=rate)
                 self._effects.append(SetRate(key, rate))
 
@@ -320,11 +330,14 @@ class Executor:
         if (report.token, report.attempt) != (lease.token, lease.job.attempt):
             report = msgspec.structs.replace(report, token=lease.token, attempt=lease.job.attempt)
         report = lease.filter_position(report)
+
         if report.counts.written > lease.written:
             self.written += report.counts.written - lease.written
             lease.written = report.counts.written
         for stream in report.stream_plans:
-            self.written += stream.copied.written if stream.copied else 0
+            if stream.copied:
+                self.written += stream.copied.written
+
         if report.state in FINAL_REPORT_STATES:
             del self._leases[report.key]
             self.permits.remove(report.key)
@@ -343,6 +356,7 @@ class Executor:
         successes = []
         members, owner, _ = self._bundles.get(bundle) or _BundleLease(set(), self.me, now)
         for counts, keys in report.done:
+            # These members have got leases of their own in the meantime.
             for key in [key for key in keys if key not in members]:
                 self.handle_report(JobReport(key=key, state="done", token=bundle.first.token, counts=counts), now)
             if bundled_keys := [key for key in keys if key in members]:
@@ -350,14 +364,16 @@ class Executor:
                 self._short_jobs -= len(bundled_keys)
                 self.written += counts.written * len(bundled_keys)
                 successes.append(messages.BundleSucceeded(bundled_keys, counts, bundle.first.token))
+
         if count := sum(len(keys) for _, keys in report.done):
             self._record_duration(report.seconds / count, count)
             if owner == self.me and report.seconds / count < QUICK_JOB_SECONDS:
                 self._quick_until = now + QUICK_PERIOD
-        if report.last and members:
+        if report.last and members:  # the bundle was dissolved
             self._quick_until = -math.inf
         if report.last and bundle in self._bundles:
             self._split_bundle(bundle)
+
         if owner == self.me:
             return successes
         for success in successes:
@@ -441,10 +457,12 @@ class Executor:
         ]
         for bundle, shared in self._bundles.items():
             leases.append(([key for key in bundle.specs if key in shared.members], shared))
+
         for slot_keys, lease in leases:
             if slot_keys and now - lease.at > HOLDING_INTERVAL / 2:
                 for steward in dict.fromkeys((lease.owner, self._steward_of(slot_keys[0].task) or lease.owner)):
                     keys.setdefault(steward, []).extend(slot_keys)
+
         for owner, held_keys in keys.items():
             self._effects.append(Send(owner, messages.HeldJobs(held_keys)))
             self._outbox.setdefault(owner, [])

@@ -53,10 +53,12 @@ class Flows:
             item, _ = backlog.newly_queued.popitem()
             if item.is_short and item not in self._queued:
                 arrivals.append(item)
+
         for item in reversed(arrivals):
             if (flow := self._derive_flow(item)) is not None:
                 self.queues.setdefault(_QueueKey(flow, item.tenant, item.priority), OrderedDict())[item] = None
                 self._queued.add(item)
+
         backlog.newly_leased = {item: None for item in backlog.newly_leased if self._count_item_jobs(item)}
         self._leased = {flow: items for flow, items in self._leased.items() if self._count_jobs(flow, UNLIMITED)}
 
@@ -65,6 +67,7 @@ class Flows:
         backlog = self._scheduler.backlog
         share = max(1, min(SMALL_LEASE, self._executor.concurrency // len(self.queues)))
         max_flows = max(FLOWS_PER_PLACE * self._executor.concurrency, self._executor.compute_depth())
+
         for key in sorted(self.queues, key=lambda key: -key.priority):
             queue = self.queues[key]
             while queue:
@@ -109,18 +112,22 @@ class Flows:
         return isinstance(item, LiveTask) and self._scheduler.tasks.get(item.id) is item
 
     def _derive_flow(self, item: BacklogItem) -> Hashable:
-        """Return None for an item that has ended."""
+        """Return what identifies the flow of an item. None for an item that has ended."""
         assert isinstance(item, BulkGroup | LiveTask)
         if not self._is_stewarded(item):
             return None
+
         if isinstance(item, BulkGroup) and item.needs is None and item.pending:
             ledger = self._scheduler.replicator.ensure_ledger(item.slot)
             batch = ledger.batches[item.batch]
             first_spec = decode_spec(ledger.get_spec(item.batch, item.pending[0]))
             item.needs = derive_requirements(first_spec, batch.roots, batch.origin)
             self._scheduler.trim_spec_cache(item.slot)
-        if (needs := item.needs) is None or (spec := needs.spec) is None:
+
+        needs = item.needs
+        if needs is None or needs.spec is None:
             return None
+        spec = needs.spec
         texts = [value for table in (spec.source, *spec.sink) for value in table.values() if isinstance(value, str)]
         servers = frozenset(match[0] for match in map(_SERVER.match, texts) if match)
         return needs.plugins, needs.secrets, servers, repr(needs.placement), spec.schedule is None, item.is_urgent

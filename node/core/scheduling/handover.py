@@ -93,12 +93,13 @@ class Handovers:
         scheduler = self._scheduler
         if scheduler.is_slot_closing(slot) or scheduler.me not in scheduler.ownership.placement.get_replicas(slot):
             return False
-        return any(group.leased or group.outcomes for group in self._list_bulk_groups(slot)) or any(
-            shard.position is None and scheduler.now < shard.leased_at + MAX_REQUEST_SECONDS
-            for key in scheduler.tasks.list_slot_keys(slot)
-            if (run := scheduler.tasks[key].run) is not None and run.solo
-            for shard in run.list_leased_shards()
-        )
+        if any(group.leased or group.outcomes for group in self._list_bulk_groups(slot)):
+            return True
+
+        runs = (scheduler.tasks[key].run for key in scheduler.tasks.list_slot_keys(slot))
+        solo_runs = (run for run in runs if run is not None and run.solo)
+        shards = (shard for run in solo_runs for shard in run.list_leased_shards())
+        return any(shard.position is None and scheduler.now < shard.leased_at + MAX_REQUEST_SECONDS for shard in shards)
 
     def _list_bulk_groups(self, slot: int) -> list[BulkGroup]:
         batches = self._scheduler.replicator.ensure_ledger(slot).batches
@@ -118,8 +119,10 @@ class Handovers:
     def _must_wait(self, slot: int) -> bool:
         """Check whether a job of a closing slot still runs, or its last report is not in the ledger yet."""
         scheduler = self._scheduler
-        return scheduler.is_slot_closing(slot) and any(
-            run.list_leased_shards() or self._results.expedite_progress(key)
-            for key in scheduler.tasks.list_slot_keys(slot)
-            if (run := scheduler.tasks[key].run) is not None
-        )
+        if not scheduler.is_slot_closing(slot):
+            return False
+        for key in scheduler.tasks.list_slot_keys(slot):
+            run = scheduler.tasks[key].run
+            if run is not None and (run.list_leased_shards() or self._results.expedite_progress(key)):
+                return True
+        return False

@@ -68,6 +68,7 @@ class Leasing:
         self.scheduler = scheduler
         self.node_facts: dict[NodeId, NodeFacts] = {}
         self.inspect_plugin: InspectPlugin = lambda _role, _table: PluginUse()
+
         self.credit: dict[NodeId, Credit] = {}
         self._announced: dict[NodeId, int] = {}
         """The credit for short jobs that each node has last reported, before any of it was spent."""
@@ -75,6 +76,7 @@ class Leasing:
         """Node that has not answered its last lease -> when `CREDIT_TIMEOUT` ends."""
         self._awaits_credit = False
         """The next short job is kept for such a node. It stays at the head of its queue."""
+
         self._executor = executor
         self.flows = Flows(scheduler, executor)
         self._flow_credit = 0
@@ -82,12 +84,14 @@ class Leasing:
         self._own_credit = Credit(0, 0)
         """The credit of this node's executor. `assign_jobs` reads it before each lease."""
         self._loads: Counter[NodeId] | None = None
+
         self._still_parking = False
         """The last `assign_jobs` parked items, and ran out of turns."""
         self._found_place = False
         """An unplaceable task has found a node since the last retry, so the others may find one too."""
         self._waiting_since: dict[str, float] = {}
         """Tenant -> since when it has had work waiting without getting a lease."""
+
         self._slot_leases = slot_leases
         self.quorum_tasks: set[TaskKey] = set()
         """Tasks that run only under the majority lease of their slot."""
@@ -104,15 +108,17 @@ class Leasing:
         majority.
         """
         request = self.scheduler.find_next_run(task)
-        blocked = request is not None and not self._is_caught_up_for_task(task)
-        (self._awaiting_catch_up.add if blocked else self._awaiting_catch_up.discard)(task.id)
-        return None if blocked else request
+        if request is not None and not self._is_caught_up_for_task(task):
+            self._awaiting_catch_up.add(task.id)
+            return None
+        self._awaiting_catch_up.discard(task.id)
+        return request
 
     def _is_caught_up_for_task(self, task: LiveTask) -> bool:
         if task.needs_quorum and not self._can_start_in_slot(task.id.slot):
             return False
         if task.effective.spec.mode == "full" and not task.effective.spec.after:
-            return True
+            return True  # such a run does not start from anything that earlier runs have left
         owners = self.scheduler.ownership.placement.get_replicas(task.id.slot)
         others = self.scheduler.ownership.get_live_nodes().intersection(owners) - {self.scheduler.me}
         return all(self.scheduler.catch_up.is_caught_up(node, self.scheduler.now) for node in others)
@@ -124,12 +130,17 @@ class Leasing:
         for task in (tasks[key] for key in self.quorum_tasks):
             if task.id.region != self.scheduler.region and self.scheduler.find_next_run(task) is not None:
                 self.scheduler.schedule_wakeup(task, self.scheduler.now)  # its home region may have lost its last voter
+
         self._awaiting_catch_up &= tasks.keys()
         for task in (tasks[key] for key in sorted(self._awaiting_catch_up)):
             if self._is_caught_up_for_task(task):
                 self.scheduler.schedule_wakeup(task, self.scheduler.now)
+
         wanted = {key[0] for key in self._awaiting_catch_up & self.quorum_tasks}
-        wanted |= {key[0] for key in self.quorum_tasks if (run := tasks[key].run) is not None and run.phase != "wait"}
+        for key in self.quorum_tasks:
+            run = tasks[key].run
+            if run is not None and run.phase != "wait":
+                wanted.add(key[0])
         self._slot_leases.wanted = frozenset(wanted & self.scheduler.owned_slots.keys())
 
     def find_unleased_jobs(self, node: NodeId, keys: list[JobKey]) -> list[JobKey]:
@@ -159,11 +170,16 @@ class Leasing:
 
     def list_eligible_nodes(self, needs: TaskRequirements) -> list[NodeId]:
         """List the nodes that can run a whole job. If there are none, list those that can run it with remote sinks."""
-        if not needs.has_placed_sides and (nodes := self._list_matching_nodes(needs)):
-            return nodes
+        if not needs.has_placed_sides:
+            nodes = self._list_matching_nodes(needs)
+            if nodes:
+                return nodes
+
         readers, *writers = map(self._list_matching_nodes, self.split_needs(needs))
         whole = [node for node in readers if all(node in nodes for nodes in writers)]
-        return whole or (readers if all(writers) else [])
+        if whole:
+            return whole
+        return readers if all(writers) else []
 
     def _list_matching_nodes(self, needs: TaskRequirements) -> list[NodeId]:
         live = self.scheduler.ownership.get_live_nodes()
@@ -190,7 +206,8 @@ class Leasing:
         def is_local(side: TaskRequirements) -> bool:
             if (facts := self.node_facts.get(node)) is None:
                 return not needs.has_placed_sides
-            facts = msgspec.structs.replace(facts, paused=False) if facts.paused else facts  # it finishes its jobs
+            if facts.paused:  # it finishes its jobs
+                facts = msgspec.structs.replace(facts, paused=False)
             return not explain_ineligible_node(node, facts, side, self.scheduler.region)
 
         def choose_remote(side: TaskRequirements) -> str:
@@ -207,12 +224,10 @@ class Leasing:
         eligible = self.list_eligible_nodes(needs)
         sides = self.split_needs(needs) if needs.has_placed_sides else [needs]
         objections = [self._explain_nodes(side) for side in sides]
-        return {
-            node: []
-            if node in eligible
-            else list(dict.fromkeys(reason for side in objections for reason in side[node]))
-            for node in objections[0]
-        }
+        explained: dict[NodeId, list[str]] = {node: [] for node in objections[0]}
+        for node in explained.keys() - eligible:
+            explained[node] = list(dict.fromkeys(reason for side in objections for reason in side[node]))
+        return explained
 
     def _explain_nodes(self, needs: TaskRequirements) -> dict[NodeId, list[str]]:
         live = self.scheduler.ownership.get_live_nodes()
@@ -228,18 +243,21 @@ class Leasing:
         """Say why no node can run a task with these needs. Returns None if a node can."""
         if not self.node_facts or self.list_eligible_nodes(needs):
             return None
+
         sides = self.split_needs(needs)
         blocked = [index for index, side in enumerate(sides) if not self._list_matching_nodes(side)]
-        whole = self._summarize_objections(needs)
-        parts = [self._summarize_objections(sides[name]) for name in blocked]
-        if needs.has_placed_sides or (len(blocked) < len(sides) and parts != [whole]):
-            sinks = [f"for its sink{f' {number}' * (len(sides) > 2)}, " for number in range(1, len(sides))]
-            labels = ["for its source, " * bool(sinks), *sinks]
-            whole = "; ".join(labels[index] + part for index, part in zip(blocked, parts, strict=True))
-        unplaced = (self._list_matching_nodes(msgspec.structs.replace(sides[name], placement=None)) for name in blocked)
-        if not needs.has_placed_sides and len(blocked) < len(sides) and all(unplaced):
-            whole += "; to read and write on different nodes, set placement in [source] or [sink]"
-        return f"{NO_NODE}: {whole}"
+        has_open_side = len(blocked) < len(sides)
+        reason = self._summarize_objections(needs)
+        parts = [self._summarize_objections(sides[index]) for index in blocked]
+        if needs.has_placed_sides or (has_open_side and parts != [reason]):
+            labels = _label_sides(len(sides))
+            reason = "; ".join(labels[index] + part for index, part in zip(blocked, parts, strict=True))
+
+        # If only the task's placement blocks these sides, a placement for each side would help.
+        unplaced = (msgspec.structs.replace(sides[index], placement=None) for index in blocked)
+        if not needs.has_placed_sides and has_open_side and all(map(self._list_matching_nodes, unplaced)):
+            reason += "; to read and write on different nodes, set placement in [source] or [sink]"
+        return f"{NO_NODE}: {reason}"
 
     def _summarize_objections(self, needs: TaskRequirements) -> str:
         names: dict[str, list[str]] = {}
@@ -286,6 +304,7 @@ class Leasing:
         """
         if self._flow_credit:
             return self._pick_short_job_node(eligible, speeds)
+
         me = self.scheduler.me
         now = self.scheduler.now
         if self.credit and self._executor.count_waiting_jobs() >= SMALL_LEASE and me in eligible:
@@ -294,8 +313,9 @@ class Leasing:
             if any(self._get_credit(node).short for node in less_busy):
                 eligible = less_busy
             elif any(now < self._credit_due.get(node, now) for node in less_busy):
-                self._awaits_credit = True
+                self._awaits_credit = True  # keep the job for a node that has yet to answer its last lease
                 return None
+
         node = self._pick_short_job_node(eligible, speeds)
         if node is not None and node != me:
             short, long = self.credit[node]
@@ -317,18 +337,29 @@ class Leasing:
         return self.scheduler.now < bundled_at + QUICK_PERIOD and not (needs.spec and needs.spec.limits.rate)
 
     def _pick_node(self, task: LiveTask, shard: LiveShard) -> NodeId | None:
+        """Pick the node for a job of the task. None if no node can take it now."""
         eligible = self.list_eligible_nodes(task.needs)
         if task.is_unplaceable and eligible:
             self._found_place = True
         task.is_unplaceable = not eligible
-        if shard.plan.pinned and (planner := NodeId(shard.plan.affinity or "")) in eligible:
+
+        planner = NodeId(shard.plan.affinity or "") if shard.plan.pinned else None
+        if planner is not None and planner in eligible:  # a pinned shard waits for the node that planned it
             credit = self._get_credit(planner)
             free = credit.short if task.is_short else credit.long
             return planner if free > 0 else None
+
         speeds = task.get_node_speeds(shard)
-        if task.is_short:
-            pick = self._pick_short_job_node if task.is_urgent else self._pick_least_busy_node
-            return pick(eligible, speeds)
+        if not task.is_short:
+            return self._pick_long_job_node(task, shard, eligible, speeds)
+        if task.is_urgent:
+            return self._pick_short_job_node(eligible, speeds)
+        return self._pick_least_busy_node(eligible, speeds)
+
+    def _pick_long_job_node(
+        self, task: LiveTask, shard: LiveShard, eligible: list[NodeId], speeds: NodeSpeeds | None
+    ) -> NodeId | None:
+        """Pick a node with credit for long jobs. A shard stays on its last node, or else goes by affinity and load."""
         nodes = [node for node in eligible if self._get_credit(node).long > 0]
         if not nodes:
             return None
@@ -336,6 +367,7 @@ class Leasing:
             return self._pick_step_node(nodes)
         if shard.node in nodes:
             return shard.node
+
         if speeds is not None:
             nodes = speeds.pick_preferred_nodes(nodes)
         loads = self._count_shard_loads()
@@ -353,6 +385,7 @@ class Leasing:
         self._loads = None
         self._still_parking = False
         self._awaits_credit = False
+
         assigned = 0
         parked = self.scheduler.backlog.parked_count
         for _ in range(MAX_ITEMS_PER_PASS):
@@ -367,8 +400,13 @@ class Leasing:
                 if self.flows.queues and len(self.flows.queues) <= MAX_REFILLED_FLOWS:
                     self.serve_starved_flows()
                 return
-            unread = isinstance(item, BulkGroup) and item.needs is None
-            assigned += self._assign_backlog_item(item) or SPEC_READ_COST * unread
+
+            reads_specs = isinstance(item, BulkGroup) and item.needs is None
+            leased = self._assign_backlog_item(item)
+            if leased:
+                assigned += leased
+            elif reads_specs:
+                assigned += SPEC_READ_COST
             if assigned >= MAX_JOBS_PER_PASS:
                 return
         self._still_parking = self.scheduler.backlog.parked_count > parked
@@ -436,6 +474,7 @@ class Leasing:
         return self._loads
 
     def _assign_backlog_item(self, item: BacklogItem) -> int:
+        """Lease jobs of the item, and return how many. Remove an item without more work; park one that got no node."""
         if isinstance(item, BulkGroup):
             assigned = self._assign_bulk_group(item)
             empty = not item.pending
@@ -443,6 +482,7 @@ class Leasing:
             assert isinstance(item, LiveTask)
             assigned = self._assign_task(item)
             empty = item.find_leasable_shard(self.scheduler.now) is None
+
         if assigned:
             self.scheduler.backlog.charge_tenant(item, assigned)
             self._waiting_since.pop(item.tenant, None)
@@ -455,27 +495,34 @@ class Leasing:
         return assigned
 
     def _assign_bulk_group(self, group: BulkGroup) -> int:
+        """Lease the next tasks of the group to one node, and return how many."""
         if not group.pending or (self.scheduler.closing_slots and self.scheduler.is_slot_closing(group.slot)):
             return 0
+
         ledger = self.scheduler.replicator.ensure_ledger(group.slot)
         task_group = ledger.batches[group.batch]
         if group.needs is None or task_group.conflicting_submits:
             spec = effective.decode_spec(ledger.get_spec(group.batch, group.pending[0]))
             group.needs = derive_requirements(spec, task_group.roots, task_group.origin)
-        if is_split := not (eligible := self._list_matching_nodes(group.needs)):  # each task may need other nodes
+        eligible = self._list_matching_nodes(group.needs)
+        is_split = not eligible
+        if is_split:  # no node can run a whole job, and each task may need other nodes for its sides
             spec = effective.decode_spec(ledger.get_spec(group.batch, group.pending[0]))
             group.needs = derive_requirements(spec, task_group.roots, task_group.origin)
             eligible = self.list_eligible_nodes(group.needs)
+
         is_quick = self._has_proved_quick(group.needs)
-        pick = self._pick_short_job_node if is_quick else self._pick_least_busy_node
-        if (node := pick(eligible)) is None:
+        node = self._pick_short_job_node(eligible) if is_quick else self._pick_least_busy_node(eligible)
+        if node is None:
             return 0
+
         max_jobs = MAX_CONTENDED_BULK_LEASE if self.scheduler.backlog.contended else MAX_BULK_LEASE
         if not (is_quick or self._flow_credit) and node == self.scheduler.me:
             max_jobs = min(SMALL_LEASE, self._executor.count_free_places()) or 1  # a starved tenant needs no place
-        count = min(
-            self._get_credit(node).short, 1 if is_split else max_jobs, self.scheduler.backlog.get_capacity(group.tenant)
-        )
+        if is_split:
+            max_jobs = 1
+        count = min(self._get_credit(node).short, max_jobs, self.scheduler.backlog.get_capacity(group.tenant))
+
         indices = group.lease_tasks(count, node, self.scheduler.now)
         jobs = self._build_bulk_jobs(group, indices)
         self._send_jobs(node, [self._route_job(job, group.needs, node) for job in jobs] if is_split else jobs)
@@ -510,7 +557,11 @@ class Leasing:
             set_starting_point(self.scheduler, task, run)  # again: the other side of a partition may have begun it
             run.facts_dirty |= before != (run.since, run.ranges)
             shard = task.find_leasable_shard(self.scheduler.now)
-        if run is None or shard is None or not self._can_lease(task) or (node := self._pick_node(task, shard)) is None:
+
+        if run is None or shard is None or not self._can_lease(task):
+            return 0
+        node = self._pick_node(task, shard)
+        if node is None:
             return 0
         self._lease_shard(task, run, shard, node)
         self._spend_credit(node, short=int(task.is_short), long=int(not task.is_short))
@@ -533,6 +584,7 @@ class Leasing:
         run.has_begun = True
         run.maybe_published |= run.phase == "publish"
         shard.rate = None if shard is run.step else task.get_rate_share()
+
         has_targets = run.effective.spec.targets is not None
         nodes = len(self.list_eligible_nodes(task.needs) if has_targets else self.scheduler.ownership.get_live_nodes())
         job = build_job(task, run, shard, nodes=nodes, mesh_id=self.scheduler.mesh_id)
@@ -624,40 +676,53 @@ class Leasing:
             if (task_id := parse_task_id(key.task)) is not None:
                 self._reclaim_job(node, key, task_id)
                 by_batch.setdefault((task_id.slot, task_id.batch), set()).add(task_id.group_index)
+
         for batch_key, groups in self.scheduler.bulk.items():
             for group in groups:
-                if group.leased and (overdue := group.find_lost_leases(node, before, by_batch.get(batch_key, set()))):
+                if not group.leased:
+                    continue
+                if overdue := group.find_lost_leases(node, before, by_batch.get(batch_key, set())):
                     group.requeue_tasks(overdue)
                     self.scheduler.backlog.push(group)
+
         for live_task in self.scheduler.tasks.values():
             if (run := live_task.run) is not None:
-                lost = {
-                    shard.key
-                    for shard in run.list_leased_shards()
-                    if shard.node == node
-                    and shard.leased_at < before
-                    and run.make_job_key(str(live_task.id), shard) not in held_keys
-                }
+                old = [shard for shard in run.list_leased_shards() if shard.node == node and shard.leased_at < before]
+                lost = {shard.key for shard in old if run.make_job_key(str(live_task.id), shard) not in held_keys}
                 self._release_shards(live_task, lost)
 
     def _reclaim_job(self, node: NodeId, key: JobKey, task_id: TaskId) -> None:
         """Stop the job, or lease it to the node again, if it runs there without a lease."""
         if task_id.slot not in self.scheduler.owned_slots:
             return
-        if (live_task := self.scheduler.tasks.get(task_id)) is None:
+
+        live_task = self.scheduler.tasks.get(task_id)
+        if live_task is None:
             if self._is_bulk_job_needed(node, task_id):
                 return
-        elif live_task.run is not None and live_task.run.name == key.run and (shard := live_task.run.find_shard(key)):
-            leased = shard.node == node and shard.state in LEASED_STATES
-            if leased and not live_task.desired.paused:
-                return
-            if shard.state == "pending" and shard.retry_at <= self.scheduler.now and self._can_lease(live_task):
-                self._lease_shard(live_task, live_task.run, shard, node)
-                return
+        elif self._keep_job_leased(live_task, node, key):
+            return
+
         paused = live_task is not None and live_task.desired.paused
         self.scheduler.effects.append(
             Send(node, messages.RevokeJobs([key], self.scheduler.ensure_claim(task_id.slot), paused))
         )
+
+    def _keep_job_leased(self, task: LiveTask, node: NodeId, key: JobKey) -> bool:
+        """Return whether the node may continue the job. A job that waits for a lease is leased to it now."""
+        run = task.run
+        if run is None or run.name != key.run:
+            return False
+        shard = run.find_shard(key)
+        if shard is None:
+            return False
+
+        if shard.node == node and shard.state in LEASED_STATES and not task.desired.paused:
+            return True
+        if shard.state == "pending" and shard.retry_at <= self.scheduler.now and self._can_lease(task):
+            self._lease_shard(task, run, shard, node)
+            return True
+        return False
 
     def _is_bulk_job_needed(self, node: NodeId, task_id: TaskId) -> bool:
         """Check whether the node's job for a bulk task is leased to that node, or is unleased and not done."""
@@ -665,6 +730,15 @@ class Leasing:
             return group.leased[task_id.group_index][0] == node
         task_group = self.scheduler.replicator.ensure_ledger(task_id.slot).batches.get(task_id.batch)
         return task_group is not None and task_id.group_index not in task_group.done
+
+
+def _label_sides(count: int) -> list[str]:
+    """Return the words that introduce the objections for each side of a task: its source, then its sinks."""
+    if count == 1:
+        return [""]
+    if count == 2:
+        return ["for its source, ", "for its sink, "]
+    return ["for its source, ", *(f"for its sink {number}, " for number in range(1, count))]
 
 
 def _apply_rate_limit(job: Job) -> Job:

@@ -42,6 +42,7 @@ def summarize_earlier_runs(task: LiveTask, run: LiveRun, mesh_id: str) -> TaskPa
             published[fact.origin or name] = fact.totals.written > 0
         if fact.published or fact.totals.written or fact.shards.get("succeeded"):
             attempted.add(fact.origin or name)
+
     published.pop(own, None)
     last_run = max(published, default="")
     with_records = max((name for name, has_records in published.items() if has_records), default="")

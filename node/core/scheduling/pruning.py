@@ -31,7 +31,8 @@ def find_surplus_runs(task: LiveTask, keep: int) -> list[str]:
     shards = 0
     names = sorted(runs, reverse=True)
     for count, name in enumerate(names[:keep]):
-        if (shards := shards + len(runs[name].ended)) > MAX_KEPT_SHARDS:
+        shards += len(runs[name].ended)
+        if shards > MAX_KEPT_SHARDS:
             keep = max(1, count)
             break
     return _filter_removable_runs(task, names[keep:]) if len(names) > keep + keep // 4 else []
@@ -50,6 +51,8 @@ def _get_finished_ms(task: LiveTask, name: str) -> int:
 def _filter_removable_runs(task: LiveTask, names: Iterable[str]) -> list[str]:
     """Return the oldest of these runs, up to the first that is still needed."""
     old = set(names) - set(find_late_unfinished_runs(task.facts))
+
+    # Keep what waiting retries continue from, and the last run over the source.
     needed = {request.origin for request in task.desired.requests if not task.has_run_ended(request.run)}
     needed.add(max(task.facts.runs.keys() - task.replay_runs, default=""))
     for name, run in sorted(task.facts.runs.items(), reverse=True):
@@ -60,13 +63,18 @@ def _filter_removable_runs(task: LiveTask, names: Iterable[str]) -> list[str]:
             needed.add(name)
         if fact.ranges and (name in needed or name not in old):  # both cover the same parts
             needed.add(fact.origin)
+
     return list(takewhile(lambda name: name not in needed, sorted(old)))
 
 
 def find_late_unfinished_runs(task: TaskFacts) -> list[str]:
     """Return the pruned runs that became known late, and whose end may still arrive."""
-    facts = ((name, merge.pick_run_fact(run.facts)) for name, run in sorted(task.runs.items()))
-    return [name for name, fact in facts if fact and fact.state == "running" and is_run_pruned(task.summaries, name)]
+    late = []
+    for name, run in sorted(task.runs.items()):
+        fact = merge.pick_run_fact(run.facts)
+        if fact and fact.state == "running" and is_run_pruned(task.summaries, name):
+            late.append(name)
+    return late
 
 
 def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -> list[tuple[str | None, str, Fact]]:
@@ -75,12 +83,15 @@ def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -
     before = live_task.facts.summaries
     old = TaskFacts(summaries=before, runs={name: task_facts.runs[name] for name in names})
     writers = (dict.fromkeys(map(str, run.writers), name) for name, run in old.runs.items())
+    through = _merge_by_max([*(earlier.through for earlier in before), *writers])
+    replaces = _merge_by_max({**earlier.replaces, earlier.writer: earlier.number} for earlier in before)
+
     summary = replace(
         _count_old_runs(old),
         number=1 + max((earlier.number for earlier in before), default=0),
         writer=writer,
-        replaces=_merge_by_max({**earlier.replaces, earlier.writer: earlier.number} for earlier in before),
-        through=_merge_by_max([*(earlier.through for earlier in before), *writers]),
+        replaces=replaces,
+        through=through,
         last=max([*names, *(earlier.last for earlier in before)]),
         unfinished=find_late_unfinished_runs(task_facts),
         collected=list(_merge_carried_state(live_task, old)),
@@ -88,6 +99,7 @@ def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -
         names=merge_task_names(old) or None,
         samples=select_run_samples(old, live_task.desired),
     )
+
     key = make_fact_key("s", live_task.id.batch, live_task.id.group_index, summary.name, writer)
     return [
         (live_task.id.batch, *fragment) for fragment in split_into_fragments(key, _attach_letters(live_task, summary))
@@ -106,7 +118,8 @@ def _count_old_runs(old_runs: TaskFacts) -> PrunedRunsSummary:
     due_ms = base.due_ms
     requested = _merge_by_max(summary.requested for summary in old_runs.summaries)
     for name, run in old_runs.runs.items():
-        if (fact := merge.pick_run_fact(run.facts)) is None or is_run_pruned([base], name):
+        fact = merge.pick_run_fact(run.facts)
+        if fact is None or is_run_pruned([base], name):
             continue
         state = "succeeded" if fact.state == "running" else fact.state  # it has ended in bulk
         states[state] += 1
@@ -124,6 +137,7 @@ def _merge_carried_state(task: LiveTask, old: TaskFacts) -> Iterator[CarriedStat
     states = merge.list_carried_state(old, generation)
     usable = (part for _, part in merge.list_covered_ranges(old, generation) if all(map(ordering.to_sort_key, part)))
     parts = coverage.merge_ranges(usable, ordering.to_sort_key)
+
     for revision in sorted({carried.revision for carried in states}):
         same_revision = [carried for carried in states if carried.revision == revision]
         yield CarriedState(
@@ -136,7 +150,8 @@ def _merge_carried_state(task: LiveTask, old: TaskFacts) -> Iterator[CarriedStat
             covered=parts,
             published=max(carried.published for carried in same_revision),
         )
-        parts = []
+        parts = []  # only the first entry carries them
+
     yield from (
         carried for summary in old.summaries for carried in summary.collected if carried.generation > generation
     )

@@ -32,10 +32,14 @@ UNLIMITED = 1 << 60
 
 
 class BacklogItem(Protocol):
-    """Work that waits to be leased. An item is queued once; pushing it again changes nothing. `is_short`: whether it
-    needs a node's credit for short jobs or for long ones. `is_urgent`: whether it goes before the others of its tenant,
-    even beyond the tenant's limit. `leased_count`: how many of its jobs are leased now. `start_by`: the Unix time at
-    which it must start to meet its deadline; infinite without a deadline.
+    """Work that waits to be leased. An item is queued once; pushing it again changes nothing.
+
+    Attributes:
+        is_short: Whether it needs a node's credit for short jobs or for long ones.
+        is_urgent: Whether it goes before the others of its tenant, even beyond the tenant's limit.
+        leased_count: How many of its jobs are leased now.
+        start_by: The Unix time at which it must start to meet its deadline; infinite without a deadline.
+
     """
 
     queued: bool
@@ -153,8 +157,9 @@ class Backlog:
         """Replace the limits. `items`: all items that may have leased jobs now."""
         self.limits = limits
         self._served = {tenant: set() for tenant in limits}
-        for item in items if limits else ():
-            self.track_leases(item)
+        if limits:
+            for item in items:
+                self.track_leases(item)
 
     def track_leases(self, item: BacklogItem) -> None:
         """Count the item's leased jobs against the limit of its tenant, and the share of its flow."""
@@ -206,7 +211,8 @@ class Backlog:
         if id(item) in self._positions:
             self._remove_from_lane(item)
         elif item.queued:
-            (self._parked if item in self._parked else self._unplaceable).remove(item)
+            waiting = self._parked if item in self._parked else self._unplaceable
+            waiting.remove(item)
         item.queued = False
 
     def charge_tenant(self, item: BacklogItem, units: int) -> None:
@@ -218,7 +224,10 @@ class Backlog:
     def park_item(self, item: BacklogItem, *, is_unplaceable: bool = False) -> None:
         """Move the item from the head of its queue aside until `unpark_items`: no node can take it now."""
         self._remove_from_lane(item)
-        (self._unplaceable if is_unplaceable else self._parked).append(item)
+        if is_unplaceable:
+            self._unplaceable.append(item)
+        else:
+            self._parked.append(item)
 
     def _remove_from_lane(self, item: BacklogItem) -> None:
         level, short = self._positions.pop(id(item))

@@ -111,7 +111,9 @@ def _count_by_outcome(totals: Totals) -> dict[str, int]:
 
 
 class ResultRecorder:
-    """`ended`: tasks whose run has ended. `single_reports`: reports that make a task leave its bulk group. The
+    """Records the reports of executors for one steward.
+
+    `ended`: tasks whose run has ended. `single_reports`: reports that make a task leave its bulk group. The
     steward empties both.
     """
 
@@ -139,6 +141,7 @@ class ResultRecorder:
             if (group := self.scheduler.find_bulk_group(task_id)) is not None:
                 self._handle_bulk_report(group, task_id.group_index, report, sender)
             return
+
         run = live_task.run
         if run is None or run.name != report.key.run:
             return
@@ -146,9 +149,10 @@ class ResultRecorder:
         if shard is None or shard.state not in OPEN_STATES:
             return
         if shard.node != sender and report.state not in ("done", "planned"):
-            return
+            return  # of a node that no longer has the lease, only a completed job counts
         if report.state == "failed" and report.attempt < shard.attempt:
             return  # a repeated report of an attempt that is already counted
+
         if report.state in ("done", "failed") and (speeds := live_task.get_node_speeds(shard)) is not None:
             speeds.record_shard(sender, report.seconds, report.counts.read if report.state == "done" else None)
         self._apply_report(live_task, run, shard, report)
@@ -177,15 +181,18 @@ class ResultRecorder:
         self._bulk_dirty.setdefault((group.slot, group.batch), self.scheduler.now)
 
     def _handle_bulk_report(self, group: BulkGroup, index: int, report: JobReport, sender: NodeId) -> None:
-        """If the task has succeeded, set a bit. For any other report the task leaves its group and becomes a live
+        """Record the report of a task in a bulk group.
+
+        If the task has succeeded, set a bit. For any other report the task leaves its group and becomes a live
         task, which then gets the report. Progress is such a report, because only long jobs send it.
 
         So is the success of a job that found records in its sink. An earlier attempt committed them and could not
         report it, and the counts of a bulk outcome cover only one attempt.
         """
         counts = report.counts
-        notable = counts.dead or counts.drops or counts.fields or counts.changed or counts.schema_changes
-        if report.state == "done" and not (report.letters or notable or counts.warnings or report.initial_records):
+        has_rejects = report.letters or counts.dead or counts.drops
+        has_findings = counts.fields or counts.changed or counts.schema_changes or counts.warnings
+        if report.state == "done" and not (has_rejects or has_findings or report.initial_records):
             self._record_bulk_success(group, [index], counts)
         else:
             self.single_reports.append((group.slot, group.batch, index, report, sender))
@@ -193,11 +200,13 @@ class ResultRecorder:
     def _apply_report(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         self.scheduler.unrecorded[task.id] = task
         self._store_dead_letters(task, run, shard, report)
-        run.maybe_published &= report.state not in ("failed", "stopped")
+        if report.state in ("failed", "stopped"):
+            run.maybe_published = False
         # The first report of an attempt also has what earlier attempts have read.
         read = shard.totals.read if shard.state == "running" else None
         if run.crashes:
             reset_crashes_on_progress(run, shard, report)
+
         match report.state:
             case "progress":
                 shard.state = "running"
@@ -220,21 +229,24 @@ class ResultRecorder:
                 self._update_progress(task, run, shard, report)
                 shard.release()
                 self.scheduler.schedule_wakeup(task, self.scheduler.now)
+
         run.throughput.add_records(0 if read is None else max(0, shard.totals.read - read), self.scheduler.wall_ms)
 
     def _update_progress(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         counts = report.counts
         base = shard.base
         before = shard.totals
-        written = (
-            base.written + counts.written if report.initial_records is None else report.initial_records + counts.written
-        )
+        written_earlier = base.written if report.initial_records is None else report.initial_records
+        written = written_earlier + counts.written
         if report.state == "progress" and written < before.written:
             return  # a later report has arrived first
+
         if report.position is not None:
             shard.position = report.position
         shard.reached = report.reached
         shard.spent = report.spent
+
+        # The counts of a report cover only the current attempt. `base` has those of the earlier ones.
         skipped = base.skipped + counts.skipped
         dead = base.dead + counts.dead
         read = max(base.read + counts.read, written + skipped + dead)
@@ -252,6 +264,7 @@ class ResultRecorder:
         shard.totals = Totals(
             read, written, skipped, dead, size, drops, fields, changed, changes, warnings, names, writes, targets
         )
+
         shard.max_cursor = merge_reported(shard.max_cursor, report.max_cursor)
         shard.at_ms = self.scheduler.wall_ms
         if not is_companion_name(task.group.name):
@@ -284,6 +297,7 @@ class ResultRecorder:
     def _store_plan(self, task: LiveTask, run: LiveRun, report: JobReport) -> None:
         if run.phase != "plan":
             return
+
         pinned = (msgspec.structs.replace(p, affinity=run.step.node) if p.pinned else p for p in report.plans)
         shards = [PlannedShard(*msgspec.structs.astuple(plan)) for plan in pinned]
         node = run.step.node or ""
@@ -299,6 +313,7 @@ class ResultRecorder:
             report.counts.names,
         )
         self.scheduler.queue_plan(task, run.name, plan)
+
         for stream in report.stream_plans:
             if stream.copied is not None:
                 self.counters.add_progress(task.tenant, Totals(), stream.copied)
@@ -307,6 +322,7 @@ class ResultRecorder:
         if report.since is not None:
             run.since = (report.since.value, report.since.inclusive)
             run.facts_dirty = True
+
         run.phase = "wait"
         run.step.state = "succeeded"
         run.published_plan = report if report.published else None
@@ -318,16 +334,19 @@ class ResultRecorder:
         run.published_plan = None
         if report is None or run.phase != "shards" or list(run.shards) != [report.plans[0].key]:
             return
+
         (shard,) = run.shards.values()
+        if shard.state != "pending":
+            return
         planned = report.plans[0]
-        if shard.state == "pending" and hash_position([shard.plan.start, shard.plan.end]) == hash_position(
-            [planned.start, planned.end]
-        ):
-            shard.state = "leased"
-            shard.node = run.step.node
-            self._apply_report(task, run, shard, msgspec.structs.replace(report, state="done"))
-            if run.step.key == "publish":
-                self._handle_shard_success(task, run, run.step)
+        if hash_position([shard.plan.start, shard.plan.end]) != hash_position([planned.start, planned.end]):
+            return  # the plan that counts is another one
+
+        shard.state = "leased"
+        shard.node = run.step.node
+        self._apply_report(task, run, shard, msgspec.structs.replace(report, state="done"))
+        if run.step.key == "publish":
+            self._handle_shard_success(task, run, run.step)
 
     def await_plan_writes(self, write_ids: dict[int, int]) -> None:
         """Make the runs whose plans were just written wait until those writes are settled."""
@@ -360,19 +379,16 @@ class ResultRecorder:
         shard.error = ""
         shard.code = ""
         shard.fault = None
-        if run.loaded is not None:
+
+        if run.loaded is not None:  # the job has run the task's steps
             self.finish_run(task, run, run.loaded.state)
             return
-        if shard is run.step:
+        if shard is run.step:  # the job has published the run
             run.published = True
             run.shards.add_totals(Totals(warnings=shard.totals.warnings, writes=shard.totals.writes))
-            if run.list_failed_shards():
-                self.finish_run(task, run, "failed", error=_describe_failure(run))
-            elif (targets := run.shards.sum_totals().targets) and (targets.failed or targets.list_error):
-                self._finish_targets(task, run, targets)
-            else:
-                self.finish_run(task, run, _pick_success_state(task, run))
+            self._finish_published_run(task, run)
             return
+
         if run.stream_runs is not None and run.is_stream_publish(shard):
             shard.max_cursor = run.stream_runs.compute_cursor(split_shard_key(shard.key)[0])
         run.unrecorded_ends.append(shard.to_ended_shard(run.token, self.scheduler.wall_ms))
@@ -381,6 +397,16 @@ class ResultRecorder:
             self.finish_run(task, run, _pick_success_state(task, run))
         else:
             self._advance_run(task, run, shard)
+
+    def _finish_published_run(self, task: LiveTask, run: LiveRun) -> None:
+        if run.list_failed_shards():  # only some parts of a range were published
+            self.finish_run(task, run, "failed", error=_describe_failure(run))
+            return
+        targets = run.shards.sum_totals().targets
+        if targets and (targets.failed or targets.list_error):
+            self._finish_targets(task, run, targets)
+        else:
+            self.finish_run(task, run, _pick_success_state(task, run))
 
     def _rerun_lost_shards(self, task: LiveTask, run: LiveRun, report: JobReport) -> None:
         if run.repeats >= MAX_REPEATS:
@@ -393,9 +419,11 @@ class ResultRecorder:
         self._advance_run(task, run)
 
     def _handle_failure(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
+        """Retry the failed job later if its policy allows that, or else end it as failed."""
         shard.error = report.error
         shard.code = report.code
         shard.fault = report.fault
+
         failure = FailedAttempt(self.scheduler, task, shard, report)
         failure.count()
         quarantined = report.blamed and count_crash(self.scheduler, task, run, shard)
@@ -409,9 +437,12 @@ class ResultRecorder:
             self.scheduler.schedule_wakeup(task, shard.retry_at)
             self.scheduler.emit_notice(task, "retrying", shard=shard.key, error=report.error, after=round(delay, 3))
             return
+
+        # A sink may refuse to publish a stream alone, because of its foreign keys; see `streams`.
         if run.stream_runs and run.is_stream_publish(shard) and run.stream_runs.defer_publish(shard):
             self._advance_run(task, run)
             return
+
         shard.state = "failed"
         run.error = report.error
         run.sink_generation = report.sink_generation
@@ -454,11 +485,14 @@ class ResultRecorder:
     def _finish_targets(self, task: LiveTask, run: LiveRun, targets: model.TargetTotals) -> None:
         """End a run in which targets or their list have failed. A run of some targets answers only for these."""
         chosen = run.request.targets
-        failures = [shard.totals.targets for shard in run.shards.values() if shard.totals.targets]
-        errors = sorted(error[:2] for part in failures for error in part.errors if error[0] in chosen or not chosen)
+        parts = [shard.totals.targets for shard in run.shards.values() if shard.totals.targets]
+        errors = sorted(error[:2] for part in parts for error in part.errors)  # (target, message)
+        if chosen:
+            errors = [error for error in errors if error[0] in chosen]
         if not errors:
             self.finish_run(task, run, "partial" if targets.list_error else _pick_success_state(task, run))
             return
+
         failed, total = (len(errors), len(chosen)) if chosen else (targets.failed, targets.listed)
         run.published = failed < total or run.shards.sum_totals().written > 0
         error = f"{failed:,} of {format_count(total, 'target')} failed; {': '.join(errors[0])}"
@@ -469,23 +503,25 @@ class ResultRecorder:
 
         `restart`: a successor takes its place, for the reason in `error`.
         """
-        restarts = restart or (state in ("failed", "partial") and bool(error) and should_restart_run(run))
-        state = "cancelled" if restarts else state
+        has_failed = state in ("failed", "partial") and bool(error)
+        restarts = restart or (has_failed and should_restart_run(run))
+        if restarts:
+            state = "cancelled"
+
         if run.loaded is None:
             self._finish_load(task, run, state)
-            if (
-                run.effective.spec.steps
-                and state in GOOD_STATES
-                and not (error or run.shards.sum_totals().lacks_targets)
-            ):
+            is_good_load = state in GOOD_STATES and not error
+            if run.effective.spec.steps and is_good_load and not run.shards.sum_totals().lacks_targets:
                 run.begin_steps(model.FinishedLoad(run.name, state, run.shards.sum_totals().written))
                 self.scheduler.unrecorded[task.id] = task
                 self.scheduler.schedule_wakeup(task, self.scheduler.now)
                 return
+
         fact = run.to_fact(state, finished_ms=self.scheduler.wall_ms, error=error)
         if restarts:
             fact = msgspec.structs.replace(fact, error=f"started again, because {error}", error_code=RESTARTED)
         self.scheduler.queue_run_fact(task, "r", run.name, fact)
+
         task.run = None
         task.mark_run_ended(run.name)
         if not is_companion_name(task.group.name):
@@ -503,15 +539,23 @@ class ResultRecorder:
             cursor = advance_cursor(before, (shard.max_cursor for shard in run.shards.values()))
         elif good and run.resumes_by_position:
             cursor = next((shard.position for shard in run.shards.values()), None)
+
         self._record_ended_shards(task, run)
         if state == "partial":
             _add_unreported_letters(task, run)
-        if good and (replaced := run.list_replaced_streams() | _list_restarted_streams(task, run)):
-            old = _list_superseded_letters(task, run, replaced)
-            for start in range(0, len(old), MAX_CLEARED_PER_FACT):
-                ids = old[start : start + MAX_CLEARED_PER_FACT]
-                self.scheduler.queue_run_fact(task, "x", run.name, ClearedLetters(ids), numbered=True)
+        if good:
+            self._clear_superseded_letters(task, run)
         run.cursor = cursor
+
+    def _clear_superseded_letters(self, task: LiveTask, run: LiveRun) -> None:
+        """Clear the dead letters of earlier runs in the streams that this run has read from their start."""
+        replaced = run.list_replaced_streams() | _list_restarted_streams(task, run)
+        if not replaced:
+            return
+        old = _list_superseded_letters(task, run, replaced)
+        for start in range(0, len(old), MAX_CLEARED_PER_FACT):
+            ids = old[start : start + MAX_CLEARED_PER_FACT]
+            self.scheduler.queue_run_fact(task, "x", run.name, ClearedLetters(ids), numbered=True)
 
     # ---- flushing
 
@@ -522,13 +566,14 @@ class ResultRecorder:
         return bool(progress or self.ended or self._planned or self._bulk_dirty)
 
     def _is_progress_due(self) -> bool:
-        """A node that stops does not wait, or it would show an outdated state after its restart."""
+        """Check whether to write progress now. A node that stops does, or it would restart with an outdated state."""
         return self.scheduler.now >= self._next_progress or self.scheduler.ownership.leaving
 
     def flush(self) -> None:
         """Write the facts that are due: the ends of shards at once, bulk outcomes in groups, progress once a second."""
         if self._bulk_dirty:
             self._flush_bulk_outcomes()
+
         unrecorded = self.scheduler.unrecorded
         self.scheduler.unrecorded = {}
         for task in unrecorded.values():
@@ -538,6 +583,7 @@ class ResultRecorder:
             if run.facts_dirty:
                 run.facts_dirty = False
                 self.scheduler.queue_run_fact(task, "r", run.name, run.to_fact("running"))
+
         if unrecorded and not self._progressed:
             self._next_progress = self.scheduler.now + PROGRESS_INTERVAL
         self._progressed |= unrecorded
@@ -550,12 +596,11 @@ class ResultRecorder:
 
     def _record_progress(self, task: LiveTask, run: LiveRun) -> None:
         """Record as many shards as fit into a fact, leased ones first. The sinks know the others' positions."""
-        shards = [run.step] * bool(run.step.error) + run.shards.list_begun_shards()
-        live = (
-            (shard.key, shard.to_progress(run.token))
-            for shard in sorted(shards, key=lambda shard: (shard.state == "pending", shard.position is None))
-            if shard.state in OPEN_STATES and (shard.state != "pending" or shard.error or shard.position is not None)
-        )
+        shards = run.shards.list_begun_shards()
+        if run.step.error:
+            shards = [run.step, *shards]
+        shards.sort(key=lambda shard: (shard.state == "pending", shard.position is None))
+        live = ((shard.key, shard.to_progress(run.token)) for shard in shards if _has_progress(shard))
         if chunk := next(chunk_by_size(live, _measure_encoded_size, MAX_FACT_BYTES), None):
             self.scheduler.queue_run_fact(task, "q", run.name, RunProgress(dict(chunk)))
 
@@ -603,25 +648,33 @@ def _measure_encoded_size(value: object) -> int:
     return len(msgspec.msgpack.encode(value))
 
 
+def _has_progress(shard: LiveShard) -> bool:
+    """Check whether the shard is open, and has a lease, an error or a position to record."""
+    if shard.state == "pending":
+        return bool(shard.error) or shard.position is not None
+    return shard.state in OPEN_STATES
+
+
 def _pick_success_state(task: LiveTask, run: LiveRun) -> str:
     """Return the state in which a run ends when its shards are done: "partial" if it has dead letters. A replay
     is partial while any dead letter of the task is left.
     """
-    replay = run.request.kind == "letters"
-    has_letters = (
-        run.shards.sum_totals().dead or merge.list_dead_letters(task.facts, run.name) if replay else run.letter_count
-    )
+    if run.request.kind == "letters":
+        has_letters = bool(run.shards.sum_totals().dead or merge.list_dead_letters(task.facts, run.name))
+    else:
+        has_letters = run.letter_count != 0
     return "partial" if has_letters else "succeeded"
 
 
 def _list_superseded_letters(task: LiveTask, run: LiveRun, replaced: set[str]) -> list[str]:
-    """Return their ids. The `shard` of a target's letter is its id.
-
-    If the run has not read all targets, only a new letter proves that it has read one.
-    """
+    """Return the ids of the dead letters that the run has made obsolete in the `replaced` streams."""
     root = run.origin or run.name
-    if not (targets := run.effective.spec.targets and run.shards.sum_totals().targets):
+    targets = run.shards.sum_totals().targets if run.effective.spec.targets else None
+    if not targets:
         return find_superseded_letter_ids(task.facts, run.name, root, replaced)
+
+    # The `shard` of a target's letter is the target's id. If the run has not read all targets, only a new letter
+    # proves that it has read one.
     letters = merge.list_dead_letters(task.facts)
     has_read_all = not (targets.failed or targets.missing or run.request.targets)
     read = {letter.shard for name, letter in letters if has_read_all or name == run.name}
@@ -635,18 +688,21 @@ def _list_restarted_streams(task: LiveTask, run: LiveRun) -> set[str]:
         return set()
     if run.stream_runs is None:
         return {""} if run.effective.spec.incremental and is_starting_over(task, run.generation) else set()
-    states = run.stream_runs.states or {}
+
+    states = run.stream_runs.states
+    if not states:
+        return set()
     published = {(name, state.plan.generation) for name, state in states.items() if state.published}
-    streams = run.stream_runs.list_published_streams()
-    return {
-        plan.name for plan in streams if states and plan.cursor_field and (plan.name, plan.generation) not in published
-    }
+    plans = run.stream_runs.list_published_streams()
+    return {plan.name for plan in plans if plan.cursor_field and (plan.name, plan.generation) not in published}
 
 
 def _add_unreported_letters(task: LiveTask, run: LiveRun) -> None:
     """Count the dead letters of attempts that ended between a commit and its report."""
     for key, count in Counter(letter.shard for letter in get_stored_letters(task.facts, run.name)).items():
-        if (shard := run.shards.get(key)) and (missing := count - shard.totals.dead) > 0:
+        shard = run.shards.get(key)
+        missing = count - shard.totals.dead if shard else 0
+        if missing > 0:
             run.shards.add_totals(Totals(read=missing, dead=missing))
 
 

@@ -52,13 +52,9 @@ class FailedAttempt:
         self._shard = shard
         self._report = report
         self._retry = scheduler.default_retry if task.effective.retry == Retry() else task.effective.retry
-        self._is_endless = (
-            report.retryable
-            and is_outage(report.code)
-            and self._retry.attempts is None
-            and task.effective.is_continuous
-            and (shard.position is not None or _has_checkpoint(task))
-        )
+        is_down = report.retryable and is_outage(report.code)
+        outlasts_outages = is_down and self._retry.attempts is None and task.effective.is_continuous
+        self._is_endless = outlasts_outages and (shard.position is not None or _has_checkpoint(task))
 
     def count(self) -> None:
         """Count it. An outage that is retried without end uses up none of the attempts for other errors."""
@@ -76,7 +72,10 @@ class FailedAttempt:
     def compute_delay(self) -> float:
         """Return the seconds until the next attempt."""
         exact = self._report.give_up_after is not None
-        attempt = self._shard.throttled_attempts if exact else self._shard.stalled_attempts or 1
         if self._is_endless:
             attempt = min(self._shard.throttled_attempts, MAX_OUTAGE_BACKOFF)
+        elif exact:
+            attempt = self._shard.throttled_attempts
+        else:
+            attempt = self._shard.stalled_attempts or 1
         return compute_retry_delay(self._retry, attempt, self._scheduler.rng, after=self._report.after, exact=exact)

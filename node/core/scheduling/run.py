@@ -111,6 +111,7 @@ class LiveRun:
             self.crashes = fact.crashes
             self.load_ms = fact.load_ms or fact.started_ms
             self.upstream = fact.upstream
+
         plan = merge.pick_plan(facts)
         if plan is not None and not self.solo:
             self.adopt_plan(plan.shards, plan.schema, plan.streams, plan.warnings)
@@ -121,6 +122,7 @@ class LiveRun:
             if key in self.shards:
                 self.shards[key].restore_progress(live)
         self.letter_count = len([i for i in facts.letters if i not in facts.cleared])
+
         self.advance_phase()
         if fact is not None and fact.loaded is not None:
             self.published = fact.published
@@ -166,7 +168,10 @@ class LiveRun:
             closed = self.stream_runs.advance_streams(ended) if self.phase == "shards" else ()
             self.unrecorded_ends += [shard.to_ended_shard(self.token, self.started_ms) for shard in closed]
             return
-        if self.phase != "shards" or self.solo or self.shards.open_count or self.explain_publish_blocker():
+
+        if self.phase != "shards" or self.solo or self.shards.open_count:
+            return
+        if self.explain_publish_blocker():
             return
         # The ledger still has a repeated shard as succeeded. If it has failed, its range must not count as covered.
         if not self.list_failed_shards() or (self.ranges and self.list_publishable_shards() and not self.repeats):
@@ -209,11 +214,9 @@ class LiveRun:
         if self.stream_runs is None:
             replaces = spec.mode == "full" and any(sink.get("mode") not in ADDITIVE_MODES for sink in spec.sink)
             return {""} if replaces else set()
-        return {
-            stream.name
-            for stream in self.stream_runs.list_published_streams()
-            if stream.mode == "full" and any(sink.mode not in ADDITIVE_MODES for sink in stream.sinks)
-        }
+
+        full = (stream for stream in self.stream_runs.list_published_streams() if stream.mode == "full")
+        return {stream.name for stream in full if any(sink.mode not in ADDITIVE_MODES for sink in stream.sinks)}
 
     @property
     def resumes_by_position(self) -> bool:
@@ -242,14 +245,17 @@ class LiveRun:
         return tuple(sorted(shard.key for shard in done if repr(shard.plan.covers) not in missing))
 
     def list_leased_shards(self) -> list[LiveShard]:
-        return self.shards.list_shards_in_states(*LEASED_STATES) + [self.step] * (self.step.state in LEASED_STATES)
+        shards = self.shards.list_shards_in_states(*LEASED_STATES)
+        if self.step.state in LEASED_STATES:
+            shards.append(self.step)
+        return shards
 
     def find_retried_shard(self) -> LiveShard | None:
         """Return a shard or the step if its last attempt has failed, and no later one has made progress."""
-        shards = (*self.shards.list_begun_shards(), self.step)
-        return next(
-            (shard for shard in shards if shard.error and shard.state in OPEN_STATES and not shard.has_recovered), None
-        )
+        for shard in (*self.shards.list_begun_shards(), self.step):
+            if shard.error and shard.state in OPEN_STATES and not shard.has_recovered:
+                return shard
+        return None
 
     def make_job_key(self, task: str, shard: LiveShard) -> JobKey:
         if shard is self.step:
@@ -282,16 +288,23 @@ class LiveRun:
         steward waits for the executor's report, or has the run published again, for at most `CANCEL_PUBLISH_TIMEOUT`
         seconds.
         """
-        self.cancelled_since = now if self.cancelled_since is None else self.cancelled_since
-        if any(map(self.is_stream_publish, self.list_leased_shards())):
+        if self.cancelled_since is None:
+            self.cancelled_since = now
+
+        leased = self.list_leased_shards()
+        if any(map(self.is_stream_publish, leased)):
             return False
-        if self.phase != "publish":
-            return not (self.solo and self.effective.spec.incremental is not None and self.list_leased_shards())
-        return not (
-            self.list_leased_shards() or (self.maybe_published and now < self.cancelled_since + CANCEL_PUBLISH_TIMEOUT)
-        )
+        if self.phase != "publish":  # a solo job publishes too
+            return not (self.solo and self.effective.spec.incremental is not None and leased)
+        awaits_publish = self.maybe_published and now < self.cancelled_since + CANCEL_PUBLISH_TIMEOUT
+        return not (leased or awaits_publish)
 
     def to_fact(self, state: str, *, finished_ms: int = 0, error: str = "") -> model.RunFact:
+        totals = self.shards.sum_totals()
+        profiles = trim_profiles(self.streams, totals.read) if finished_ms and self.streams else {}
+        # The next steward needs the definition of an open run, unless that is the submitted one.
+        spec = self.effective.raw if self.effective.revision and state == "running" else b""
+
         return model.RunFact(
             token=self.token,
             state=state,
@@ -301,7 +314,7 @@ class LiveRun:
             origin=self.origin,
             revision=self.effective.revision,
             generation=self.generation,
-            totals=self.shards.sum_totals(),
+            totals=totals,
             error=error,
             cursor=self.cursor,
             ranges=self.ranges,
@@ -310,15 +323,18 @@ class LiveRun:
             published=self.published,
             crashes=self.crashes,
             load_ms=self.load_ms,
-            streams=trim_profiles(self.streams, self.shards.sum_totals().read) if finished_ms and self.streams else {},
+            streams=profiles,
             sink_generation=self.sink_generation,
             loaded=self.loaded,
             upstream=self.upstream,
-            error_code=error and next((job.code for job in (self.step, *self.list_failed_shards()) if job.code), ""),
+            error_code=self._find_error_code() if error else "",
             fingerprint=self.fingerprint,
-            spec=self.effective.raw if self.effective.revision and state == "running" else b"",
+            spec=spec,
             fault=self._find_fault() if error else None,
         )
+
+    def _find_error_code(self) -> str:
+        return next((job.code for job in (self.step, *self.list_failed_shards()) if job.code), "")
 
     def _find_fault(self) -> Fault | None:
         plans = self.stream_runs.plans.values() if self.stream_runs else ()

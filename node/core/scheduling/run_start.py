@@ -44,10 +44,10 @@ from state.facts import (
     Fields,
     FinishedLoad,
     PlannedShard,
+    RunFact,
     RunPlan,
     StreamPlan,
     StreamState,
-    Totals,
     make_publish_key,
     make_shard_key,
     split_shard_key,
@@ -60,7 +60,6 @@ OUTDATED_REPLAY = (
     "run it with `collect run TASK` first, and then replay the dead letters that remain"
 )
 
-_NO_TOTALS = Totals()
 SHARDS_PER_NODE = 4
 """The default of `limits.shards`, for each node."""
 
@@ -80,8 +79,14 @@ def create_run(
     A run over a range is always planned, because the plan says what the run covers. The plan of a dead-letter replay
     is fixed.
     """
+    spec = definition.spec
     replay = request.kind == "letters"
-    solo = not replay and definition.spec.mode != "range" and not (sharded or definition.spec.targets)
+    solo = not (replay or spec.mode == "range" or sharded or spec.targets)
+    earlier_facts = (fact for past in task.facts.runs.values() for fact in past.facts.values())
+    load_ms = max([now_ms, *(fact.load_ms + 1 for fact in earlier_facts)])
+    min_records = 0 if replay else spec.expect.records or 0
+    upstream = task.upstream.runs if task.upstream and is_triggered_run(request.run) else {}
+
     run = LiveRun(
         request=request,
         name=request.run,
@@ -91,14 +96,14 @@ def create_run(
         token=token,
         scheduled_ms=request.at_ms,
         started_ms=now_ms,
-        load_ms=max([now_ms, *(fact.load_ms + 1 for past in task.facts.runs.values() for fact in past.facts.values())]),
+        load_ms=load_ms,
         solo=solo,
-        min_records=0 if replay else definition.spec.expect.records or 0,
+        min_records=min_records,
         phase="shards" if solo else "plan",
         shards=ShardSet([PlannedShard("0")] if solo else ()),
         step=LiveShard(PlannedShard("plan"), "plan"),
         crashes=get_inherited_crashes(task),
-        upstream=task.upstream.runs if task.upstream and is_triggered_run(request.run) else {},
+        upstream=upstream,
     )
     if replay:
         shards, streams = _plan_replay(task, request, definition)
@@ -113,28 +118,29 @@ def _plan_replay(
     names = list_replayed_streams(request, task.facts)
     states = collect_stream_states(task.facts, without=request.run)
     plans = {name: state.plan for name, state in states.items()}
-    current = {
-        name: plan
-        for name, plan in plans.items()
-        if plan.task_generation == definition.generation and (states[name].published or not name)
-    }
-    if not names or "" in current or not plans.keys() - {""} or definition.spec.combine_streams:
+    current = {}  # the plans that a replay can still use; "" is the name of a task's only stream
+    for name, plan in plans.items():
+        is_usable = states[name].published or not name
+        if is_usable and plan.task_generation == definition.generation:
+            current[name] = plan
+
+    has_one_stream = "" in current or not plans.keys() - {""} or definition.spec.combine_streams
+    if not names or has_one_stream:
         return [PlannedShard("letters")] if names else [], [current[""]] if "" in current else []
+
     outdated = "it was not published with its current settings; run the task, then replay the dead letters that remain"
-    streams = [
-        structs.replace(
-            current[name],
-            status="",
-            error="",
-            fault=None,
-            since=None,
-            source_state={},
-            after=list(names & current.keys() & set(current[name].after)),
-        )
-        if name in current
-        else structs.replace(plans.get(name, StreamPlan(name or "?", generation=-1)), status="failed", error=outdated)
-        for name in sorted(names)
-    ]
+    streams = []
+    for name in sorted(names):
+        if name in current:
+            parents = list(names & current.keys() & set(current[name].after))
+            stream = structs.replace(
+                current[name], status="", error="", fault=None, since=None, source_state={}, after=parents
+            )
+        else:
+            last_plan = plans.get(name, StreamPlan(name or "?", generation=-1))
+            stream = structs.replace(last_plan, status="failed", error=outdated)
+        streams.append(stream)
+
     replayed = [stream.name for stream in streams if not stream.status]
     shards = [PlannedShard(make_shard_key(name, "letters")) for name in replayed]
     return [*shards, *(PlannedShard(make_publish_key(name), weight=0) for name in replayed)], streams
@@ -171,17 +177,24 @@ def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) 
             )
         run.advance_phase()
         return
+
     if loaded := _find_load_to_retry(task, run):
         run.begin_steps(loaded)
         return
+
     if spec.targets:  # their cursors are in the sink. A retry skips those that the retried run has published
         before = task.facts.runs.get(run.request.origin)
         fact = merge.pick_run_fact(before.facts) if before else None
-        run.origin = (fact.origin or run.request.origin) if fact and fact.revision == run.effective.revision else ""
+        if fact and fact.revision == run.effective.revision:
+            run.origin = fact.origin or run.request.origin
+        else:
+            run.origin = ""
         return
+
     if origin := _find_run_to_resume(scheduler, task, run):
         _resume_from_run(scheduler, task, run, origin)
         return
+
     if spec.incremental is not None:
         run.since = compute_lower_bound(spec, find_cursor(task, run.generation))
     elif run.resumes_by_position:
@@ -192,6 +205,7 @@ def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) 
             spec, list_covered_range_parts(task, run.generation), force=run.request.force
         )
         if not run.ranges and not merge.merge_source_state(task.facts, run.generation):
+            # The whole range is covered already, so the run has nothing to plan or read.
             run.adopt_plan([])
             run.advance_phase()
 
@@ -208,34 +222,48 @@ def _find_load_to_retry(task: LiveTask, run: LiveRun) -> FinishedLoad | None:
 def _find_run_to_resume(scheduler: SchedulerState, task: LiveTask, run: LiveRun) -> str:
     """Return the earlier run whose positions this run takes over. "": none.
 
-    Usually that is the run that the user retries. Some sources, such as queues, deliver each record only once. For
-    them, an unpublished last run is continued too, because only a later run can publish what it has committed. So
-    is that of a source that `ReadsOffsets`, whose committed records may have expired, and an incremental run into a
-    sink that `is_log`, which would get these records a second time.
+    Usually that is the run that the user retries. An incremental run also continues an unpublished last run if:
+
+    - the source delivers each record only once, as a queue does: only a later run can publish what was committed;
+    - the source `ReadsOffsets`: the committed records may have expired there;
+    - a sink `is_log`: it would get the committed records a second time.
     """
     if run.request.origin and not _is_retry_obsolete(task, run):
         return run.request.origin
+
     spec = run.effective.spec
     reads_offsets = scheduler.reads_offsets(spec.source["plugin"])
-    if spec.mode != "incremental" or not (run.resumes_by_position or reads_offsets or scheduler.writes_log(spec.sink)):
+    may_not_read_again = run.resumes_by_position or reads_offsets
+    if spec.mode != "incremental" or not (may_not_read_again or scheduler.writes_log(spec.sink)):
         return ""
+
     last = max((name for name in task.facts.runs.keys() - task.replay_runs if name < run.name), default="")
     fact = merge.pick_run_fact(task.facts.runs[last].facts) if last else None
-    if fact is None or fact.published or fact.generation != run.generation:
-        return ""
-    if fact.loaded is not None:
+    if fact is None or not _is_load_unfinished(task, fact, run.generation):
         return ""
     if not (run.solo or _has_plan_for_one_stream(task.facts.runs[last])):
         return ""
-    if fact.error_code == "source-changed" and not (run.resumes_by_position or reads_offsets):
+    if fact.error_code == "source-changed" and not may_not_read_again:
         return ""  # its positions mean nothing any more
     if fact.sink_generation is not None and not (fact.origin or fact.totals.written):
         return ""  # it was stopped before it stored anything; the sink may have another run under its id
-    return last if fact.state in ("failed", "cancelled") and fact.revision >= task.desired.cursor_revision else ""
+    return last
+
+
+def _is_load_unfinished(task: LiveTask, fact: RunFact, generation: int) -> bool:
+    """Check whether a run of this generation ended before it was published, and no user has set the cursor since."""
+    if fact.published or fact.generation != generation:
+        return False
+    if fact.loaded is not None:  # only its steps were left
+        return False
+    return fact.state in ("failed", "cancelled") and fact.revision >= task.desired.cursor_revision
 
 
 def _has_plan_for_one_stream(run: RunFacts) -> bool:
-    """With several streams, one that keeps failing would hold up the others."""
+    """Check whether the run has planned shards of a single stream.
+
+    A run of several streams is not continued, because one that keeps failing would hold up the others.
+    """
     plan = merge.pick_plan(run)
     return plan is not None and bool(plan.shards) and not any(stream.name for stream in plan.streams)
 
@@ -249,26 +277,41 @@ def _is_retry_obsolete(task: LiveTask, run: LiveRun) -> bool:
     facts = {run_id: fact for run_id, other in task.facts.runs.items() if (fact := merge.pick_run_fact(other.facts))}
     if (failed := facts.get(name)) is None:
         return is_run_pruned(task.facts.summaries, name)
-    if failed.revision < task.desired.cursor_revision:
+    if failed.revision < task.desired.cursor_revision:  # the user has set the cursor since
         return True
-    if (plan := merge.pick_plan(task.facts.runs[name])) and any(stream.name for stream in plan.streams):
-        unplanned = any(stream.status == "failed" for stream in plan.streams)
-        edited = failed.revision != run.effective.revision or failed.fingerprint != run.fingerprint
-        return unplanned or edited or any(name < other < run.name for other in facts)
-    replays = task.replay_runs
-    later = [
-        run_id
-        for run_id, fact in facts.items()
-        if fact.published
-        and fact.generation == failed.generation
-        and (fact.origin or run_id) != (failed.origin or name)
-        and (run_id > name or fact.finished_ms > failed.finished_ms)
-        and run_id not in replays
-    ]
-    if failed.generation != run.generation or not later or run.effective.spec.mode != "range":
-        return failed.generation != run.generation or bool(later)
+
+    plan = merge.pick_plan(task.facts.runs[name])
+    if plan and any(stream.name for stream in plan.streams):  # the failed run had several streams
+        has_unplanned_stream = any(stream.status == "failed" for stream in plan.streams)
+        was_edited = failed.revision != run.effective.revision or failed.fingerprint != run.fingerprint
+        return has_unplanned_stream or was_edited or any(name < other < run.name for other in facts)
+
+    if failed.generation != run.generation:
+        return True
+    later = _list_later_published_runs(task, facts, name)
+    if not later:
+        return False
+    if run.effective.spec.mode != "range":
+        return True
+
+    # Later runs over a range matter only if they cover a part of the failed run's ranges.
     covered = [part for run_id, part in merge.list_covered_ranges(task.facts, run.generation) if run_id in later]
     return find_gaps(failed.ranges, covered, ordering.to_sort_key) != find_gaps(failed.ranges, [], ordering.to_sort_key)
+
+
+def _list_later_published_runs(task: LiveTask, facts: dict[str, RunFact], name: str) -> list[str]:
+    """List the runs of the same generation that were published after the run `name`, except retries and replays."""
+    failed = facts[name]
+    replays = task.replay_runs
+    later = []
+    for run_id, fact in facts.items():
+        if not fact.published or fact.generation != failed.generation:
+            continue
+        has_same_origin = (fact.origin or run_id) == (failed.origin or name)
+        is_later = run_id > name or fact.finished_ms > failed.finished_ms
+        if is_later and not has_same_origin and run_id not in replays:
+            later.append(run_id)
+    return later
 
 
 def _resume_from_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun, origin: str) -> None:
@@ -278,14 +321,17 @@ def _resume_from_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun, or
     run.origin = (fact.origin if fact is not None else "") or origin
     if before is None or fact is None:
         return
+
     run.since = fact.since
     run.ranges = list(fact.ranges)
     run.generation = fact.generation
     run.load_ms = fact.load_ms or fact.started_ms
+
     plan = merge.pick_plan(before)
     if plan and not run.solo:
         scheduler.queue_plan(task, run.name, structs.replace(plan, token=run.token))
         run.adopt_plan(plan.shards, plan.schema, plan.streams, plan.warnings)
+
     for shard in run.shards.values():
         ended = before.ended.get(shard.key)
         if ended is not None and ended.state == "succeeded" and not run.solo:
@@ -312,16 +358,19 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
     """Build the job for a shard that is leased now. `nodes`: how many nodes are alive."""
     if run.loaded is not None:
         return _build_steps_job(task, run, run.loaded, mesh_id)
+
     job = _build_task_job(task, run, shard, nodes=nodes, mesh_id=mesh_id)
     if limit := task.effective.limits.concurrency:
         share = max(1, limit // max(1, run.shards.open_count))  # the count only falls, so a share stays valid
         job = structs.replace(job, hints={**job.hints, CONCURRENCY_HINT: share})
+
     if run.stream_runs is not None:
         narrow = functools.partial(_build_stream_job, task, run, run.stream_runs, mesh_id=mesh_id)
         if not (related := run.stream_runs.list_related_shards(shard)):
             return narrow(job)
         jobs = (structs.replace(job, key=run.make_job_key(str(task.id), other)) for other in related)
         return structs.replace(narrow(job), related=tuple(map(narrow, jobs)))
+
     if run.effective.spec.targets:
         return _build_targets_job(task, run, job, nodes=nodes, mesh_id=mesh_id)
     if job.key.kind == "plan":
@@ -338,7 +387,7 @@ def _find_last_reload(task: LiveTask, run: LiveRun) -> int:
 
 
 def _build_targets_job(task: LiveTask, run: LiveRun, job: Job, *, nodes: int, mesh_id: str) -> Job:
-    """Each shard plans and publishes its targets, so it gets what such jobs need."""
+    """Extend the job of a task with targets. Each shard plans and publishes its own, and needs the data for both."""
     effective = task.effective
     refreshes = [request for request in task.desired.requests if request.refreshes_targets and request.run <= run.name]
     return structs.replace(
@@ -359,7 +408,10 @@ def _collect_stream_resets(task: LiveTask) -> dict[str, int]:
 
 
 def _build_steps_job(task: LiveTask, run: LiveRun, loaded: FinishedLoad, mesh_id: str) -> Job:
-    """Its position is the number of steps that are done. The limits of the task apply only to its load."""
+    """Build the job that runs the task's `[[steps]]`.
+
+    Its position is the number of steps that are done. The limits of the task apply only to its load.
+    """
     return Job(
         key=run.make_job_key(str(task.id), run.step),
         tenant=task.tenant,
@@ -397,6 +449,7 @@ def _build_stream_job(task: LiveTask, run: LiveRun, stream_runs: RunStreams, job
     else:
         letters = list_replay_records(run.request, task.facts, name) if job.letters else ()
         job = structs.replace(job, plan=job.plan and structs.replace(job.plan, key=key), letters=letters)
+
     job = narrow_job(job, stream_runs.plans[name], (stream_runs.states or {}).get(name))
     known = _select_stream(job.known, name)
     names = job.names and BoundNames(_select_stream(job.names.columns, name), _select_stream(job.names.bound, name))
@@ -408,27 +461,34 @@ def _select_stream(fields: Fields, name: str) -> Fields:
 
 
 def _may_have_records(state: StreamState | None) -> bool:
-    """The state of a stream that is starting over does not say what its earlier generations have published."""
+    """Check whether the sinks may hold records of a stream from earlier runs.
+
+    The state of a stream that is starting over does not say what its earlier generations have published.
+    """
     if state is None:
         return False
     return bool(state.published_with_records) or (not state.published and state.plan.generation > 0)
 
 
 def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mesh_id: str) -> Job:
-    """Only a job that publishes gets data about all shards. It would be too much to send with each of thousands."""
+    """Build a job that plans, reads or publishes, before it is narrowed to a stream or extended for targets.
+
+    Only a job that publishes gets data about all shards. It would be too much to send with each of thousands.
+    """
     spec = run.effective.spec
     limits = task.effective.limits
+    is_step = shard is run.step
+    covers_whole_run = is_step or run.solo
+    publishes = run.solo or (is_step and run.phase == "publish")
+    plans = is_step and run.phase == "plan"
+
+    uses_fields = spec.transform or spec.streams
     if run.known_fields is None:
-        run.known_fields = merge.merge_seen_fields(task.facts, run.generation) if spec.transform or spec.streams else {}
-    publishes = run.solo or (shard is run.step and run.phase == "publish")
-    plans = shard is run.step and run.phase == "plan"
-    source_state = merge.merge_source_state(task.facts, run.generation, task.desired.cursor_revision) if plans else {}
-    finished = run.list_publishable_shards() if publishes else ()
-    totals = run.shards.sum_totals() if publishes else _NO_TOTALS
-    # A new generation replaces the runs that a sink knows. A full refresh must not add to other rows either.
-    refreshes = spec.mode == "incremental" and is_refresh_pending(task, run.generation)
+        run.known_fields = merge.merge_seen_fields(task.facts, run.generation) if uses_fields else {}
     names = _find_bound_names(task, run)
-    return Job(
+    run_names = _find_run_names(task, names) if run.solo and uses_fields else None
+
+    job = Job(
         key=run.make_job_key(str(task.id), shard),
         tenant=task.tenant,
         spec=_encode_spec_with_rate(run.effective, limits.rate_key, limits.rate),
@@ -441,37 +501,75 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         since=run.lower_bound,
         cursor=None if spec.incremental is None else find_cursor(task, run.generation),
         hints={"shards": limits.shards or SHARDS_PER_NODE * max(1, nodes)},
-        plan=None if shard is run.step or run.solo else ShardPlan(**structs.asdict(shard.plan)),
+        plan=None if covers_whole_run else ShardPlan(**structs.asdict(shard.plan)),
         resume=shard.position,
         rate=shard.rate,
         dead_budget=max(0, spec.errors.max - _count_committed_letters(run)) if spec.errors.dead_letters else 0,
-        letters=list_replay_records(run.request, task.facts) if run.request.kind == "letters" else (),
-        passed=count_passed_transforms(run.request, task.facts) if run.request.kind == "letters" else (),
-        letter_types=list_letter_types(run.request, task.facts) if run.request.kind == "letters" else (),
-        letter_runs=list_letter_runs(run.request, task.facts) if run.request.kind == "letters" else (),
-        shards=finished,
-        positions=tuple(hash_position(run.shards[key].position) for key in finished),
-        past=summarize_earlier_runs(task, run, mesh_id) if run.solo or shard is run.step else None,
-        complete=not publishes or not run.list_failed_shards(),
-        records=totals.written,
-        dead=totals.dead,
-        skipped=totals.skipped,
+        past=summarize_earlier_runs(task, run, mesh_id) if covers_whole_run else None,
         is_command=mesh_id == PRIVATE_MESH_ID,
-        had_records=publishes and not totals.written and _has_published_records(task),
-        replaces=(spec.mode == "full" or refreshes) and run.request.kind != "letters",
+        replaces=_is_replacing_run(task, run),
         is_first_run=_is_first_run(task, run),
         origin=run.origin,
         known=run.known_fields,
         names=names,
-        run_names=_find_run_names(task, names) if run.solo and (spec.transform or spec.streams) else None,
+        run_names=run_names,
         pause=task.needs_quorum,
         max_cursor=shard.max_cursor,
         min_records=run.min_records if run.solo or plans else 0,
-        notes=source_state,
         schema=run.schema,
         load_ms=run.load_ms,
-        replaced=_find_replaced_positions(task, run) if plans and not source_state else None,
         earlier_tables=_find_earlier_tables(task) if run.generation and shard.position is None else None,
+    )
+
+    if plans:
+        job = _add_source_state(job, task, run)
+    if publishes:
+        job = _add_shard_results(job, task, run)
+    if run.request.kind == "letters":
+        job = _add_dead_letters(job, task, run)
+    return job
+
+
+def _is_replacing_run(task: LiveTask, run: LiveRun) -> bool:
+    """Check whether the run replaces the rows of earlier runs. A replay of dead letters only adds to them."""
+    if run.request.kind == "letters":
+        return False
+    # A new generation replaces the runs that a sink knows. A full refresh must not add to other rows either.
+    mode = run.effective.spec.mode
+    return mode == "full" or (mode == "incremental" and is_refresh_pending(task, run.generation))
+
+
+def _add_source_state(job: Job, task: LiveTask, run: LiveRun) -> Job:
+    """Give a job that plans the state that the source has saved, or else the last run's final positions."""
+    source_state = merge.merge_source_state(task.facts, run.generation, task.desired.cursor_revision)
+    replaced = None if source_state else _find_replaced_positions(task, run)
+    return structs.replace(job, notes=source_state, replaced=replaced)
+
+
+def _add_shard_results(job: Job, task: LiveTask, run: LiveRun) -> Job:
+    """Give a job that publishes the finished shards, their positions and their totals."""
+    finished = run.list_publishable_shards()
+    totals = run.shards.sum_totals()
+    return structs.replace(
+        job,
+        shards=finished,
+        positions=tuple(hash_position(run.shards[key].position) for key in finished),
+        complete=not run.list_failed_shards(),
+        records=totals.written,
+        dead=totals.dead,
+        skipped=totals.skipped,
+        had_records=not totals.written and _has_published_records(task),
+    )
+
+
+def _add_dead_letters(job: Job, task: LiveTask, run: LiveRun) -> Job:
+    """Give the job of a replay its records, and what is known about each."""
+    return structs.replace(
+        job,
+        letters=list_replay_records(run.request, task.facts),
+        passed=count_passed_transforms(run.request, task.facts),
+        letter_types=list_letter_types(run.request, task.facts),
+        letter_runs=list_letter_runs(run.request, task.facts),
     )
 
 
@@ -489,6 +587,7 @@ def iter_positions(task: LiveTask) -> Iterator[tuple[str, Any]]:
 
 
 def _find_earlier_tables(task: LiveTask) -> Any:
+    """Return the tables in the newest position of a change stream. None for other sources."""
     spec = task.effective.spec
     if spec.mode != "incremental" or spec.incremental is not None:
         return None
@@ -497,12 +596,15 @@ def _find_earlier_tables(task: LiveTask) -> Any:
 
 
 def _find_bound_names(task: LiveTask, run: LiveRun) -> BoundNames | None:
-    """A run that follows a log may never end, so its later attempts need what its earlier ones have found."""
+    """Return the tables and columns that runs have found. None if there are none, or the task does not need them."""
     spec = run.effective.spec
-    names_fields = any("partition" in sink for sink in spec.sink)
-    if not (spec.transform or spec.streams or "exclude" in spec.source or names_fields or spec.mode == "incremental"):
+    partitions_by_field = any("partition" in sink for sink in spec.sink)
+    names_columns = spec.transform or spec.streams or "exclude" in spec.source or partitions_by_field
+    if not (names_columns or spec.mode == "incremental"):
         return None
+
     if run.resumes_by_position or (spec.targets and run.effective.is_continuous):
+        # A run that follows a log may never end, so its later attempts need what its earlier ones have found.
         names = collect_bound_names(task)
     else:
         names = run.bound_names or collect_bound_names(task, without=run.origin or run.name)
@@ -518,20 +620,28 @@ def _find_replaced_positions(task: LiveTask, run: LiveRun) -> dict[str, Any] | N
     """Return the final positions of the last published run, as `CollectRequest` describes them."""
     mode = run.effective.spec.mode
     has_streams = has_separate_streams(task.facts)
-    if mode == "range" or ((has_streams or mode != "full") and not task.desired.spec_revision):
+    was_edited = bool(task.desired.spec_revision)
+    if mode == "range":
+        return None
+    if not was_edited and (has_streams or mode != "full"):
         return None
     if has_streams:
         return _find_stream_positions(task) or None
+
     runs = task.facts.runs
     reset = task.desired.reset_generation
     for name in sorted(runs.keys() - task.replay_runs, reverse=True):
-        if (fact := merge.pick_run_fact(runs[name].facts)) is not None and fact.published:
+        fact = merge.pick_run_fact(runs[name].facts)
+        if fact is not None and fact.published:
             if fact.generation < reset:
                 return None
             ended = (runs[fact.origin].ended if fact.origin in runs else {}) | runs[name].ended
             return {key: shard.position for key, shard in ended.items()}
-    pruned = any(summary.states.get(state) for summary in task.facts.summaries for state in GOOD_STATES)
-    return {} if pruned and not 0 < reset == run.generation else None
+
+    # A run that was published and then pruned has left no positions.
+    has_pruned_run = any(summary.states.get(state) for summary in task.facts.summaries for state in GOOD_STATES)
+    follows_reset = reset > 0 and reset == run.generation
+    return {} if has_pruned_run and not follows_reset else None
 
 
 def _find_stream_positions(task: LiveTask) -> dict[str, Any]:
@@ -543,13 +653,15 @@ def _find_stream_positions(task: LiveTask) -> dict[str, Any]:
     reset = task.desired.reset_generation
     positions: dict[str, Any] = {}
     for name in sorted(runs.keys() - task.replay_runs, reverse=True):
-        if (fact := merge.pick_run_fact(runs[name].facts)) is None or fact.generation < reset:
+        fact = merge.pick_run_fact(runs[name].facts)
+        if fact is None or fact.generation < reset:
             continue
         ended = (runs[fact.origin].ended if fact.origin in runs else {}) | runs[name].ended
         published = {key for key, shard in ended.items() if shard.state == "succeeded" and key not in positions}
         for key, shard in ended.items():
             if make_publish_key(split_shard_key(key)[0]) in published:
                 positions[key] = shard.position
+
     pruned = (state for summary in task.facts.summaries for state in summary.streams if state.published)
     return {
         make_publish_key(state.plan.name): None for state in pruned if state.plan.task_generation >= reset

@@ -21,7 +21,7 @@ _ZERO_TOTALS = Totals()
 
 
 def _has_advanced(before: Any, after: Any) -> bool:
-    """A change stream makes a checkpoint whenever it opens its log, so that one is no progress."""
+    """Check whether a position has advanced. The checkpoint with which a change stream opens its log does not count."""
     match before, after:
         case {"log": _, "step": int(last)}, {"log": _, "step": int(step)} if step in (1, last + 1):
             return False
@@ -94,7 +94,8 @@ class LiveShard:
         """Count a failed attempt. If it has advanced the position, the count starts again, because the next one may
         get further too.
         """
-        if _has_advanced(self._failed_position, self.position) or not self.stalled_attempts + self.throttled_attempts:
+        is_first_failure = not (self.stalled_attempts or self.throttled_attempts)
+        if _has_advanced(self._failed_position, self.position) or is_first_failure:
             self.stalled_attempts = 0
             self.throttled_attempts = 0
             self.stuck_since = now
@@ -173,7 +174,8 @@ class ShardSet(dict[str, LiveShard]):
         for shard in [shard for shard in begun.values() if shard.state not in OPEN_STATES]:
             del begun[shard.key]
             self._ended = self._ended.add(shard.totals)
-            self._succeeded += shard.plan.weight * (shard.state == "succeeded")
+            if shard.state == "succeeded":
+                self._succeeded += shard.plan.weight
         return list(begun.values())
 
     def sum_totals(self) -> Totals:

@@ -82,6 +82,7 @@ def _choose_folder(
     submitted = needs.roots.get(root)
     if submitted and not (needs.has_placed_sides and placement != PlacementSpec()):
         return submitted
+
     folders = {
         node: facts.roots[root][1]
         for node, facts in nodes.items()
@@ -91,4 +92,5 @@ def _choose_folder(
         return submitted
     if (own := folders.get(NodeId(needs.origin))) is not None:
         return own
-    return distinct.pop() if len(distinct := set(folders.values())) == 1 else _NO_FOLDER
+    distinct = set(folders.values())
+    return distinct.pop() if len(distinct) == 1 else _NO_FOLDER

@@ -27,12 +27,16 @@ MAX_SINGLE_NOTICES = 16
 
 
 class SchedulerState:
-    """Owned by one `Steward`. `now`: seconds on the boot-time clock. `wall_ms`: milliseconds since the epoch.
-    `owned_slots`: the slots that this node stewards, with the tokens of its claims (None until the first lease).
+    """The state that the parts of one `Steward` share.
 
-    `has_all(slot, node)`: whether this replica has all data that this node has of a slot. Asked when this node is no
-    longer a replica itself. `is_region_empty(slot)`: whether no node of the slot's home region votes on its lease
-    any more.
+    Attributes:
+        now: Seconds on the boot-time clock.
+        wall_ms: Milliseconds since the epoch.
+        owned_slots: The slots that this node stewards, with the tokens of its claims (None until the first lease).
+        has_all: `has_all(slot, node)` tells whether that replica has all data that this node has of a slot. Asked
+            when this node is no longer a replica itself.
+        is_region_empty: Tells whether no node of a slot's home region votes on its lease any more.
+
     """
 
     def __init__(
@@ -60,6 +64,7 @@ class SchedulerState:
         self.catch_up = CatchUpTracker(replicator.synced)
         self.now = 0.0
         self.wall_ms = 0
+
         self.reads_offsets: Callable[[str], bool] = lambda _: False
         """Tells whether the source with this name `ReadsOffsets`."""
         self.writes_log: Callable[[Sequence[PluginTable]], bool] = lambda _: False
@@ -73,6 +78,7 @@ class SchedulerState:
         """Names of the members that run the previous version, or may return with it. The health checks set it."""
         self.default_attempts = DEFAULT_ATTEMPTS
         """For a retry policy without `attempts`."""
+
         self.unsaved: dict[tuple[int, str], int] = {}
         """(slot, batch) -> the log write that makes the newest request of a user about this batch durable here."""
         self._released_slots: set[int] = set()
@@ -80,6 +86,7 @@ class SchedulerState:
         """The plugins of a task -> when such tasks last succeeded in a bundle, and so without waiting."""
         self.closing_slots: dict[int, float] = {}
         """Slot -> until when none of its shards is leased, because the slot is about to be handed over."""
+
         self.tasks = LiveTaskIndex()
         self.dependents: set[TaskKey] = set()
         """The live tasks that have `after`, and some that are gone."""
@@ -87,6 +94,7 @@ class SchedulerState:
         """The tasks with `sites` that may have changed. The service that announces them empties it."""
         self.bulk: dict[tuple[int, str], list[BulkGroup]] = {}
         self.backlog = Backlog()
+
         self.effects: list[Effect] = []
         self.unrecorded: dict[TaskKey, LiveTask] = {}
         """Tasks whose run has something to record."""
@@ -135,7 +143,9 @@ class SchedulerState:
         request = task.find_next_request() if self.can_run_in_region(task) else None
         if request is None or task.is_awaiting_command(request):
             return None
-        return None if task.desired.paused and not task.is_cancelled(request) else request
+        if task.desired.paused and not task.is_cancelled(request):
+            return None
+        return request
 
     def can_run_in_region(self, task: LiveTask) -> bool:
         """Check whether the task may run in this region.

@@ -79,6 +79,7 @@ class Steward:
         self._resumes = resumes
         self._slot_leases = slot_leases
         self._captures_changes = captures_changes
+
         self._adopted_ms: dict[int, int] = {}
         """Slot -> when this node last became its steward."""
         self._dirty_slots: set[int] = set()
@@ -89,6 +90,7 @@ class Steward:
         self._unadopted: dict[int, list[str]] = {}
         """New slot -> its batches that a later tick takes up, the next one last."""
         self._adopt_budget = MAX_ADOPTED_PER_TICK
+
         self._recheck_all = False
         self._recheck_at = 0.0
         """When the slots of the nodes that died last can be taken over."""
@@ -111,14 +113,14 @@ class Steward:
             elif isinstance(fact, CommandFact):
                 self._dirty_tasks.update((slot, batch, index) for index in fact.indices)
             elif author != self.scheduler.writer or kind == "l":  # shards also write dead letters, outside the steward
-                if kind == "e":
+                if kind == "e":  # a claim to the slot
                     self._dirty_slots.add(slot)
-                elif kind == "o":
+                elif kind == "o":  # outcomes of bulk tasks
                     self._dirty_batches.add((slot, batch))
                     self._dirty_tasks.update(
                         live for live in self.scheduler.tasks.list_slot_keys(slot) if live[1] == batch
                     )
-                else:
+                else:  # a fact of one task, whose index follows the batch in the key
                     self._dirty_tasks.add((slot, batch, int(rest.split("|")[1])))
 
     def on_log_appended(self, write: int) -> None:
@@ -180,6 +182,7 @@ class Steward:
             run = task.run
             if run is None or run.phase != "wait" or is_run_pruned(task.facts.summaries, run.name):
                 continue
+
             facts = task.facts.runs.get(run.name)
             plan = merge.pick_plan(facts) if facts is not None else None
             assert plan is not None
@@ -204,8 +207,10 @@ class Steward:
             self.leasing.serve_starved_tenants()
             self.leasing.flows.update_index()
             self.leasing.serve_starved_flows()
+
         for task in scheduler.pop_due_tasks():
             self._advance_task(task)
+
         if 0.0 < self._recheck_at <= scheduler.now:
             self._recheck_at = 0.0
             self._recheck_all = True
@@ -238,10 +243,9 @@ class Steward:
 
     @property
     def _has_changes(self) -> bool:
-        adopts = self._unadopted and self._adopt_budget > 0
-        return bool(
-            adopts or self._dirty_slots or self._dirty_batches or self._dirty_tasks or self.results.single_reports
-        )
+        if self._unadopted and self._adopt_budget > 0:
+            return True
+        return bool(self._dirty_slots or self._dirty_batches or self._dirty_tasks or self.results.single_reports)
 
     def _apply_changes(self) -> None:
         if self._recheck_all:
@@ -252,11 +256,13 @@ class Steward:
         for slot in sorted(slots):
             self._recheck_slot(slot)
         self._adopt_next_groups()
+
         dirty_batches = self._dirty_batches
         self._dirty_batches = set()
         for slot, batch in sorted(dirty_batches):
             if slot in self.scheduler.owned_slots:
                 self._adopt_batch(slot, batch)
+
         dirty_tasks = self._dirty_tasks
         self._dirty_tasks = set()
         for key in sorted(dirty_tasks):
@@ -264,6 +270,7 @@ class Steward:
                 self._dirty_tasks.add(key)  # the task would run again, so wait until the ledger has its end
             elif key[0] in self.scheduler.owned_slots:
                 self._refresh_task(key)
+
         single_reports = self.results.single_reports
         self.results.single_reports = []
         for slot, batch, index, report, sender in single_reports:
@@ -273,16 +280,18 @@ class Steward:
     # ---- slots
 
     def _recheck_slot(self, slot: int) -> None:
+        """Adopt, release or claim the slot again, according to who should be its steward now."""
         scheduler = self.scheduler
         ledger = scheduler.replicator.ledgers.get(slot)
         if ledger is None or not (ledger.batches or slot in scheduler.owned_slots):
             return
+
         is_steward = scheduler.ownership.find_steward(slot, ledger.get_claim(), scheduler.now) == scheduler.me
         if is_steward and slot not in scheduler.owned_slots:
             scheduler.owned_slots[slot] = None
             self._adopt_slot(slot)
-            taken = ledger.get_claim()[1] not in ("", scheduler.me)
-            if taken and (slot in self._unadopted or scheduler.has_work(slot)):
+            was_claimed_by_other = ledger.get_claim()[1] not in ("", scheduler.me)
+            if was_claimed_by_other and (slot in self._unadopted or scheduler.has_work(slot)):
                 scheduler.ensure_claim(slot)  # at once, or the former steward gets it back on its return
         elif slot in scheduler.owned_slots and (not is_steward or scheduler.is_claim_superseded(slot)):
             reclaim = is_steward or scheduler.ownership.should_reclaim_slot(slot, ledger.get_claim()[1], scheduler.now)
@@ -303,7 +312,10 @@ class Steward:
             slot, names = next(iter(self._unadopted.items()))
             if not names:
                 del self._unadopted[slot]
-            elif (name := names.pop()) in (batches := self.scheduler.replicator.ensure_ledger(slot).batches):
+                continue
+            name = names.pop()
+            batches = self.scheduler.replicator.ensure_ledger(slot).batches
+            if name in batches:
                 live = len(self.scheduler.tasks)
                 self._adopt_batch(slot, name)
                 created = len(self.scheduler.tasks) - live
@@ -356,6 +368,7 @@ class Steward:
             group.drop_done_tasks(task_group.done)  # even while another part of the batch is not durable
         if (slot, name) in self.scheduler.unsaved:
             return
+
         kinds: dict[BulkKind, list[int]] = {}
         adopted = self._adopted.setdefault((slot, name), set())
         for start in sorted(task_group.parts.keys() - adopted):
@@ -364,6 +377,7 @@ class Steward:
         if task_group.conflicting_submits:  # another spec may count now
             for key in [key for key in self.scheduler.tasks.list_slot_keys(slot) if key[1] == name]:
                 self._refresh_task(key)
+
         for kind, indices in sorted(kinds.items()):
             group = BulkGroup(slot, name, task_group.tenant, kind.priority, indices)
             self.scheduler.bulk.setdefault((slot, name), []).append(group)
@@ -375,13 +389,18 @@ class Steward:
         ledger = self.scheduler.replicator.ensure_ledger(slot)
         task_group = ledger.batches[name]
         specs = ledger.get_part_specs(name, start)
-        if not task_group.tasks and not task_group.done and (kind := self._find_bulk_kind(specs)):
+        is_untouched = not task_group.tasks and not task_group.done
+        kind = self._find_bulk_kind(specs) if is_untouched else None
+        if kind:
             kinds.setdefault(kind, []).extend(range(start, start + len(specs)))
             return
+
         for index, raw in enumerate(specs, start):
-            if index in task_group.done and index not in task_group.tasks:
+            has_facts = index in task_group.tasks
+            if index in task_group.done and not has_facts:
                 continue
-            if index not in task_group.tasks and (kind := self._find_bulk_kind([raw])):
+            kind = None if has_facts else self._find_bulk_kind([raw])
+            if kind:
                 kinds.setdefault(kind, []).append(index)
             else:
                 self._refresh_task((slot, name, index))
@@ -396,6 +415,7 @@ class Steward:
         task_group = self.scheduler.replicator.ensure_ledger(slot).batches[name]
         if index not in task_group.present:
             return
+
         facts = task_group.tasks.get(index)
         desired = merge.merge_commands(facts.commands) if facts is not None else merge.DEFAULT_DESIRED
         if (task := self.scheduler.tasks.get(key)) is None:
@@ -409,6 +429,7 @@ class Steward:
             )
             if task.priority != before:
                 self.scheduler.backlog.remove(task)
+
         if task.run is not None:
             task.run.letter_count = max(task.run.letter_count, len(get_stored_letters(task.facts, task.run.name)))
         self._advance_task(task)
@@ -418,6 +439,8 @@ class Steward:
         raw = self.scheduler.replicator.ensure_ledger(slot).get_spec(name, index)
         task = LiveTask(TaskId(slot, name, index), task_group, apply_spec_changes(raw, desired), desired)
         self.scheduler.tasks[key] = task
+
+        # The task leaves its bulk group. If it is leased already, that lease becomes the lease of its first run.
         for group in self.scheduler.bulk.get((slot, name), ()):
             if lease := group.remove(index):
                 submitted = apply_spec_changes(raw, merge.DEFAULT_DESIRED)
@@ -435,12 +458,14 @@ class Steward:
         """Take the task one step further: end a cancelled run, start a requested one, queue what can be leased."""
         if task.id not in self.scheduler.tasks:
             return
+
         if task.needs_quorum:
             self.leasing.quorum_tasks.add(task.id)
         if task.effective.spec.after:
             self.scheduler.dependents.add(task.id)
         if task.effective.spec.sites is not None:
             self.scheduler.site_tasks.add(task.id)
+
         run = task.run
         if run is not None and not (self._drop_if_ended(task, run) or self._end_run_if_cancelled(task, run)):
             self._restart_run_if_needed(task, run)
@@ -451,6 +476,7 @@ class Steward:
         self.results.finish_run_if_complete(task)
         if task.run is not None or task.desired.paused:
             task.upstream = None  # the next run must follow the upstream runs that are the latest by then
+
         if task.scheduled:  # even during a run: runs that fall due are skipped or queued
             self.scheduler.schedule_wakeup(task, self.scheduler.now + task.seconds_until_check(self.scheduler.wall_ms))
         if task.run is not None:
@@ -496,7 +522,7 @@ class Steward:
     def _restart_run_if_needed(self, task: LiveTask, run: LiveRun, reason: str = "") -> None:
         """Have a successor take the place of the run, if there is a `reason` or it cannot keep its definition."""
         if not (task.desired.revision or task.group.conflicting_submits):
-            return
+            return  # the task has only ever had one definition
         reason = reason or explain_restart(task, run, self._captures_changes)
         if reason and not task.is_cancelled(run.request):
             self.leasing.revoke_leases(task, drain=False)
@@ -537,15 +563,18 @@ class Steward:
         task.run = run
         self.scheduler.unrecorded[task.id] = task
         task.due_times = [ms for ms in task.due_times if ms != request.at_ms or request.kind != "schedule"]
+
         facts = task.facts.runs.get(request.run)
         if facts is not None and facts.facts:
             run.restore_from_facts(facts)
         else:
             set_starting_point(self.scheduler, task, run)
         if facts is not None and not run.solo and request.kind != "letters":
+            # The ledger may have a plan of the run, but no fact of the run itself.
             if not facts.facts and (plan := merge.pick_plan(facts)):
                 run.adopt_plan(plan.shards, plan.schema, plan.streams, plan.warnings)
                 run.advance_phase()
             self.results.await_own_plan(task, run, facts)
+
         self.scheduler.emit_notice(task, "running", run=run.name)
         return run

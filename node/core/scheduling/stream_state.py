@@ -23,6 +23,7 @@ def collect_stream_states(task: TaskFacts, *, without: str = "") -> dict[str, St
     run_states = [state for summary in task.summaries for state in summary.streams]
     for name, run in task.runs.items():
         run_states += (state for state in _list_run_states(name, run) if state.attempted != [without])
+
     states: dict[str, StreamState] = {}
     for state in sorted(run_states, key=lambda state: (state.plan.generation, state.run)):
         before = states.get(state.plan.name)
@@ -55,13 +56,16 @@ def _list_run_states(name: str, run: RunFacts) -> Iterator[StreamState]:
     fact = merge.pick_run_fact(run.facts)
     if plan is None or fact is None or not plan.streams:
         return
+
     sink_run = fact.origin or name
     filled = {split_shard_key(key)[0] for key, ended in run.ended.items() if ended.totals.written}
     for planned in plan.streams:
         stream = replace(planned, copied=None)  # later plans are made from this one
         ended = run.ended.get(make_publish_key(stream.name))
         state = StreamState(stream, name, attempted=[] if stream.status else [sink_run])
-        if ended.state == "succeeded" if ended else fact.published and not stream.name:
+        # A task's only stream has no publishing shard. It is published with the run.
+        is_published = ended.state == "succeeded" if ended else fact.published and not stream.name
+        if is_published:
             with_records = sink_run if stream.name in filled else ""
             cursor = ended.max_cursor if ended else None
             state = StreamState(stream, name, cursor, stream.source_state, sink_run, with_records, [sink_run])

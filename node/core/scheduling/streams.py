@@ -46,26 +46,31 @@ class RunStreams:
         self.states: dict[str, StreamState] | None = None
         self._shards = shards
         self._min_records = min_records
+
         self._readers: dict[str, list[LiveShard]] = {plan.name: [] for plan in plans if not plan.status}
         for key, shard in shards.items():
             stream = split_shard_key(key)[0]
             if key == make_publish_key(stream):
-                shard.retry_at = math.inf
+                shard.retry_at = math.inf  # held back until `lease_next`
             else:
                 self._readers[stream].append(shard)
+
         self.concurrency = max(MIN_CONCURRENCY, max(map(len, self._readers.values()), default=0))
         if any(plan.serial for plan in plans):
             self.concurrency = 1
         self._may_restart = any(shard.plan.restarts for shard in shards.values())
+
         self._reading = dict.fromkeys(self._readers)
         self._ready = deque[LiveShard]()
         self._publishing: list[LiveShard] = []
+
         self._held = {name: self.plans[name].after for name in self._readers if self.plans[name].after}
         """The streams that are not read yet -> the streams that they wait for."""
         self._children: dict[str, list[str]] = {name: [] for name in self._readers}
         for name, parents in self._held.items():
             for parent in parents:
                 self._children[parent].append(name)
+
         self._deferred: set[str] = set()
         self._groups: dict[str, list[str]] = {}
         """Each stream that was deferred and is no longer -> the streams of its group, beginning with the leader."""
@@ -92,10 +97,11 @@ class RunStreams:
         closed += self._cancel_before_restart()
         self._release_waiting_streams(publishes=not blocker)
         closed += self._cancel_before_restart()
-        if blocker:
+        if blocker:  # too few records so far; that is final once all streams have been read
             while self._ready and not self._reading:
                 closed.append(_close_shard(self._ready.popleft(), "failed", blocker))
             return closed
+
         self._publishing = [shard for shard in self._publishing if shard.state in OPEN_STATES]
         for shard in list(itertools.islice(self._iter_publishable(), MAX_PUBLISHING - len(self._publishing))):
             self._ready.remove(shard)
@@ -104,13 +110,15 @@ class RunStreams:
         return closed
 
     def _cancel_before_restart(self) -> Iterator[LiveShard]:
-        if self._may_restart and any(
-            shard.code == SNAPSHOT_LOST for shard in self._shards.list_shards_in_states("failed")
-        ):
+        """Cancel the streams that wait to be published, if the run has lost its snapshot and will start again."""
+        if not self._may_restart:
+            return
+        if any(shard.code == SNAPSHOT_LOST for shard in self._shards.list_shards_in_states("failed")):
             while self._ready:
                 yield _close_shard(self._ready.popleft(), "cancelled", "")
 
     def _iter_publishable(self) -> Iterator[LiveShard]:
+        """Yield the ready shards that wait neither for the other streams to be read nor for their group's leader."""
         publishes_all = not (self._may_restart and self._reading)
         awaited = set() if publishes_all else {name for parents in self._held.values() for name in parents}
         for shard in self._ready:
@@ -127,17 +135,19 @@ class RunStreams:
         readers = self._readers[name]
         publish = self._shards[make_publish_key(name)]
         plan = self.plans[name]
-        if plan.copied is not None:
+        if plan.copied is not None:  # the job that planned has copied the stream already
             readers[0].totals = plan.copied
             publish.max_cursor = plan.cursor
             yield from [
                 _close_shard(shard, "succeeded", "") for shard in (*readers, publish) if shard.state in OPEN_STATES
             ]
+
         if any(shard.state in OPEN_STATES for shard in readers):
             return
         del self._reading[name]
         if publish.state not in OPEN_STATES:
             return
+
         totals = self.sum_totals(name)
         since = plan.since and Since(plan.cursor_field, *plan.since)
         max_cursor = next((shard.max_cursor for shard in readers if shard.max_cursor is not None), None)
@@ -155,12 +165,16 @@ class RunStreams:
         """Continue with the streams that no longer wait for others. `publishes`: streams may be published by now."""
 
         def holds_back(name: str) -> bool:
-            return self._is_open(name) and name not in self._deferred if publishes else name in self._reading
+            if publishes:
+                return self._is_open(name) and name not in self._deferred
+            return name in self._reading
 
         for name in [name for name, parents in self._held.items() if not any(map(holds_back, parents))]:
             del self._held[name]
             for shard in self._readers[name]:
                 self._shards.lease_next(shard)
+
+        # A group of deferred streams is released once no open stream outside it refers to a member.
         unseen = set(self._deferred)
         while unseen:
             group = self._find_group(min(unseen))

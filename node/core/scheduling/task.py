@@ -86,11 +86,12 @@ class LiveTask:
 
     @property
     def is_short(self) -> bool:
+        """Whether the next job needs credit for short jobs: it is a solo job, or it publishes."""
         return self.run is not None and (self.run.solo or self.run.phase == "publish") and self.run.loaded is None
 
     @property
     def is_urgent(self) -> bool:
-        """Publishing goes first: all the work is done, and the user waits for the result."""
+        """Whether the run only needs to be published. That goes first, because the user waits for the result."""
         return self.run is not None and self.run.phase == "publish"
 
     @property
@@ -163,9 +164,11 @@ class LiveTask:
         """Return the seconds from when a run is due until it is late. None without a deadline or a forecast."""
         expect = self.effective.spec.expect
         allowed = expect.deadline
-        if allowed is None and expect.anomalies and self.scheduled and (seconds := self.past.predict_duration()):
+        if allowed is not None or not (expect.anomalies and self.scheduled):
+            return allowed
+        if seconds := self.past.predict_duration():
             return 1.5 * seconds.high + LATE_GRACE_SECONDS + self.delay_ms / 1000
-        return allowed
+        return None
 
     @property
     def priority(self) -> int:
@@ -267,25 +270,34 @@ class LiveTask:
         """
         if self.effective.spec.sites is not None:
             return []
+
         # If `schedule` or `after` was removed, the run of the submit would be older than the runs since.
         is_outdated = self.desired.spec is not None and self.facts.runs and FIRST_RUN not in self.facts.runs
         first = [] if self.effective.starts_itself or is_outdated else [merge.build_first_request(self.group)]
         requested = [*first, *self.desired.requests]
         if not self.due_times and self.id.group_index not in self.group.tasks:
-            return requested
+            return requested  # the task has no facts and nothing is due
+
         if restarts := list(list_restart_requests(self.facts, requested)):
             requested = sorted([*requested, *restarts], key=lambda request: request.run)
-        names = {request.run for request in requested}
-        instants = [RunRequest(self._derive_run_id(ms), 0, ms, "schedule") for ms in self.due_times]
-        begun = [
-            RunRequest(name, 0, fact.scheduled_ms, "schedule")
-            for name, facts in sorted(self.facts.runs.items())
-            if name not in names and (fact := merge.pick_run_fact(facts.facts)) is not None and fact.state == "running"
-        ]
+
+        begun = self._list_begun_runs(without={request.run for request in requested})
         known = [*requested, *begun]
         if begun:
             known.sort(key=lambda request: request.run)  # a run that has begun goes before those that queue behind it
-        return [*known, *(r for r in instants if r.run not in {b.run for b in begun})]
+
+        begun_names = {request.run for request in begun}
+        due = [RunRequest(self._derive_run_id(ms), 0, ms, "schedule") for ms in self.due_times]
+        return known + [request for request in due if request.run not in begun_names]
+
+    def _list_begun_runs(self, *, without: set[str]) -> list[RunRequest]:
+        """Return a request for each run that the ledger shows as running, except those in `without`."""
+        begun = []
+        for name, facts in sorted(self.facts.runs.items()):
+            fact = None if name in without else merge.pick_run_fact(facts.facts)
+            if fact is not None and fact.state == "running":
+                begun.append(RunRequest(name, 0, fact.scheduled_ms, "schedule"))
+        return begun
 
     def is_awaiting_command(self, request: RunRequest) -> bool:
         """Check whether a run that was begun elsewhere waits until this node receives the user's command for it.
@@ -294,9 +306,14 @@ class LiveTask:
         that held the command were lost, the user must cancel the run. A scheduled task takes the run over at once, to
         keep its schedule.
         """
-        if request.kind != "schedule" or self.recurring or (revision := parse_run_revision(request.run)) is None:
+        if request.kind != "schedule" or self.recurring:
             return False
-        return revision > self.desired.cancelled_at and not any(
+        revision = parse_run_revision(request.run)
+        if revision is None or revision <= self.desired.cancelled_at:
+            return False
+
+        # The wait ends with the command itself, or with a later cancel or delete.
+        return not any(
             command.at_ms > request.at_ms if command.kind in ("cancel", "delete") else command.run == request.run
             for command in self.facts.commands
         )
@@ -313,6 +330,7 @@ class LiveTask:
             return name
         if known := [run for run in self.facts.runs if run.endswith(f"-timed-{name}")]:
             return max(known)
+
         instant = last[: len(name)]
         rest = f"-{self.desired.revision:06d}-timed-{name}"
         if instant + rest < last:
@@ -322,10 +340,12 @@ class LiveTask:
     def find_next_request(self) -> RunRequest | None:
         """Return the next run to start or take over. A cancelled run counts while the ledger shows it as running."""
         for request in self.list_run_requests():
-            if not self.has_run_ended(request.run) and (
-                not self.is_cancelled(request) or self._get_run_state(request.run) == "running"
-            ):
+            if self.has_run_ended(request.run):
+                continue
+            if not self.is_cancelled(request) or self._get_run_state(request.run) == "running":
                 return request
+
+        # No run is requested or due, but the tasks in `after` may start one.
         if self.upstream is None or self.upstream.after != self.effective.spec.after or not self.recurring:
             return None
         return find_triggered_run(self.group, self.facts, self.desired, self.upstream)
@@ -340,10 +360,13 @@ class LiveTask:
         run = self.run
         if run is None or self.desired.paused or run.phase == "wait":
             return None
+        # Even a cancelled run completes a publish that may have begun; see `LiveRun.can_cancel`.
         if self.is_cancelled(run.request) and not (run.phase == "publish" and run.maybe_published):
             return None
+
         if run.phase in ("plan", "publish", "steps"):
             return run.step if run.step.state == "pending" and run.step.retry_at <= now else None
+
         shards = run.stream_runs.concurrency if run.stream_runs else len(run.shards)
         capacity = compute_concurrency(self.effective.limits, shards) - len(run.list_leased_shards())
         return run.shards.find_leasable_shard(now) if capacity > 0 else None
@@ -390,6 +413,7 @@ class LiveTask:
         since = (self.group.created_ms, self.desired.rescheduled_ms, *resubmits)
         delay = self.delay_ms
         requested_ms = {request.at_ms for request in self.desired.requests}
+
         # A user's action between an instant and its delayed start must not take the place of that run.
         valid = [ms - delay for ms in since if 0 < ms <= wall_ms + MAX_CLOCK_SKEW_MS]
         valid += [ms - delay if ms in requested_ms else ms for ms in self._iter_run_times() if ms <= wall_ms]
@@ -408,14 +432,19 @@ class LiveTask:
         self.seen_ms = instants[-1] if instants else last
         if not instants:
             return
+
         spec = self.effective.spec
-        if len(instants) > 1 or wall_ms - instants[-1] > MISSED_AFTER_MS:
+        has_missed = len(instants) > 1 or wall_ms - instants[-1] > MISSED_AFTER_MS
+        if has_missed:
             if spec.catch_up == "none":
                 instants = [ms for ms in instants if wall_ms - ms <= MISSED_AFTER_MS]
             if spec.catch_up != "all":
                 instants = instants[-1:]
-        is_running = self.run is not None and not self.run.request.targets  # the other targets need their run
-        if spec.overlap == "skip" and spec.catch_up != "all" and (is_running or self.due_times):
+
+        # A run of only some targets does not count, because the other targets need their run.
+        is_running = self.run is not None and not self.run.request.targets
+        skips_overlaps = spec.overlap == "skip" and spec.catch_up != "all"
+        if skips_overlaps and (is_running or self.due_times):
             return
         self.due_times.extend(instants)
 
@@ -469,6 +498,7 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
         return derive_sink_requirements(spec, roots, origin)
     if spec.targets is not None:
         return _derive_target_requirements(spec, roots, origin)
+
     transforms = list_all_transforms(spec)
     plugins = [f"source:{spec.source['plugin']}"]
     plugins += [f"sink:{sink['plugin']}" for sink in spec.sink if sink["plugin"] != BUFFER_SINK]
@@ -476,6 +506,7 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
     plugins += [PROGRAM_PREFIX + name for table in (spec.source, *spec.sink) if (name := get_program_name(table))]
     if transforms or "function" in spec.source:
         plugins += [PROGRAM_PREFIX + offer for offer in list_function_offers(spec)]
+
     return TaskRequirements(
         plugins=frozenset(plugins),
         secrets=find_secret_names([spec.source, *spec.sink, *transforms]).union(list_connection_keys(spec)),

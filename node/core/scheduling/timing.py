@@ -118,8 +118,10 @@ class NodeSpeeds:
     def pick_preferred_nodes(self, nodes: list[NodeId]) -> list[NodeId]:
         """Return the nodes for the next shard: those that were not slow, or now and then the least known node."""
         costs = {node: cost for node, cost in self._costs.items() if node in nodes}
-        if (best := min(costs.values(), default=math.inf)) == math.inf:
+        best = min(costs.values(), default=math.inf)
+        if best == math.inf:
             return [node for node in nodes if node not in costs] or list(costs)[:1]
+
         probed = next((node for node in nodes if node not in costs), next(iter(costs)))
         self._since_probe += 1
         if self._since_probe >= min(MAX_PROBE_GAP, MIN_PROBE_GAP * costs.get(probed, best) / best):
