@@ -43,17 +43,20 @@ def describe_changes(task: LiveTask, wall_ms: int, size: SlotSize | None = None)
     """Describe how far the copy is. A cancelled task has neither a lag nor a replication slot."""
     if (position := find_change_position(task)) is None:
         return None
-    tables = [
-        ChangeTable(name, state.shown_status or "loading", state.shown_reason or None, state.code or None, state.fault)
-        for name, state in sorted(position.tables.items())
-        if state.status or state.load
-    ]
+
+    tables = []  # all but those that are simply streaming
+    for name, state in sorted(position.tables.items()):
+        if state.status or state.load:
+            shown = state.shown_status or "loading"
+            tables.append(ChangeTable(name, shown, state.shown_reason or None, state.code or None, state.fault))
     status = ChangeStatus(streaming=len(position.tables) - len(tables), tables=tables)
     if merge.collect_letter_ids(task.facts):
         status.dead_letters = dict(Counter(letter.stream for _, letter in merge.list_dead_letters(task.facts)))
+
     if not is_cancelled(task):
         status.lag_s = round(position.lag + max(0, wall_ms / 1000 - position.at - CHECKPOINT_SECONDS), 3)
-        if (writes := task.run and task.run.shards.sum_totals().writes) and writes.waits_since_ms:
+        writes = task.run.shards.sum_totals().writes if task.run else None
+        if writes and writes.waits_since_ms:
             status.lag_s = max(status.lag_s, (wall_ms - writes.waits_since_ms) / 1000)
         status.lag_bytes = size.unread if size and size.at > position.at else position.lag_bytes
         status.retained_bytes = size.retained if size else None

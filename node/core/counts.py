@@ -29,9 +29,11 @@ def count_tasks(
     for slot, states in list(archived.items()):
         if core.find_steward(slot) == core.me:
             into.update(states)
+
     live_indices: dict[tuple[int, str], list[int]] = {}
     for slot, name, index in core.scheduler.tasks:
         live_indices.setdefault((slot, name), []).append(index)
+
     for slot, ledger in list(core.replicator.ledgers.items()):
         if not ledger.batches or core.find_steward(slot) != core.me:
             continue
@@ -48,15 +50,18 @@ def _count_batch_tasks(
     live_indices: Iterable[int],
     counts: Counter[tuple[str, str]],
 ) -> int:
+    """Add the tasks of one batch to `counts`. Returns how many of them had to be read one by one."""
     individual = BitMap(task_group.tasks)
     bulk = task_group.present - individual
     for state, amount in task_group.count_outcomes(bulk).items():
         counts[task_group.tenant, state] += amount
+
     unfinished = bulk - task_group.done
     leased = min(len(unfinished), sum(len(group.leased) for group in core.scheduler.bulk.get((slot, name), ())))
     individual |= BitMap(live_indices)
     counts[task_group.tenant, "running"] += leased
     counts[task_group.tenant, "pending"] += max(0, len(unfinished - individual) - leased)
+
     individual &= task_group.present
     for index in individual:
         reader = TaskReader(core, TaskId(slot, name, index), core.scheduler.wall_ms)
@@ -81,13 +86,15 @@ def find_batch_end(core: Core, slot: int, name: str) -> BatchEnd | None:
     task_group = core.replicator.ledgers[slot].batches[name]
     if not task_group.parts or len(task_group.present) < task_group.count or (slot, name) in core.scheduler.bulk:
         return None
+
     individual = BitMap(task_group.tasks)
     bulk = task_group.present - individual
     if not bulk.issubset(task_group.done):
         return None
+
     states = task_group.count_outcomes(bulk)
     ended = [task_group.created_ms, *(outcome.at_ms for outcome in task_group.outcomes)]
-    lasting = False
+    has_undeleted_task = False
     for index in individual & task_group.present:
         if (slot, name, index) in core.scheduler.tasks:
             return None
@@ -95,11 +102,17 @@ def find_batch_end(core: Core, slot: int, name: str) -> BatchEnd | None:
         state = reader.get_state()[0]
         if reader.live_task.recurring or state not in merge.TERMINAL:
             return None
+
         ended.append(reader.desired.updated_ms)
         ended += [fact.finished_ms for run in reader.facts.runs.values() for fact in run.facts.values()]
-        if not reader.desired.deleted:
-            states[state] = states.get(state, 0) + (not is_companion_name(task_group.name))
-            lasting |= task_group.name is not None
-            if merge.collect_letter_ids(reader.facts):
-                states.setdefault("partial", 0)
-    return BatchEnd(max(ended), lasting or (task_group.name is not None and bool(bulk)), states)
+        if reader.desired.deleted:
+            continue
+        states.setdefault(state, 0)
+        if not is_companion_name(task_group.name):
+            states[state] += 1
+        has_undeleted_task = True
+        if merge.collect_letter_ids(reader.facts):
+            states.setdefault("partial", 0)
+
+    lasting = task_group.name is not None and (has_undeleted_task or bool(bulk))
+    return BatchEnd(max(ended), lasting, states)

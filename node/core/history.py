@@ -34,7 +34,10 @@ FencedFact = TypeVar("FencedFact", model.RunFact, model.RunPlan, model.ShardProg
 
 
 class TaskGroupHistory:
-    """Raises ValueError if the facts lack a task of the batch. Facts that cannot be read are left out."""
+    """The facts of one batch, in a ledger of their own. Facts that cannot be read are left out.
+
+    Raises ValueError if the facts lack a task of the batch.
+    """
 
     def __init__(self, slot: int, batch: str, facts: Iterable[StoredFact]) -> None:
         self.id = TaskId(slot, batch, 0)
@@ -59,7 +62,8 @@ class TaskGroupHistory:
         """Return the tasks that have a run to do, now or by their schedule."""
         group = self.group
         tasks = (self.build_task(index) for index in group.present if index in group.tasks or index not in group.done)
-        return [task for task in tasks if not task.desired.deleted and (task.recurring or task.find_next_request())]
+        kept = (task for task in tasks if not task.desired.deleted)
+        return [task for task in kept if task.recurring or task.find_next_request()]
 
     def has_same_submit(self, other: "TaskGroupHistory") -> bool:
         """Check whether both began with one submit. Otherwise they only share a name."""
@@ -92,12 +96,13 @@ class TaskGroupHistory:
             if isinstance(fact, SubmitPart):
                 if self.group.parts[fact.start].key == stored.key:
                     yield self._build_write(replace(fact, origin=origin, roots=dict(roots)), kind, fact.start, writer)
-            elif kind == "w":
+            elif kind == "w":  # a user's command
                 yield self._build_write(fact, kind, key_parts[0], writer, _hash_fact(fact))
-            elif kind == "o":
+            elif kind == "o":  # outcomes of bulk tasks
                 yield self._build_write(fact, kind, writer, _hash_fact(fact))
-            elif kind in "lx":
+            elif kind in "lx":  # dead letters, and those that were cleared
                 yield self._build_write(fact, kind, *key_parts[:2], writer, _hash_fact(fact))
+
         for index, task in self.group.tasks.items():
             for summary in task.summaries:
                 key = model.make_fact_key("s", self.id.batch, index, summary.name, writer)

@@ -94,6 +94,7 @@ class Core:
         """The replication slots of the tasks that this node stewards, as last measured. They are only displayed."""
         self.backlogs: dict[TaskId, int | None] = {}
         """The same for the unread records of the tasks that read a log of messages."""
+
         self.writer = make_writer(me, boot)
         self.ownership = Ownership(me, config.ownership, config.region)
         sync = SyncSchedule(me, config.far_interval)
@@ -103,6 +104,7 @@ class Core:
         self.leases = QuorumLeases(
             me, boot, config.leases, replicas=config.replicas, slots=config.slots, rng=rng, founded=founded
         )
+
         owned_slots: dict[int, Token | None] = {}
         self.copies = CopyTracker(self.replicator, self.ownership, owned_slots.__contains__)
         self.scheduler = SchedulerState(
@@ -121,6 +123,7 @@ class Core:
             steward_of=self.find_task_steward,
             permits=RunPermits(config.leases.ttl),
         )
+
         self.scheduler.reads_offsets = reads_offsets
         self.scheduler.writes_log = writes_log
         self.steward = Steward(
@@ -132,12 +135,14 @@ class Core:
             slot_leases=self.leases.slot_leases,
         )
         self.steward.leasing.inspect_plugin = inspect_plugin
+
         self.name_conflicts = NameConflicts(self.scheduler, self.find_steward)
         self.replication_lag = ReplicationLag(self.replicator)
         self.listeners: list[Callable[[int, list[FactChange], Writer], None]] = []
         self._read_archived = load_archived
         self.orphan_batches: set[tuple[int, str]] = set()
         """(slot, batch) for each batch that has facts here, but neither specs nor a row in the archive."""
+
         self._boots: dict[NodeId, Boot] = {}
         self.protocol = config.protocol
         """The newest protocol version that the whole mesh speaks. Dead members count: they may come back with the
@@ -219,14 +224,17 @@ class Core:
         before = self._boots
         self._boots = {node: m.boot for node, m in members.items() if m.state in LIVE}
         lost_nodes = [node for node, boot in before.items() if self._boots.get(node) != boot]
+
         self.ownership.members = members
         known = [member.meta for member in members.values() if member.state is not MemberState.LEFT]
         self.protocol = negotiate_protocol(known, self.config.protocol)
         self.ownership.damping.observe_members(members, now)
         self.ownership.regions.observe_members(members, now)
+
         placement = self._compute_placement(members, now)
         if placement != self.ownership.placement:
             self.ownership.placement = placement
+
         live = self.ownership.get_live_nodes()
         self.leases.update_members(members, now)
         far = frozenset(node for node in live if members[node].meta.region != self.config.region)
@@ -241,13 +249,13 @@ class Core:
         Drained and stopping members get no slots, unless no other live member is left.
         """
         after = self.config.ownership.replace_after
-        ranked = [
-            Candidate(
-                member.id, 0.0 if member.meta.stopping else member.meta.weight, member.meta.zone, member.meta.region
-            )
-            for member in members.values()
-            if member.state in LIVE or (member.state is MemberState.DEAD and now < member.since + after)
-        ]
+        ranked = []
+        for member in members.values():
+            has_just_died = member.state is MemberState.DEAD and now < member.since + after
+            if member.state in LIVE or has_just_died:
+                weight = 0.0 if member.meta.stopping else member.meta.weight
+                ranked.append(Candidate(member.id, weight, member.meta.zone, member.meta.region))
+
         if not any(candidate.weight for candidate in ranked if candidate.id in self.ownership.get_live_nodes()):
             ranked = [candidate._replace(weight=1.0) for candidate in ranked]
         return Placement(ranked, replicas=self.config.replicas, slots=self.config.slots)
@@ -392,11 +400,13 @@ class Core:
         the keys of the loaded facts, which are never older than the new ones.
         """
         ledger = self.replicator.ledgers[slot]
-        batches = [
-            batch
-            for key, _ in changes
-            if (batch := parse_batch_name(key)) and (key[0] == "b" or not ledger.batches[batch].parts)
-        ]
+        batches = []
+        for key, _ in changes:
+            batch = parse_batch_name(key)
+            # The fact is a submit ("b"), or belongs to a batch whose submit is not in memory.
+            if batch and (key[0] == "b" or not ledger.batches[batch].parts):
+                batches.append(batch)
+
         restored_keys: set[str] = set()
         for batch in dict.fromkeys(batches):
             if facts := self._read_archived(slot, batch):
@@ -419,6 +429,8 @@ class Core:
             effects += self.leases.flush()
             effects += self.copies.flush()
             effects += self.name_conflicts.flush()
+
+            # What concerns this node itself is handled at once, and may cause more effects.
             local = bool(reports)
             if reports:
                 self.steward.handle_reports(self.me, reports)
@@ -429,7 +441,7 @@ class Core:
                         local = True
                         continue
                     if effect.message.since > self.get_peer_protocol(effect.to):
-                        continue
+                        continue  # the peer runs a version that does not know this message
                 elif isinstance(effect, WriteSettled) and effect.write_id in self.steward.results.awaiting_write:
                     self.steward.on_write_settled(effect.write_id, effect.level)
                     local = True

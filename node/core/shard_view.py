@@ -76,7 +76,9 @@ class ShardReader:
             statuses = ((shard.key, shard.to_progress(live.token)) for shard in live.shards.values() if shard.error)
         else:
             statuses = ((plan.key, self._get_status(plan)) for plan in self._plans)
-        failing = ((key, status) for key, status in statuses if status and status.error and status.state != "succeeded")
+
+        with_error = ((key, status) for key, status in statuses if status and status.error)
+        failing = ((key, status) for key, status in with_error if status.state != "succeeded")
         return list(islice(failing, MAX_ERRORS))
 
     # ---- from the ledger
@@ -89,7 +91,8 @@ class ShardReader:
     def _plans(self) -> list[PlannedShard]:
         if len(self._facts.plans) == 1:
             return next(iter(self._facts.plans.values())).shards
-        planned = plan.shards if (plan := merge.pick_plan(self._facts)) else []
+        plan = merge.pick_plan(self._facts)
+        planned = plan.shards if plan else []
         others = {*self._running, *self._facts.ended} - {"plan", "publish", "steps", *(shard.key for shard in planned)}
         return [*planned, *map(PlannedShard, sorted(others))]
 
@@ -97,7 +100,8 @@ class ShardReader:
         return self._facts.ended.get(plan.key) or self._running.get(plan.key)
 
     def _get_state(self, plan: PlannedShard) -> str:
-        state = status.state if (status := self._get_status(plan)) else "pending"
+        status = self._get_status(plan)
+        state = status.state if status else "pending"
         if self._final_fact and state in OPEN_STATES:
             return "cancelled" if self._final_fact.state == "cancelled" else "failed"
         return state

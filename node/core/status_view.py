@@ -16,12 +16,13 @@ def choose_task_status(task: Task, live_task: LiveTask) -> str:
         return task.state
     if task.reason_code == "no-node":
         return "blocked"
+
     is_retrying = live_task.run is not None and live_task.run.find_retried_shard() is not None
-    targets = live_task.find_target_totals() if task.targets else None
-    lacks_rows = task.dead_letters or (targets and (targets.failed or targets.list_error))
+    lacks_rows = _lacks_rows(task, live_task)
     if live_task.is_streaming and not is_retrying:
         has_all_rows = not (lacks_rows or (task.changes and task.changes.tables))
         return "streaming" if has_all_rows and task.reason is None else task.state
+
     load = live_task.find_last_load()
     if live_task.recurring and "failed" in (task.last_run, load and load.state):
         return "failing"
@@ -31,8 +32,17 @@ def choose_task_status(task: Task, live_task: LiveTask) -> str:
         return "late"
     if task.state != "scheduled" or load is None or load.state == "cancelled":
         return task.state
-    has_stopped_tables = task.changes and any(table.state == "stopped" for table in task.changes.tables)
-    return "partial" if load.error or lacks_rows or has_stopped_tables else "healthy"
+    return "partial" if load.error or lacks_rows or _has_stopped_tables(task) else "healthy"
+
+
+def _lacks_rows(task: Task, live_task: LiveTask) -> bool:
+    """Check whether the task has dead letters, or targets that could not be listed or collected."""
+    targets = live_task.find_target_totals() if task.targets else None
+    return bool(task.dead_letters or (targets and (targets.failed or targets.list_error)))
+
+
+def _has_stopped_tables(task: Task) -> bool:
+    return task.changes is not None and any(table.state == "stopped" for table in task.changes.tables)
 
 
 def choose_stream_status(stream: StreamDetail, task: Task, max_lag: float) -> str:
@@ -43,6 +53,8 @@ def choose_stream_status(stream: StreamDetail, task: Task, max_lag: float) -> st
         return "retrying"
     if stream.state not in ("succeeded", "partial", "streaming", "loading"):
         return stream.state
+
+    # The stream itself is in order, so what is wrong with the task or the copy decides.
     is_planned = task.run is not None and bool(task.run.shards)
     if task.status == "retrying" and (stream.mode == "changes" or not is_planned):
         return "retrying"

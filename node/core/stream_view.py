@@ -34,7 +34,6 @@ def _list_streams(reader: TaskReader, run_ids: Iterable[str]) -> list[StreamStat
     If a later run has failed before it had a plan, for example because the source is down, all streams have failed.
     """
     runs = reader.facts.runs
-    live = reader.live_run
     failure = None
     for name in sorted((runs.keys() & run_ids) - reader.live_task.replay_runs, reverse=True):
         if (plan := merge.pick_plan(runs[name])) is None:
@@ -44,19 +43,26 @@ def _list_streams(reader: TaskReader, run_ids: Iterable[str]) -> list[StreamStat
             continue
         if not plan.streams:
             break
-        shards = defaultdict[str, _Shards](dict)
-        shard_reader = ShardReader(runs[name], live if live and live.name == name else None)
-        for state, shard, status in shard_reader.read_page(slice(0, None), by_state=False):
-            shards[split_shard_key(shard.key)[0]][shard.key] = state, status
-        letters = Counter(split_shard_key(letter.shard)[0] for _, letter in merge.list_dead_letters(reader.facts))
-        rows = [_describe_stream_run(stream, shards[stream.name], letters[stream.name]) for stream in plan.streams]
-        for row in rows:
-            row.cursor = conceal_cursor(reader.effective.spec, row.name, row.cursor)
-        if not rows[0].name:
-            rows[0].cursor = reader.compute_coverage().cursor
-            rows[0].state = shard_reader.fact.state if shard_reader.fact else "running"
+        rows = _describe_run_streams(reader, name, plan.streams)
         return rows if failure is None else [_mark_stream_failed(row, failure) for row in rows]
     return []
+
+
+def _describe_run_streams(reader: TaskReader, run: str, streams: list[StreamPlan]) -> list[StreamStatus]:
+    live = reader.live_run
+    shard_reader = ShardReader(reader.facts.runs[run], live if live and live.name == run else None)
+    shards = defaultdict[str, _Shards](dict)
+    for state, shard, status in shard_reader.read_page(slice(0, None), by_state=False):
+        shards[split_shard_key(shard.key)[0]][shard.key] = state, status
+    letters = Counter(split_shard_key(letter.shard)[0] for _, letter in merge.list_dead_letters(reader.facts))
+
+    rows = [_describe_stream_run(stream, shards[stream.name], letters[stream.name]) for stream in streams]
+    for row in rows:
+        row.cursor = conceal_cursor(reader.effective.spec, row.name, row.cursor)
+    if not rows[0].name:  # a task's only stream has the cursor of the task and the state of the run
+        rows[0].cursor = reader.compute_coverage().cursor
+        rows[0].state = shard_reader.fact.state if shard_reader.fact else "running"
+    return rows
 
 
 def _mark_stream_failed(row: StreamStatus, run: RunFact) -> StreamStatus:
@@ -70,12 +76,14 @@ def _describe_stream_run(stream: StreamPlan, shards: _Shards, dead_letters: int)
     row.dead_letters = dead_letters
     if stream.status:
         return row
+
     statuses = [status for _, status in shards.values() if status is not None]
     totals = functools.reduce(Totals.add, (status.totals for status in statuses), Totals())
     row.records = totals_to_records(totals)
     row.bytes = totals.bytes
     if failed := next((status for status in statuses if status.error and status.state != "succeeded"), None):
         row = replace(row, error=failed.error, fault=failed.fault)
+
     state, published = shards.get(make_publish_key(stream.name), ("", None))
     if state == "succeeded" and published is not None:
         row.state = "partial" if totals.dead else "succeeded"

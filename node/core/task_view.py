@@ -79,21 +79,22 @@ def totals_to_records(totals: Totals) -> RecordCounts:
 def _add_targets(task: Task, totals: TargetTotals) -> None:
     pending = totals.listed - totals.failed - totals.succeeded
     states = {"failed": totals.failed, "missing": totals.missing, "pending": pending, "succeeded": totals.succeeded}
+    errors = {target: error for target, error, _ in totals.errors}
     task.targets = TargetSummary(
         states={state: count for state, count in states.items() if count > 0},
-        errors={target: error for target, error, _ in totals.errors},
+        errors=errors,
         list_error=totals.list_error or None,
     )
-    task.copied_at = (
-        format_timestamp(totals.oldest_success_ms) if totals.succeeded or (task.copied_at and totals.listed) else None
-    )
+
+    has_copy = totals.succeeded or (task.copied_at and totals.listed)
+    task.copied_at = format_timestamp(totals.oldest_success_ms) if has_copy else None
 
 
 class TaskReader:
     """Reads one task at one moment. Raises KeyError if the task is not there."""
 
     def __init__(self, core: Core, task: TaskId, wall_ms: int, ledger: Ledger | None = None) -> None:
-        """`ledger`: where the task's facts are, if they are not in the core's memory."""
+        """Open the task. `ledger`: where its facts are, if they are not in the core's memory."""
         ledger = ledger or core.replicator.ledgers[task.slot]
         self.group: TaskGroup = ledger.batches[task.batch]
         if task.group_index not in self.group.present:
@@ -123,32 +124,50 @@ class TaskReader:
         request = self.live_task.find_next_request()
         started = self._has_run_started(request)
         if self.desired.paused and (request is not None or self.live_task.recurring):
-            if self.desired.superseded_by:
-                return "paused", explain_superseded_task(str(self.id), self.desired.superseded_by), ""
-            if self.desired.quarantine:
-                return "paused", f"{QUARANTINED}: {self.desired.quarantine}", QUARANTINED
-            stopping = len(self.live_run.list_leased_shards()) if self.live_run is not None else 0
-            by = f" by {self.desired.paused_by}" if self.desired.paused_by else ""
-            more = f"; shards still committing: {stopping}" if stopping else ""
-            return "paused", f"paused{by}{more}", "stopping" if stopping else ""
+            return "paused", *self._explain_pause()
         if request is not None and self.live_task.is_awaiting_command(request):
             return "running", _AWAITS_REQUEST, "waiting"
+
         waits = explain_waiting_task(self.core, self.live_task) if started or request is not None else None
         code = "waiting" if waits else ""
+        if started and waits:
+            return "running", waits, code
         if started:
-            return ("running", waits, code) if waits else ("running", *self._explain_live_run())
+            return "running", *self._explain_live_run()
         if request is not None and request.kind != "schedule":
             return "pending", waits, code
         if self.live_task.recurring:
-            if (labels := self.effective.spec.sites) is not None:
-                selection = ", ".join(f"{key}={value}" for key, value in labels.items())
-                return "scheduled", f"runs at the sites with {selection}" if labels else "runs at all sites", ""
-            if request is not None and self.effective.spec.after:
-                return "pending", waits, code
-            last_run = self._explain_last_run()
-            reason = waits or "; ".join(filter(None, (last_run, self._explain_after())))
-            return "scheduled", reason or None, code or ("last-run" if last_run else "")
+            return self._get_recurring_state(request, waits, code)
         return *self._get_final_state(), ""
+
+    def _explain_pause(self) -> tuple[str, str]:
+        """Return the reason for the pause, and its code."""
+        if self.desired.superseded_by:
+            return explain_superseded_task(str(self.id), self.desired.superseded_by), ""
+        if self.desired.quarantine:
+            return f"{QUARANTINED}: {self.desired.quarantine}", QUARANTINED
+
+        reason = f"paused by {self.desired.paused_by}" if self.desired.paused_by else "paused"
+        stopping = len(self.live_run.list_leased_shards()) if self.live_run is not None else 0
+        if stopping:
+            return f"{reason}; shards still committing: {stopping}", "stopping"
+        return reason, ""
+
+    def _get_recurring_state(
+        self, request: RunRequest | None, waits: str | None, code: str
+    ) -> tuple[str, str | None, str]:
+        """Return `get_state` for a recurring task between its runs. `waits`, `code`: why a due run cannot start."""
+        if (labels := self.effective.spec.sites) is not None:
+            selection = ", ".join(f"{key}={value}" for key, value in labels.items())
+            return "scheduled", f"runs at the sites with {selection}" if labels else "runs at all sites", ""
+        if request is not None and self.effective.spec.after:
+            return "pending", waits, code
+        if waits:
+            return "scheduled", waits, code
+
+        last_run = self._explain_last_run()
+        reason = "; ".join(filter(None, (last_run, self._explain_after())))
+        return "scheduled", reason or None, "last-run" if last_run else ""
 
     def _explain_after(self) -> str | None:
         after = self.effective.spec.after
@@ -187,12 +206,16 @@ class TaskReader:
         return f"last run {state}: {reason}" if reason else f"last run {state}"
 
     def _get_final_state(self) -> tuple[str, str | None]:
+        """Return the state and the reason of a task that has no run to do."""
         ended = self._find_last_outcome()
-        if self.desired.cancelled_at >= 0 and self.effective.starts_itself:
+        was_cancelled = self.desired.cancelled_at >= 0
+        if was_cancelled and self.effective.starts_itself:
             return "cancelled", None
-        if ended and not (self.desired.cancelled_at >= 0 and ended[0] == "failed"):
-            return ended[:2]
-        return "cancelled", "cancelled before it ran" if not ended else None
+        if not ended:
+            return "cancelled", "cancelled before it ran"
+        if was_cancelled and ended[0] == "failed":
+            return "cancelled", None
+        return ended[:2]
 
     def get_last_run_state(self) -> str | None:
         """Return how the last run ended; None if none has."""
@@ -225,11 +248,12 @@ class TaskReader:
         """Return the last runs that have ended, oldest first. It is cheaper than `list_runs`: no shard is read."""
         outcomes = []
         for name in self._list_run_names()[-MAX_RECENT_RUNS - 1 :]:
-            if name == FIRST_RUN and (bulk := self.group.find_outcome(self.id.group_index)):
+            bulk = self.group.find_outcome(self.id.group_index) if name == FIRST_RUN else None
+            if bulk:
                 outcomes.append(RecentRun(bulk.group.state, format_timestamp(bulk.at_ms), bulk.group.written))
-            elif (
-                fact := merge.pick_run_fact(self.facts.runs.get(name, NO_RUN).facts)
-            ) and fact.state in merge.TERMINAL:
+                continue
+            fact = merge.pick_run_fact(self.facts.runs.get(name, NO_RUN).facts)
+            if fact and fact.state in merge.TERMINAL:
                 outcomes.append(RecentRun(fact.state, format_timestamp(fact.finished_ms), fact.totals.written))
         return outcomes[-MAX_RECENT_RUNS:]
 
@@ -239,11 +263,16 @@ class TaskReader:
     def _list_run_names(self) -> list[str]:
         if self.live_task.effective.spec.sites is not None:
             return []  # any runs are those of a deleted task with this name
-        names = {*self.facts.runs, *[FIRST_RUN] * (self.id.group_index in self.group.done)}
+
+        names = set(self.facts.runs)
+        if self.id.group_index in self.group.done:  # a run that ended in bulk has no facts of its own
+            names.add(FIRST_RUN)
         if summaries := self.facts.summaries:
             last = max(summary.last for summary in summaries)
             names = {name for name in names if name > last or not is_run_pruned(summaries, name)}
-        return sorted(names if self.live_run is None else {*names, self.live_run.name})
+        if self.live_run is not None:
+            names.add(self.live_run.name)
+        return sorted(names)
 
     def _describe_bulk_run(self) -> Run:
         outcome = self.group.find_outcome(self.id.group_index)
@@ -265,32 +294,33 @@ class TaskReader:
     def _describe_run(self, name: str) -> Run:
         if name == FIRST_RUN and self.id.group_index in self.group.done:
             return self._describe_bulk_run()
+
         shards = self._open_shards(name)
         live = shards.live
         fact = shards.fact
         totals = shards.sum_totals()
         begun = live or fact
         started_ms = begun.started_ms if begun else 0
+
+        finished_at = None
+        error = ""
+        rate = None
         if fact is not None and fact.state in merge.TERMINAL:
             state = fact.state
             error = fact.error
             finished_at = format_timestamp(fact.finished_ms)
             seconds = (fact.finished_ms - started_ms) / 1000
-            rate = totals.read / seconds if seconds > 0 and totals.read else None
+            if seconds > 0 and totals.read:
+                rate = totals.read / seconds
         elif live is not None:
             state = "running"
             error = live.error
-            finished_at = None
             rate = live.throughput.compute_rate(self.wall_ms)
         else:
             state = "running" if fact else "pending"
-            error = ""
-            finished_at = None
-            rate = None
-        progress = 1.0 if state in GOOD_STATES else shards.compute_progress()
-        if state == "failed" or (state == "running" and self.effective.is_continuous):
-            progress = None
-        return Run(
+
+        progress = self._compute_progress(state, shards)
+        run = Run(
             id=name,
             state=state,
             scheduled_at=format_timestamp(fact.scheduled_ms if fact else started_ms),
@@ -301,17 +331,30 @@ class TaskReader:
             bytes=totals.bytes,
             progress=progress,
             rate=None if rate is None else round(rate, 1),
-            eta_s=estimate_time_left(progress, totals.read, rate) if state == "running" else None,
             new_fields=totals.fields,
             held_back=self._list_held_names(name, totals),
             schema_changes=list(totals.schema_changes),
             warnings=list(totals.warnings),
-            sink_bytes_per_day=totals.writes.day_bytes if totals.writes else None,
-            sink_wait=(totals.writes.wait or None) if totals.writes and state == "running" else None,
-            error=error or None,
-            error_code=(fact and fact.error_code) or None,
-            fault=fact.fault if fact else None,
         )
+        run.error = error or None
+        if fact:
+            run.error_code = fact.error_code or None
+            run.fault = fact.fault
+        if totals.writes:
+            run.sink_bytes_per_day = totals.writes.day_bytes
+        if state == "running":
+            run.eta_s = estimate_time_left(progress, totals.read, rate)
+            if totals.writes:
+                run.sink_wait = totals.writes.wait or None
+        return run
+
+    def _compute_progress(self, state: str, shards: ShardReader) -> float | None:
+        """Return the fraction of a run that is done. None if it has failed, has no end, or has no plan yet."""
+        if state in GOOD_STATES:
+            return 1.0
+        if state == "failed" or (state == "running" and self.effective.is_continuous):
+            return None
+        return shards.compute_progress()
 
     def _list_held_names(self, run: str, totals: Totals) -> list[str]:
         plan = merge.pick_plan(self.facts.runs[run]) if run in self.facts.runs else None
@@ -323,9 +366,12 @@ class TaskReader:
         request = min(same, key=lambda request: request.run in self.desired.abandoned, default=None)
         if request is not None and (name in self.desired.abandoned or not self.has_run(name)):
             name = request.run
+
+        # A run that was started again is answered for by its last successor.
         while successor := find_successor(self.facts, name):
             name = successor
             request = next((request for request in self.live_task.list_run_requests() if request.run == name), None)
+
         if self.has_run(name):
             return self.attach_anomalies(self._describe_run(name))
         if request is None or is_run_pruned(self.facts.summaries, name):
@@ -350,8 +396,11 @@ class TaskReader:
         return ShardReader(self.facts.runs.get(name, NO_RUN), live)
 
     def _get_current_run_name(self) -> str | None:
+        """Return the newest run that has not ended, or else the newest one."""
         names = self._list_run_names()
-        return next((name for name in reversed(names) if not self._get_run_outcome(name)), names[-1]) if names else None
+        if not names:
+            return None
+        return next((name for name in reversed(names) if not self._get_run_outcome(name)), names[-1])
 
     def describe_current_run(self) -> Run | None:
         return None if (name := self._get_current_run_name()) is None else self._describe_run(name)
@@ -364,6 +413,7 @@ class TaskReader:
     def _build_forecast(self, run: Run | None) -> Forecast | None:
         if run is None or len(self.facts.runs) + len(self.facts.summaries) < 2:
             return None
+
         past = self.live_task.past
         live = self.live_run
         planned = self.live_task.scheduled and not self.desired.paused
@@ -372,6 +422,8 @@ class TaskReader:
         seconds = past.predict_duration()
         if records is None or seconds is None:
             return None
+
+        # When the open run ends, or else the next scheduled one: for the low, expected and high duration.
         ends = []
         durations = msgspec.structs.astuple(seconds)
         if live is not None and not self.desired.paused:
@@ -392,11 +444,13 @@ class TaskReader:
         reason, reason_code = explain_blocked_task(self.core, self.live_task) or (reason, reason_code)
         spec = self.effective.spec
         last_run, last_error, last_fault = self._find_last_outcome() or (None, None, None)
+
         run = self.describe_current_run()
         forecast = self._build_forecast(run)
         if run and self.live_run and forecast and forecast.ends_in:
             run.eta_s = forecast.ends_in.expected
         updated = max(self.group.created_ms, self.desired.updated_ms, _get_run_updated_ms(run))
+
         task = Task(
             id=str(self.id),
             name=self.group.name,
@@ -430,6 +484,7 @@ class TaskReader:
             superseded_by=self.desired.superseded_by or None,
             copied_at=self._find_copy_time(run),
         )
+
         if spec.targets:
             _add_targets(task, self.live_task.find_target_totals() or TargetTotals())
         task.status = choose_task_status(task, self.live_task)
@@ -472,10 +527,11 @@ class TaskReader:
         return PrunedRuns(summary.states, totals_to_records(summary.totals), summary.totals.bytes) if summary else None
 
     def _format_conflict_warning(self, ms: int, origin: str) -> str:
-        node = self.core.ownership.members.get(NodeId(origin))
-        what = self.group.name and "name"
-        through = f"at {format_timestamp(ms)} through node {node.meta.name if node is not None else origin}"
-        request = f"another request with this {what or 'Idempotency-Key'} and a different spec"
+        member = self.core.ownership.members.get(NodeId(origin))
+        node = member.meta.name if member is not None else origin
+        shared = "name" if self.group.name else "Idempotency-Key"
+        through = f"at {format_timestamp(ms)} through node {node}"
+        request = f"another request with this {shared} and a different spec"
         return f"{request} was accepted {through}: this spec counts, but a run that has begun may use the other one"
 
     def _format_next_run(self) -> str | None:
@@ -493,6 +549,7 @@ class TaskReader:
                 Shard(id="0", run=run, state=bulk_run.state, node=None, token=None, attempt=1, from_=None, to=None,
                       position=None, records=bulk_run.records, error=None)
             ][page]  # fmt: skip
+
         shards = []
         spec = self.effective.spec
         conceal = functools.partial(conceal_position, spec)
@@ -500,21 +557,28 @@ class TaskReader:
         for state, plan, status in self._open_shards(run).read_page(page, by_state=by_state):
             known = status or _NOT_STARTED
             low, high = plan.covers if plan.covers is not None else (conceal(plan.start), conceal(plan.end))
+            position = known.position if is_companion(spec) else conceal(known.position)  # that is its result
+            node = known.node or copiers.get(split_shard_key(plan.key)[0])
+            started_at = updated_at = None
+            if known.at_ms:
+                started_at = format_timestamp(known.at_ms - sum(known.spent))
+                updated_at = format_timestamp(known.at_ms)
+
             shard = Shard(
                 id=plan.key,
                 run=run,
                 state=state,
-                node=known.node or copiers.get(split_shard_key(plan.key)[0]),
+                node=node,
                 token=list(status.token) if status else None,
                 attempt=known.attempt,
                 from_=low,
                 to=high,
-                position=known.position if is_companion(spec) else conceal(known.position),  # that is its result
+                position=position,
                 records=totals_to_records(known.totals),
                 error=known.error or None,
                 seconds={stage: ms / 1000 for stage, ms in zip(STAGES, known.spent, strict=False)},
-                started_at=format_timestamp(known.at_ms - sum(known.spent)) if known.at_ms else None,
-                updated_at=format_timestamp(known.at_ms) if known.at_ms else None,
+                started_at=started_at,
+                updated_at=updated_at,
             )
             shards.append(shard)
         return shards
@@ -530,15 +594,18 @@ class TaskReader:
         section = spec.range
         wanted = [section.from_, section.to] if section is not None else None
         missing = ranges.find_gaps([(wanted[0], wanted[1])], covered, ordering.to_sort_key) if wanted else []
+        joined = ranges.merge_ranges(covered, ordering.to_sort_key)
+        overlaps = ranges.find_overlaps(covered, ordering.to_sort_key)
+
         selection = section or spec.incremental
         cursor = ordering.unwrap_cursor(find_cursor(self.live_task, self.effective.generation))
         return Coverage(
             task=str(self.id),
             field=selection.field if selection else None,
             wanted=wanted,
-            covered=[list(part) for part in ranges.merge_ranges(covered, ordering.to_sort_key)],
-            gaps=[list(part) for part in missing],
-            overlaps=[list(part) for part in ranges.find_overlaps(covered, ordering.to_sort_key)],
+            covered=list(map(list, joined)),
+            gaps=list(map(list, missing)),
+            overlaps=list(map(list, overlaps)),
             cursor=conceal_cursor(spec, "", cursor),
         )
 
@@ -592,8 +659,10 @@ class TaskReader:
 
 
 def _has_copied_all_streams(load: RunFact) -> bool:
-    """A failed run is published if only its steps have failed."""
-    return load.published if load.state == "failed" else load.state in GOOD_STATES and not load.error
+    """Check whether a run has published all its streams. A failed run has if only its steps have failed."""
+    if load.state == "failed":
+        return load.published
+    return load.state in GOOD_STATES and not load.error
 
 
 def _get_run_updated_ms(run: Run | None) -> int:
@@ -623,13 +692,11 @@ def explain_blocked_task(core: Core, task: LiveTask) -> tuple[str, str] | None:
         return None
     if not core.scheduler.can_run_in_region(task) or not (task.recurring or task.run or task.find_next_request()):
         return None
-    if (
-        task.run is None
-        and task.upstream
-        and task.upstream.problem
-        and task.upstream.after == task.effective.spec.after
-    ):
-        return task.upstream.problem, "waiting"
+
+    upstream = task.upstream if task.run is None else None
+    if upstream and upstream.problem and upstream.after == task.effective.spec.after:
+        return upstream.problem, "waiting"
+
     reason = core.steward.leasing.explain_no_node(task.needs)
     if reason and task.run is not None and task.run.fingerprint != task.effective.compute_fingerprint():
         remedy = "to use the current one, run `collect task cancel TASK` and then `collect run TASK`"
@@ -663,11 +730,13 @@ def _explain_missing_lease(core: Core, slot: int) -> str | None:
         if leases.slot_leases.have_grants_expired(slot, leases.live, leases.now):
             return None
         return "paused: an unreachable node may still run a part of it; it continues when that node must have stopped"
+
     last = leases.slot_leases.get_last_result(slot)
     if last is None or not last.ready:
         return "waiting for the lease of its slot"
     if last.grant is not None and not last.silent:
         return f"paused: {last.note or 'another node'} still holds the lease of its slot, for at most {last.left:.0f} s"
+
     members = core.ownership.members
     names = ", ".join(members[node].meta.name if node in members else node for node in last.silent)
     silent = f" (no answer from {names})" if names else ""

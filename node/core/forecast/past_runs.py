@@ -60,20 +60,17 @@ def _count_failed_attempts(run: RunFacts) -> int:
 def select_run_samples(old_runs: TaskFacts, desired: merge.DesiredState) -> list[RunSample]:
     """Return the samples to keep from these runs and summaries, oldest first."""
     by_time = {item.scheduled_ms: item for summary in old_runs.summaries for item in summary.samples}
-    partial = {request.run for request in desired.requests if request.kind != "run" or request.targets}
+    not_whole = {request.run for request in desired.requests if request.kind != "run" or request.targets}
     for name, run in old_runs.runs.items():
-        if (
-            (fact := merge.pick_run_fact(run.facts))
-            and fact.state in GOOD_STATES
-            and not fact.error
-            and name not in partial
-        ):
+        fact = merge.pick_run_fact(run.facts)
+        if fact and fact.state in GOOD_STATES and not fact.error and name not in not_whole:
             streams = {stream: item.records for stream, item in fact.streams.items() if len(fact.streams) > 1}
             by_time[fact.scheduled_ms] = RunSample(
                 fact.generation, fact.scheduled_ms, fact.started_ms, fact.finished_ms,
                 fact.totals.read, fact.totals.bytes, fact.totals.dead, _count_failed_attempts(run), streams,
             )  # fmt: skip
-    hours: dict[int, list[int]] = {}
+
+    hours: dict[int, list[int]] = {}  # hour of the week -> scheduled times
     for ms in sorted(by_time):
         hours.setdefault(ms // 3_600_000 % (7 * 24), []).append(ms)
     return [by_time[ms] for ms in sorted(ms for times in hours.values() for ms in times[-SAMPLES_PER_HOUR:])]
@@ -128,13 +125,18 @@ class PastRuns:
         """Learn from the runs that have ended since the last call."""
         if self._seen == facts.runs.keys():
             return
-        if self.last_good is None and (summary := merge.pick_largest_summary(facts)):
+
+        summary = merge.pick_largest_summary(facts) if self.last_good is None else None
+        if summary:  # begin with the samples of the pruned runs
             for sample in summary.samples:
                 self._learn_run(_sample_to_run(sample), sample.errors, None, judge=False)
+
         self._seen &= facts.runs.keys()
         kinds = {request.run: "targets" if request.targets else request.kind for request in desired.requests}
         names = sorted(facts.runs.keys() - self._seen)
         self._seen.update(names[:-MAX_TRAINING_RUNS])
+
+        # Oldest first; the newest run has the age 0.
         for age, name in reversed(list(enumerate(reversed(names[-MAX_TRAINING_RUNS:])))):
             fact = merge.pick_run_fact(facts.runs[name].facts)
             if fact is None or fact.state not in merge.TERMINAL or is_run_pruned(facts.summaries, name):
@@ -143,6 +145,8 @@ class PastRuns:
             anomalies = self._learn_run(
                 fact, _count_failed_attempts(facts.runs[name]), kinds.get(name), judge=age < MAX_RECENT_RUNS
             )
+
+            # If the user has marked an unusual run as normal, its values replace its anomalies.
             accepted = self._iter_measurements(fact) if anomalies and name in desired.normal else ()
             normal = {(metric, stream): value for metric, stream, _, value in accepted}
             self.recent[name] = PastRun(fact, [] if normal else anomalies, normal)
@@ -150,20 +154,20 @@ class PastRuns:
                 del self.recent[next(iter(self.recent))]
 
     def _learn_run(self, fact: RunFact, errors: int, kind: str | None, *, judge: bool) -> list[Anomaly]:
-        if (
-            fact.state not in GOOD_STATES
-            or fact.error
-            or kind in ("letters", "targets")
-            or fact.generation != self.effective.generation
-        ):
+        """Learn from one run, and return its anomalies. `kind`: that of its request; "targets" for a run of some."""
+        if fact.state not in GOOD_STATES or fact.error:
             return []
+        if kind in ("letters", "targets") or fact.generation != self.effective.generation:
+            return []
+
         spec = self.effective.spec
         first = self.last_good is None
         self.metrics = measure_run(fact, errors)
         self.last_good = fact
-        anomalies = list(self._schemas.detect_changes(fact.streams)) or (
-            [] if first else list(_report_new_fields(fact))
-        )
+        anomalies = list(self._schemas.detect_changes(fact.streams))
+        if not anomalies and not first:
+            anomalies = list(_report_new_fields(fact))
+
         # A retry does only a part of the work. The first incremental run reads all existing data.
         if kind != "retry" and not (first and spec.mode == "incremental"):
             self._milliseconds.add(self.metrics["duration"] * 1000)
@@ -171,22 +175,27 @@ class PastRuns:
         return [*_check_expectations(spec, fact), *(anomalies if spec.expect.anomalies else ())]
 
     def _find_anomalies(self, fact: RunFact, *, judge: bool) -> list[Anomaly]:
+        """Record the run's measurements in the baselines. With `judge`, also return those that are unusual."""
         season = self._get_season(fact.scheduled_ms)
         by_metric: dict[str, list[Anomaly]] = {}
         for name, stream, baseline, value in self._iter_measurements(fact):
-            metric = RUN_METRICS[name]
             if not judge:
                 baseline.record_value(season, value)
-            elif (usual := baseline.check_and_record_value(season, value)) is not None and (
-                value > usual or metric.two_sided
-            ):
-                normal = (run.normal.get((name, stream)) for run in self.recent.values())
-                if any(known is not None and baseline.is_near_expected(value, known) for known in normal):
-                    continue
-                label = "rows" if name == "records" else name.replace("_", " ")
-                cause = f"{label} {'above' if value > usual else 'below'} normal"
-                text = f"{metric.formatter(value)} instead of about {metric.formatter(usual)}"
-                by_metric.setdefault(name, []).append(Anomaly(cause, f"{stream}: {text}" if stream else text))
+                continue
+
+            metric = RUN_METRICS[name]
+            usual = baseline.check_and_record_value(season, value)
+            if usual is None or not (value > usual or metric.two_sided):
+                continue
+            normal = (run.normal.get((name, stream)) for run in self.recent.values())
+            if any(known is not None and baseline.is_near_expected(value, known) for known in normal):
+                continue  # the user has marked such a value as normal
+
+            label = "rows" if name == "records" else name.replace("_", " ")
+            cause = f"{label} {'above' if value > usual else 'below'} normal"
+            text = f"{metric.formatter(value)} instead of about {metric.formatter(usual)}"
+            by_metric.setdefault(name, []).append(Anomaly(cause, f"{stream}: {text}" if stream else text))
+
         if "records" in by_metric:
             by_metric.pop("bytes", None)  # it would only repeat that anomaly
         return [anomaly for anomalies in by_metric.values() for anomaly in anomalies[:10]]
@@ -196,12 +205,15 @@ class PastRuns:
         self._baselines = self._baselines or {name: metric.create_baseline() for name, metric in RUN_METRICS.items()}
         for name, baseline in self._baselines.items():
             yield name, "", baseline, self.metrics[name]
-        for stream in fact.streams if len(fact.streams) > 1 else ():
-            if stream not in self._streams and len(self._streams) < MAX_STREAMS:
-                self._streams[stream] = RUN_METRICS["records"].create_baseline()
-        for stream, baseline in self._streams.items() if fact.streams else ():
-            profile = fact.streams.get(stream)
-            yield "records", stream, baseline, max(0, profile.records) if profile else 0
+
+        if len(fact.streams) > 1:
+            for stream in fact.streams:
+                if stream not in self._streams and len(self._streams) < MAX_STREAMS:
+                    self._streams[stream] = RUN_METRICS["records"].create_baseline()
+        if fact.streams:
+            for stream, baseline in self._streams.items():
+                profile = fact.streams.get(stream)
+                yield "records", stream, baseline, max(0, profile.records) if profile else 0
 
     def _get_season(self, ms: int) -> Season:
         if not self._seasonal:
@@ -243,5 +255,7 @@ def _check_expectations(spec: TaskSpec, fact: RunFact) -> Iterator[Anomaly]:
         yield Anomaly(
             "too many rows", f"{format_count(fact.totals.read, 'row')}, but expect.max_records is {max_records:,}"
         )
-    if deadline is not None and (overrun := (fact.finished_ms - fact.scheduled_ms) / 1000 - deadline) > 0:
-        yield Anomaly(DEADLINE_MISSED, f"ended {format_duration(overrun)} after its deadline")
+    if deadline is not None:
+        overrun = (fact.finished_ms - fact.scheduled_ms) / 1000 - deadline
+        if overrun > 0:
+            yield Anomaly(DEADLINE_MISSED, f"ended {format_duration(overrun)} after its deadline")

@@ -49,7 +49,10 @@ def is_storable_name(name: object) -> bool:
 
 
 def _merge_field_types(first: dict[str, int] | None, second: dict[str, int] | None) -> dict[str, int] | None:
-    if first is None or second is None or len(names := first | second) > MAX_FIELDS:
+    if first is None or second is None:
+        return None
+    names = first | second
+    if len(names) > MAX_FIELDS:
         return None
     if first == second:
         return first
@@ -84,20 +87,24 @@ class SchemaTracker:
         self._known: dict[str, StreamProfile] = {}
 
     def detect_changes(self, streams: Mapping[str, StreamProfile]) -> Iterator[Anomaly]:
+        """Learn the fields of a run's streams, and yield an anomaly for each stream whose fields have changed."""
         for stream, current in streams.items():
             if current.fields is None:
                 continue
             before = self._known.get(stream)
             self._known = merge_profiles(self._known, {stream: current})
             after = self._known[stream].fields if before else None
-            if before and before.fields and after and before.records >= SAMPLE_SIZE:
-                differences = dict(_diff_fields(before.fields, current.fields))
-                kept = {name: bits for name, bits in after.items() if name not in differences}
-                kept |= {name: bits for name, bits in current.fields.items() if name in differences}
-                self._known[stream] = StreamProfile(before.records, kept)
-                if differences:
-                    description = ", ".join(f"{name} {change}" for name, change in list(differences.items())[:10])
-                    yield Anomaly("fields changed", f"{stream}: {description}" if len(streams) > 1 else description)
+            if not (before and before.fields and after) or before.records < SAMPLE_SIZE:
+                continue  # too little is known to compare with
+
+            # A field that has changed is known by its current types from now on.
+            differences = dict(_diff_fields(before.fields, current.fields))
+            kept = {name: bits for name, bits in after.items() if name not in differences}
+            kept |= {name: bits for name, bits in current.fields.items() if name in differences}
+            self._known[stream] = StreamProfile(before.records, kept)
+            if differences:
+                description = ", ".join(f"{name} {change}" for name, change in list(differences.items())[:10])
+                yield Anomaly("fields changed", f"{stream}: {description}" if len(streams) > 1 else description)
 
 
 def _diff_fields(before: Mapping[str, int], current: Mapping[str, int]) -> Iterator[tuple[str, str]]:
@@ -105,7 +112,10 @@ def _diff_fields(before: Mapping[str, int], current: Mapping[str, int]) -> Itera
         if name not in before or name not in current:
             if not bits & OPTIONAL_BIT and name not in CHANGE_FIELDS:  # the rows of a first load lack these
                 yield name, "is new" if name in current else "is gone"
-        elif (old := _describe_types(before[name])) and (new := _describe_types(bits)) and set(old).isdisjoint(new):
+            continue
+        old = _describe_types(before[name])
+        new = _describe_types(bits)
+        if old and new and set(old).isdisjoint(new):
             yield name, f"is {' or '.join(new)} instead of {' or '.join(old)}"
 
 

@@ -275,7 +275,9 @@ def explain_missing_cursor(since: Since | None, max_cursor: Any, records: int) -
 
     If a first run finds records but no cursor value, the next run would collect them all again.
     """
-    if since is None or not since.field or since.value is not None or max_cursor is not None or not records:
+    if since is None or not since.field or since.value is not None:  # not a first run with a cursor field
+        return ""
+    if max_cursor is not None or not records:
         return ""
     return (
         f"no row has a usable value in the field {since.field!r}, so the next run would collect everything again; "

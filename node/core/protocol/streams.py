@@ -14,15 +14,19 @@ def narrow_job(job: Job, stream: StreamPlan, state: StreamState | None) -> Job:
     """Give the job the mode, cursor, generation and past of one of several streams. `state`: before this run."""
     if state is None or state.plan.generation != stream.generation:
         state = StreamState(stream)
+
+    schema = json.decode(stream.schema) if stream.schema else None
+    since = None if stream.since is None else Since(stream.cursor_field, *stream.since)
+    cursor = stream.cursor if stream.cursor_field else None
     return replace(
         job,
         stream=replace(stream, source_state={}, schema=""),
-        schema=json.decode(stream.schema) if stream.schema else None,
+        schema=schema,
         stream_states={},
         mode=stream.mode,
         generation=stream.generation,
-        since=None if stream.since is None else Since(stream.cursor_field, *stream.since),
-        cursor=stream.cursor if stream.cursor_field else None,
+        since=since,
+        cursor=cursor,
         replaces=stream.mode == "full" or stream.refreshes,
         replaced=_narrow_positions(job.replaced or {}, stream),
         past=job.past and _narrow_past(job.past, stream, state),

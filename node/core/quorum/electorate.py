@@ -139,22 +139,29 @@ class Electorates:
         self.forgotten -= alive
         removed = self.removed
         resigning = self.resignations.resigning
+
         candidates = {**self._reported_members, **present}
         if self.active:
             for candidate in self.active[-1].candidates:
                 candidates.setdefault(candidate.id, candidate)
         eligible = sorted(c for c in candidates.values() if c.weight > 0 and c.id not in removed)
+
         staying = [candidate for candidate in eligible if candidate.id not in resigning]
         if staying != self._staying:
             self._staying = staying
             self._stable_since = now
+
         wanted = tuple(sorted(staying + self._list_kept_voters([c for c in eligible if c.id in resigning])))
-        if (self.accepts_resignations and resigning & alive) or self.resignations.resigned & self.newest_members:
-            wait = 0.0
-        same = bool(self.active) and wanted == self.active[-1].candidates
-        full = len(self.active) >= MAX_ELECTORATES and not self.members - removed - {self.me} <= alive
-        if same or not wanted or now < self._stable_since + wait or full:
+        if not wanted or (self.active and wanted == self.active[-1].candidates):
             return False
+        is_node_stopping = self.accepts_resignations and resigning & alive
+        if is_node_stopping or self.resignations.resigned & self.newest_members:
+            wait = 0.0
+        if now < self._stable_since + wait:
+            return False
+        if len(self.active) >= MAX_ELECTORATES and not (self.members - removed - {self.me}).issubset(alive):
+            return False
+
         self.active.append(Electorate(wanted, replicas=self._replicas, slots=self._slots))
         self._discard_confirmations()
         return True
@@ -179,8 +186,9 @@ class Electorates:
     def merge_peer_view(self, electorates: list[Electorate], forgotten: Iterable[NodeId]) -> None:
         """Learn from another node which members it knows, and which nodes are forgotten."""
         self.forgotten.update(forgotten)
-        for candidate in electorates[-1].candidates if electorates else ():
-            self._reported_members.setdefault(candidate.id, candidate)
+        if electorates:
+            for candidate in electorates[-1].candidates:
+                self._reported_members.setdefault(candidate.id, candidate)
 
     def merge_resignations(self, electorates: list[Electorate], statuses: VoterStatuses) -> bool:
         """Learn from another node which nodes resign. `electorates`: those in which that node votes. Returns whether
@@ -192,6 +200,8 @@ class Electorates:
             self._discard_confirmations()  # another member has got their promises, perhaps after it confirmed
             if not self.settled:
                 self.active = []  # built from gossip, which does not say who has resigned
+
+        # Adopt old electorates in which a resigning node votes, to judge whether its confirmation is needed.
         if self.needs_confirmation and self.has_same_newest_electorate(electorates):
             for electorate in electorates:
                 is_known = any(electorate.version == known.version for known in self.active)
@@ -218,12 +228,10 @@ class Electorates:
         gone = (unconfirmed & self.resignations.resigning) - self._alive - self.newest_members
         if not gone:
             return unconfirmed
+
         answers = {**self._acks, self.me: self.settled}
-        without_file = {
-            node
-            for node, settled in answers.items()
-            if not settled and all(node in electorate.members for electorate in self.active)
-        }
+        unsettled = {node for node, settled in answers.items() if not settled}
+        without_file = {node for node in unsettled if all(node in electorate.members for electorate in self.active)}
         unknown = gone | without_file | (self.removed - answers.keys())
         return unconfirmed if self._has_majority_among(unknown) else unconfirmed - gone
 

@@ -54,9 +54,8 @@ class SlotLeases:
         """Allow an executor to run jobs of these slots: slot -> seconds. Slots whose lease this node does not hold
         are missing.
         """
-        granted = {
-            slot: seconds for slot in slots if slot in self.wanted and (seconds := self.get_time_left(slot, now)) > 0
-        }
+        time_left = {slot: self.get_time_left(slot, now) for slot in slots if slot in self.wanted}
+        granted = {slot: seconds for slot, seconds in time_left.items() if seconds > 0}
         for slot, seconds in granted.items():
             ends = self._granted.setdefault(slot, {})
             ends[executor] = max(now + seconds, ends.get(executor, 0.0))

@@ -70,7 +70,9 @@ class RunPermits:
         not_leased = set(reply.not_leased)
         for key, permit in self._permits.items():
             seconds = reply.slots.get(permit.slot)
-            if seconds is None or permit.owner != steward or permit.since > reply.stamp or key in not_leased:
+            if seconds is None or key in not_leased:
+                continue
+            if permit.owner != steward or permit.since > reply.stamp:  # the request was not about this lease
                 continue
             permit.until = max(permit.until, reply.stamp + min(seconds, self.ttl) * CLOCK_DRIFT_FACTOR)
             if permit.waits and permit.until - now > self.ttl / 4:
@@ -78,6 +80,7 @@ class RunPermits:
                 self.ready.append(permit.job)
 
     def tick(self, now: float) -> list[Send | StopJob]:
+        """Stop the jobs whose time runs out, and ask the stewards for more time."""
         if not self._permits:
             return []
         out: list[Send | StopJob] = []
@@ -85,10 +88,13 @@ class RunPermits:
             left = permit.until - now
             if permit.waits or left > self.ttl / 5:
                 continue
+
+            # A job is first asked to commit and stop. Shortly before its time ends, it is stopped at once.
             drain = left > self.ttl / 12
             if permit.stop is None or (permit.stop and not drain):
                 permit.stop = drain
                 out.append(StopJob(key, drain))
+
         if now >= self._next_request_at:
             out += self._build_requests(now)
         return out

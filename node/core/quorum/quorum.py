@@ -83,6 +83,7 @@ class QuorumLeases:
         self._peer_versions: dict[NodeId, bytes] = {}
         """The electorates that other nodes have reported since this node began to stop."""
         self._asked_again: set[NodeId] = set()
+
         self.voter = Voter()
         self.slot_leases = SlotLeases(me, boot, config.ttl, rng, self._propose_slot_lease)
         self.founded = founded
@@ -96,12 +97,14 @@ class QuorumLeases:
         """Takes that failed: name, token, time until which a voter may be bound by it, voters that were told to undo
         it.
         """
+
         # Numbers of an earlier boot never come again, so late answers to it match no question.
         self._serial = self.electorates.query_number = int(boot) << 32
         self._votes_from = self._settled_at = 0.0
         self._next_exchange = self._next_forget = 0.0
         self._dirty = False
         self._batch = self._saved_batch = 0
+
         self._outbox: list[Send] = []
         self._vote_requests: dict[NodeId, list[VoteRequest]] = {}
         self._replies: list[Send] = []
@@ -206,9 +209,10 @@ class QuorumLeases:
         """Tell an executor how long its jobs may run. `not_leased`: its jobs that another node may run by now."""
         self.now = now
         slot_by_job = {key: task.slot for key in request.jobs if (task := parse_task_id(key.task)) is not None}
-        without_leases = {slot_by_job[key] for key in not_leased if key in slot_by_job} - {
-            slot for key, slot in slot_by_job.items() if key not in not_leased
-        }
+        unleased_slots = {slot_by_job[key] for key in not_leased if key in slot_by_job}
+        leased_slots = {slot for key, slot in slot_by_job.items() if key not in not_leased}
+        without_leases = unleased_slots - leased_slots
+
         granted = self.slot_leases.grant_run_time(
             sender, [slot for slot in request.slots if slot not in without_leases], now
         )
@@ -221,6 +225,7 @@ class QuorumLeases:
         for request in list(self._rounds.values()):
             if now >= request.deadline:
                 self._try_finish_round(request)
+
         if self._failed_takes:
             self._failed_takes = {number: take for number, take in self._failed_takes.items() if now < take[2]}
         if now >= self._next_forget:
@@ -245,10 +250,12 @@ class QuorumLeases:
         """Ask the voters for a lease. `kind`: "take" (chooses the epoch itself), "renew", "release" or "read". `done`
         is called once, with the result.
         """
-        self.now = self.now if now is None else now
+        if now is not None:
+            self.now = now
         if not self.electorates.settled:
             done(LeaseResult(won=False, token=token, ready=False))
             return
+
         self._serial += 1
         request = VotingRound(
             self._serial, kind, name, slot, token, ttl, note, done, self.now, self.now + ROUND_TIMEOUT
@@ -394,10 +401,12 @@ class QuorumLeases:
         if self.electorates.merge_resignations(electorates if message.settled else [], message.statuses):
             self._dirty = True
             self._update_electorates()  # a resignation must reach the disk together with the members that took over
+
         if message.asks:
             same = self.electorates.has_same_newest_electorate(electorates)
             self._replies.append(Send(sender, self._build_sync_message(message.number, asks=False, promises=same)))
             return
+
         if sender not in self._asked_again and self.voter.has_rival_grant(message.promises, self.now):
             self._asked_again.add(sender)  # probably a failed take, soon undone; a merge would block the holder
             return
@@ -405,6 +414,7 @@ class QuorumLeases:
         self.voter.merge_promises(message.promises, self.now)
         self.electorates.record_confirmation(sender, electorates, message.number, settled=message.settled)
         self._settle_electorates()
+
         if self._is_stopping and self.electorates.settled and message.settled:
             self._peer_versions[sender] = b"".join(electorate.version for electorate in electorates)
             if self.me not in self.electorates.members and self._is_electorate_agreed():
@@ -414,17 +424,13 @@ class QuorumLeases:
 
     def flush(self) -> list[Effect]:
         """Return all effects since the last flush. Replies wait until all promises made before them are on disk."""
-        if not (
-            self._dirty
-            or self.voter.changed
-            or self._replies
-            or self._deferred_replies
-            or self._outbox
-            or self._vote_requests
-        ):
+        has_unsaved = self._dirty or self.voter.changed
+        has_messages = self._replies or self._deferred_replies or self._outbox or self._vote_requests
+        if not (has_unsaved or has_messages):
             return []
+
         out: list[Effect] = []
-        if self._dirty or self.voter.changed:
+        if has_unsaved:
             items: list[VoterRecord] = list(self.voter.changed.values())
             if self._dirty:
                 items.append(self.electorates.dump_state())
@@ -432,10 +438,12 @@ class QuorumLeases:
             self.voter.changed = {}
             self._batch += 1
             out.append(SavePromises(self._batch, [msgspec.msgpack.encode(item) for item in items]))
+
         self._deferred_replies.extend((self._batch, answer) for answer in self._replies)
         self._replies = []
         out += [send for batch, send in self._deferred_replies if batch <= self._saved_batch]
         self._deferred_replies = [deferred for deferred in self._deferred_replies if deferred[0] > self._saved_batch]
+
         out += self._outbox
         self._outbox = []
         requests = self._vote_requests

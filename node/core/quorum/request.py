@@ -99,6 +99,8 @@ class VotingRound:
                 won=True, token=self.token, until=self.sent + self.ttl - compute_lease_margin(self.ttl)
             )
             return self._attach_grant(result) if self.kind == "read" else result
+
+        # Keep waiting while the voters that have not answered could still make a majority.
         silent = {node for voters in voter_sets for node in voters} - self.replies.keys()
         if now < self.deadline and all(_has_majority(voters, yes | silent) for voters in voter_sets):
             return None
@@ -106,11 +108,9 @@ class VotingRound:
 
     def _attach_grant(self, result: LeaseResult) -> LeaseResult:
         """Add the newest grant that voters reported. Except in a read, the grant to this request does not count."""
-        grants = [
-            reply
-            for reply in self.replies.values()
-            if reply.grant is not None and (self.kind == "read" or reply.grant != self.token)
-        ]
+        grants = [reply for reply in self.replies.values() if reply.grant is not None]
+        if self.kind != "read":
+            grants = [reply for reply in grants if reply.grant != self.token]
         if not grants:
             return result
         newest = max(grants, key=lambda reply: (reply.grant or NO_HOLDER, reply.left))
