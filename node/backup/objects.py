@@ -112,7 +112,7 @@ def encrypt_object(content: BackupObject, recipients: Sequence[str]) -> bytes:
 
 
 def decrypt_object(name: str, data: bytes, identities: Sequence[str]) -> BackupObject:
-    """Raise UnreadableObject."""
+    """Decrypt an object, and check its version and its name. Raises UnreadableObject."""
     from pyrage import DecryptError, decrypt, x25519
 
     try:

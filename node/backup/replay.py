@@ -56,12 +56,14 @@ class BackupReplay:
         days = [day for day in list_backup_days(self._store, mesh) if day <= objects.format_day(self.at_ms)][-2:]
         listed = {name for day in days for name in self._store.list_objects(f"{mesh}/{day}")}
         lengths = _find_series_lengths(listed)
+
         latest = f"{mesh}/{objects.format_series_time(self.at_ms)}~"
-        reached = {
-            series_name
-            for series_name in sorted(lengths)
-            if series_name > latest or self._read_series(series_name, lengths[series_name], listed)
-        }
+        reached = set()  # the series that begin after `at_ms`, or extend past it
+        for series in sorted(lengths):
+            if series > latest or self._read_series(series, lengths[series], listed):
+                reached.add(series)
+
+        # Each object names the last objects of other nodes, which reveals a series that was cut short.
         for series, length in sorted(_find_series_lengths(name for _, name in self._peers if name).items()):
             if series not in reached and f"{mesh}/{days[0]}" < series < latest:
                 lost = range(lengths.get(series, 0) + 1, length + 1)
@@ -158,14 +160,18 @@ class BackupReplay:
     def _drop_facts_of_reused_name(self, slot: int, facts: dict[str, StoredFact]) -> Iterable[StoredFact]:
         """Drop the facts of a deleted task whose name was used again, because the mesh had forgotten them."""
         commands = (model.decode_fact(key, fact.value) for key, fact in facts.items() if key[0] == "w")
-        if deleted := [command.at_ms for command in commands if command.kind == "delete"]:
-            parts = (model.decode_fact(key, fact.value) for key, fact in facts.items() if key[0] == "b")
-            if (created := max((part.created_ms for part in parts), default=0)) > min(deleted):
-                between = (
-                    created + max(deleted_ms for deleted_ms in deleted if deleted_ms < created)
-                ) // 2  # clocks differ
-                return [fact for key, fact in facts.items() if self._seen[slot, key] > between]
-        return facts.values()
+        deleted = [command.at_ms for command in commands if command.kind == "delete"]
+        if not deleted:
+            return facts.values()
+        parts = (model.decode_fact(key, fact.value) for key, fact in facts.items() if key[0] == "b")
+        created = max((part.created_ms for part in parts), default=0)
+        if created <= min(deleted):
+            return facts.values()
+
+        # Clocks differ, so cut halfway between the deletion and the new submit.
+        last_deleted = max(deleted_ms for deleted_ms in deleted if deleted_ms < created)
+        between = (created + last_deleted) // 2
+        return [fact for key, fact in facts.items() if self._seen[slot, key] > between]
 
 
 def list_backup_days(store: BackupStore, mesh: str) -> list[str]:
@@ -180,11 +186,12 @@ def _find_series_lengths(names: Iterable[str]) -> dict[str, int]:
 
 def find_overtaken_tasks(history: TaskGroupHistory, latest: BackupReplay) -> dict[int, int]:
     """Map task indexes to the number of generations begun after the history ends. Sinks refuse older generations."""
-    return {
-        index: behind
-        for index, generation in latest.get_generations(history.id).items()
-        if generation and (behind := generation - history.build_task(index).desired.generation) > 0
-    }
+    overtaken = {}
+    for index, generation in latest.get_generations(history.id).items():
+        behind = generation - history.build_task(index).desired.generation if generation else 0
+        if behind > 0:
+            overtaken[index] = behind
+    return overtaken
 
 
 def advance_generations(history: TaskGroupHistory, behind: dict[int, int]) -> None:

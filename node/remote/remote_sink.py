@@ -130,25 +130,24 @@ class _SinkProxy:
         """The records that the sink may still refuse, by the number of their request."""
 
     async def call_method(self, method: str, arguments: dict[str, Any], batch: Batch | None = None) -> SinkReply:
-        """Raise the errors of the real sink, with the caller's own records in them."""
+        """Call a method of the real sink. Raises its errors, with the caller's own records in them."""
         assert self._session is not None
         self._number = number = self._number + 1
         sent = None if batch is None else SentBatch.from_batch(batch)
         reply = await self._session.send_request(SinkRequest(number, method, sink_calls.encode_value(arguments), sent))
+
         self.needs_commit = reply.needs_commit
         if reply.notices is not None:
             self._add_notices(reply.notices)
+
         current = {} if batch is None else {number: batch.records}
         if reply.refused:
             raise _restore_refusals(reply.refused, self._sent | current)
         if reply.has_moved:
             raise PositionMoved(decode_builtins(reply.value))
-        if (failure := reply.failure) is not None and failure.retryable:
-            raise Retryable(failure.error, after=failure.after, give_up_after=failure.give_up_after, code=failure.code)
-        if failure is not None and failure.table:
-            raise TableError(failure.table, failure.error, code=failure.code, fault=failure.fault)
-        if failure is not None:
-            raise Permanent(failure.error, code=failure.code, fault=failure.fault)
+        if reply.failure is not None:
+            raise _restore_failure(reply.failure)
+
         if method == "write" and self.refuses_at_commit:
             self._sent |= current
         elif method in ("commit", "flush"):
@@ -183,6 +182,14 @@ class _SinkProxy:
                 self._session = None
                 self._sent = {}
                 await session.close()
+
+
+def _restore_failure(failure: sink_calls.SinkFailure) -> CollectError:
+    if failure.retryable:
+        return Retryable(failure.error, after=failure.after, give_up_after=failure.give_up_after, code=failure.code)
+    if failure.table:
+        return TableError(failure.table, failure.error, code=failure.code, fault=failure.fault)
+    return Permanent(failure.error, code=failure.code, fault=failure.fault)
 
 
 def _restore_refusals(refused: Sequence[RefusedRecord], sent: dict[int, Sequence[Record]]) -> CollectError:
@@ -225,12 +232,14 @@ async def connect_sink(
 
     `drain_job` is called when that node is paused, so that the job commits and is leased again with another one.
     """
+    letters = (None,) if job.letters else ()  # says only that this is a replay
     serving = Job(
         key=JobKey(job.key.task, "", "serve", job.key.shard), tenant=job.tenant, spec=job.spec, token=job.token,
-        mode=job.mode, stream=job.stream, load_ms=job.load_ms, letters=(None,) * bool(job.letters),
+        mode=job.mode, stream=job.stream, load_ms=job.load_ms, letters=letters,
     )  # fmt: skip
     name = await _call_node(ask, OpenSession(serving, node=job.sink_nodes[index]))
     session = _Session(ask, name, drain_job)
+
     creator = _SinkProxy(session, add_notices)
     try:
         created = await creator.call_method(sink_calls.CREATE, {"index": index})

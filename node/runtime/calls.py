@@ -102,12 +102,15 @@ class Rpc:
             task.add_done_callback(self._tasks.discard)
             return
         waiting = self._waiting.get(message.id)
-        if waiting is None or waiting[0] != sender or waiting[1].done():
+        if waiting is None:
+            return
+        asked, future = waiting
+        if asked != sender or future.done():
             return
         if message.ok:
-            waiting[1].set_result(message.value)
+            future.set_result(message.value)
         else:
-            waiting[1].set_exception(Refused.from_wire(message.value))
+            future.set_exception(Refused.from_wire(message.value))
 
     def _find_handler(self, name: str) -> CallHandler:
         if name not in self._handlers:

@@ -86,9 +86,11 @@ class Compactor:
         self.policy = policy
         self._flush_soon = flush_soon
         self._clock = clock
+
         self.compactions = 0
         self.on_restore: list[Callable[[int, ArchiveRow], None]] = []
         """Called with each row that comes from another replica."""
+
         self._changed_at: dict[int, float] = {}
         self._outgrown_since: dict[int, float] = {}
         self._snapshot_bytes: dict[int, int] = {}
@@ -155,8 +157,10 @@ class Compactor:
     # ---- compacting
 
     def _pick_due_slots(self, now: float) -> list[int]:
+        """Return the slots to compact in this round. The module's docstring lists the reasons."""
         ledgers = self.core.replicator.ledgers
         grown = {slot: ledger.uncompacted_bytes for slot, ledger in ledgers.items() if ledger.uncompacted_bytes}
+
         chosen = [slot for slot, due_at in self._recompact_at.items() if now >= due_at]
         delay = self._choose_delay(now)
         chosen += [slot for slot in grown if now - self._changed_at.get(slot, now) >= delay]
@@ -164,6 +168,7 @@ class Compactor:
         if sum(grown.values()) > self.policy.growth:
             chosen += sorted(grown, key=lambda slot: (-grown[slot], slot))
         chosen += self._find_log_pinning_slots()
+
         return [slot for slot in dict.fromkeys(chosen) if not ledgers[slot].unresolved][:MAX_SLOTS_PER_ROUND]
 
     def _choose_delay(self, now: float) -> float:
@@ -202,11 +207,14 @@ class Compactor:
         ended = {
             name: end for name in list(ledger.batches) if (end := find_batch_end(self.core, slot, name)) is not None
         }
+
+        # Batches that ended only recently stay in memory, and the slot is compacted again when they have settled.
         early = [end.ended_ms - horizon for end in ended.values() if end.ended_ms > horizon]
         self._recompact_at.pop(slot, None)
         if early:
             self._recompact_at[slot] = self._clock() + min(max(early) / 1000, MAX_RECHECK_DELAY)
         ended = {name: end for name, end in ended.items() if end.ended_ms <= horizon}
+
         expired_ms = now_ms - int(self.policy.retention * 1000)
         expired = [name for name, end in ended.items() if not end.lasting and end.ended_ms < expired_ms]
         owners = {name: (ledger.batches[name].tenant, ledger.batches[name].name) for name in ended}
@@ -214,13 +222,15 @@ class Compactor:
         facts_by_batch = self.core.replicator.compact_slot(
             slot, to_archive, [*expired, *self._pop_expired_orphans(slot)]
         )
+
         for name, facts in facts_by_batch.items():
             end = ended[name]
             row = ArchiveRow(name, end.ended_ms, end.lasting, *owners[name], end.states, compress_facts(facts))
             if len(row.data) <= MAX_ROW_BYTES:
                 self.batches.put(slot, row)
             else:
-                ledger.restore_batch(facts)
+                ledger.restore_batch(facts)  # too large for one message, so it stays in the snapshot
+
         self.stage_snapshot(slot, ledger)
         self.compactions += 1
 
@@ -283,8 +293,10 @@ class Compactor:
         """Open an archived batch as a separate ledger, for reading. Raises Refused if it is damaged."""
         try:
             row = self.find_archived_row(slot, batch)
-            if row is None or len(row.data) < MIN_CACHED_ROW_BYTES:
-                return None if row is None else row_to_ledger(slot, row)
+            if row is None:
+                return None
+            if len(row.data) < MIN_CACHED_ROW_BYTES:
+                return row_to_ledger(slot, row)
             if self._cached_row is None or self._cached_row[0] != (slot, row.data):
                 self._cached_row = (slot, row.data), row_to_ledger(slot, row)
             return self._cached_row[1]

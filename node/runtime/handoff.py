@@ -33,7 +33,7 @@ _decoder = msgspec.msgpack.Decoder(ArchiveRow)
 
 
 def decode_row(data: bytes) -> ArchiveRow:
-    """Raise ValueError for an invalid row."""
+    """Decode and check an archived row that another replica has sent. Raises ValueError."""
     try:
         row = _decoder.decode(data)
     except msgspec.DecodeError as error:
@@ -104,10 +104,12 @@ class SlotTransfer:
         ledger = self._core.replicator.ledgers.get(slot)
         if ledger is None or ledger.unresolved:
             return
+
         self._compactor.compact_slot(slot)
         names = self._batches.archive.list_batch_names(slot)
         data = encode_snapshot(ledger.build_snapshot([name for name in names if name not in ledger.batches]))
         self._compactor.commit_staged_rows()
+
         serial = next(self._serials)
         rows = ((name, self._batches.get(slot, name)) for name in names)
         intact = ((name, encode_row(row)) for name, row in rows if row is not None)  # a damaged row is being repaired
@@ -123,7 +125,7 @@ class SlotTransfer:
             log.warning("a piece of a slot was dropped", sender=sender, error=str(error))
 
     def apply_message(self, sender: NodeId, message: messages.ArchivedRows | messages.SnapshotChunk) -> None:
-        """Raise ValueError or DecodeError for a message that no replica would send."""
+        """Apply a piece of a slot. Raises ValueError or DecodeError for a message that no replica would send."""
         if isinstance(message, messages.ArchivedRows):
             self._apply_rows(message, self._ensure_transfer(sender, message))
         else:
@@ -143,10 +145,12 @@ class SlotTransfer:
             row = decode_row(data)
             if row.batch != name or not is_valid_slot(message.slot, self._core.config.slots):
                 raise ValueError(f"row of {row.batch!r} under the name {name!r}")
+
             transfer.names.add(name)
             with contextlib.suppress(CorruptData):  # then only the other replica's row counts
                 local_row = self._batches.archive.get(message.slot, name)
-                row = row if local_row is None else merge_rows(local_row, row)
+                if local_row is not None:
+                    row = merge_rows(local_row, row)
             self._compactor.import_row(message.slot, row)
 
     def _apply_chunk(self, sender: NodeId, chunk: messages.SnapshotChunk) -> None:

@@ -84,6 +84,7 @@ class FitnessTracker:
         self._delay = RECOVERY_DELAY
 
     def evaluate_issues(self, issues: Iterable[HealthIssue], now: float, *, others_fit: bool) -> str:
+        """Update `reason` from the current issues, and return it. `others_fit`: see `are_others_fit`."""
         by_kind = {issue.kind: issue for issue in issues if issue.fatal or others_fit}
         self._since = {kind: self._since.get(kind, now) for kind in by_kind}
         counting = [issue for issue in by_kind.values() if now - self._since[issue.kind] >= issue.grace]
@@ -92,6 +93,8 @@ class FitnessTracker:
             if not self.reason:
                 self._choose_delay(worst, now)
             self.reason = worst.text
+
+        # The node is fit again after a delay without issues, or at once if the others are not fit either.
         if by_kind:
             self._last_issue_at = now
         elif not others_fit or now - self._last_issue_at >= self._delay:
@@ -285,18 +288,24 @@ class NodeHealth:
         """Return what the validation of a spec needs to know about this node and the mesh."""
         live = self._core.ownership.get_live_nodes()
         live_facts = [facts for node, facts in self._core.steward.leasing.node_facts.items() if node in live]
-        present = {secret for facts in live_facts for secret in facts.secrets}
-        programs = _extract_program_names(frozenset().union(*(facts.plugins for facts in live_facts)))
         members = self._core.ownership.members
+        names = [members[node].meta.name for node in live]
+
+        roots = {name: shared for name, (shared, _) in (self.find_peer_roots() | self.roots).items()}
+        present = {secret for facts in live_facts for secret in facts.secrets} | self._secrets.list_names()
+        secrets = frozenset(name for name in present if "@" not in name)  # the others are connections
+        bindings = {binding for facts in live_facts for binding in facts.bindings.items()}
+        programs = _extract_program_names(frozenset().union(*(facts.plugins for facts in live_facts)))
         regions = self._core.ownership.regions.known
         voters_in = self._core.count_voters
+
         return SpecContext(
-            roots={name: shared for name, (shared, _) in (self.find_peer_roots() | self.roots).items()},
+            roots=roots,
             folders={name: str(folder) for name, folder in self._roots.folders.items()},
-            secrets=frozenset(name for name in present | self._secrets.list_names() if "@" not in name),
+            secrets=secrets,
             connections=self.list_connections(),
-            bindings=sorted({binding for facts in live_facts for binding in facts.bindings.items()}),
-            nodes=frozenset([*live, *(members[node].meta.name for node in live)]),
+            bindings=sorted(bindings),
+            nodes=frozenset([*live, *names]),
             programs=programs | self.list_programs(),
             regions=regions,
             outdated_nodes=self._core.scheduler.outdated_nodes,
@@ -321,11 +330,13 @@ class NodeHealth:
         reason = self._fitness.reason if self.synced else "compares its state with its peers"
         if self._core.copies.stopping:
             reason = "it is stopping"
+        takes_slots = "store" in node.roles and not self._core.copies.draining
+
         return Meta(
             name=node.name,
             region=node.region,
             zone=node.zone,
-            weight=0.0 if self._core.copies.draining or "store" not in node.roles else node.weight,
+            weight=node.weight if takes_slots else 0.0,
             roles=() if node.roles == NODE_ROLES else node.roles,
             version=self._version,
             ready=not reason,
@@ -355,6 +366,7 @@ class NodeHealth:
         if not self.synced:
             self.synced = self._has_synced_with_peers(now - self._began)
         self._track_upgrade(now)
+
         others = [member for member in self._core.ownership.members.values() if member.id != self._core.me]
         alive = [member for member in others if member.state in LIVE]
         metas = [member.meta for member in alive]
@@ -365,6 +377,7 @@ class NodeHealth:
         if alive and is_work_port_silent(now, gossip=gossip, work=self._driver.last_heard_at):
             text = "no member reaches its work port, mesh.bind + 1"
             issues.append(HealthIssue("deaf", text, SILENT_PORT_GRACE, fatal=False))
+
         reason = self._fitness.evaluate_issues(issues, now, others_fit=are_others_fit(metas, self._config.node.region))
         if reason and not before:
             log.warning(GIVES_UP_SLOTS_MESSAGE, reason=reason)

@@ -103,12 +103,14 @@ class Locks:
     async def _hold_lease(self, kind: str, tenant: str, name: str, token: LeaseToken, ttl: float, holder: str) -> Lock:
         """Take or renew the lease of a lock. Raises Refused 409, 503."""
         result = await self._request_vote(kind, tenant, name, token, ttl, holder)
-        if result.won and (left := result.until - read_boottime()) > 0:
+        left = result.until - read_boottime()
+        if result.won and left > 0:
             return Lock(
                 name=name, tenant=tenant, held=True, holder=holder, token=result.token[0], expires_in=round(left, 3)
             )
         if result.grant is None or result.left <= 0:
             raise self._build_no_majority_error(result)
+
         other = result.note or "another holder"
         detail = f"lock {name} is held by {other}, for at most {result.left:.1f} s if it is not renewed"
         item = ProblemItem(pointer="", message="held", value=other, remedy="try again when it is free")

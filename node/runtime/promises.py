@@ -40,7 +40,7 @@ class LeaseFile:
     """
 
     def __init__(self, path: Path, load: Callable[[bytes], None]) -> None:
-        """Raise CannotStart, OSError; what `load` raises counts as damage."""
+        """Open the file and `load` each record. Raises CannotStart, OSError; what `load` raises counts as damage."""
         self.path = path
         self._snapshot_size = 0
         data = path.read_bytes() if path.exists() else b""

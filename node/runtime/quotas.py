@@ -76,7 +76,10 @@ class Quotas:
             return None
         for quota in ("storage", "records_per_day", "bytes_per_day"):
             limit = getattr(policy, quota)
-            if limit is not None and (used := self.used[tenant][quota]) >= limit:
+            if limit is None:
+                continue
+            used = self.used[tenant][quota]
+            if used >= limit:
                 until = "files are removed from its folder" if quota == "storage" else DAY - time.time() % DAY
                 return QuotaExcess(tenant, quota, limit, f"has used about {used:,}", until)
         return None
@@ -93,16 +96,19 @@ class Quotas:
     def reserve_tasks(self, tenant: str, count: int) -> None:
         """Count new tasks. Raises Refused 429, and then counts nothing."""
         policy = self.tenants.get(tenant, NO_LIMITS)
-        if policy.tasks is not None and (used := self.used[tenant]["tasks"]) + count > policy.tasks:
+        if policy.tasks is not None and self.used[tenant]["tasks"] + count > policy.tasks:
+            used = self.used[tenant]["tasks"]
             state = f"has {format_count(used, 'task that has', 'tasks that have')} not ended and submits {count:,} more"
             raise build_quota_error(
                 QuotaExcess(tenant, "tasks", policy.tasks, state, "tasks have ended or are deleted")
             )
+
         if (rate := policy.submit_rate) is not None:
             ahead = self._paid_at.get(tenant, -math.inf) - self._clock()
             if (wait := ahead - max(0.0, BURST_SECONDS - 1 / rate)) > 0:
                 state = f"is {format_count(math.ceil(ahead * rate), 'task')} ahead of its rate per second"
                 raise build_quota_error(QuotaExcess(tenant, "submit_rate", round(rate, 6), state, min(wait, 365 * DAY)))
+
         self._add_task_usage(tenant, count)
 
     def release_tasks(self, tenant: str, count: int) -> None:

@@ -51,7 +51,7 @@ class MeshSettings:
         self._changing = asyncio.Lock()
 
     def declare_settings(self, settings: Iterable[Setting[Any]]) -> None:
-        """Raise ValueError for a key that exists already, here or in node.toml."""
+        """Make these settings known. Raises ValueError for a key that exists already, here or in node.toml."""
         for setting in settings:
             if self.declared.get(setting.key, setting) is not setting or any(map(setting.matches_key, KEYS)):
                 raise ValueError(f"the key {setting.key} exists twice")
@@ -95,9 +95,11 @@ class MeshSettings:
         now = time.time()
         if ordered is self.applied and now < self._valid_until:
             return
+
         self.current = find_effective_revisions(ordered, now)
         self.applied = ordered
         self._valid_until = min((revision.expires_at for revision in self.current.values()), default=math.inf)
+
         before = self._values
         self._values = self._parse_values()
         changed = [key for key in before | self._values if before.get(key) != self._values.get(key)]
@@ -152,6 +154,7 @@ class MeshSettings:
             raise build_refusal(
                 404, "not-found", f"there is no revision {number}; choose from {oldest} to {self.revision}"
             )
+
         then = find_effective_revisions(
             (candidate for candidate in self.applied if candidate.number <= number and not candidate.until_ms), 0
         )
@@ -160,6 +163,7 @@ class MeshSettings:
             for key, revision in self.current.items()
             if revision is not then.get(key)
         }
+
         deleted = [key.removeprefix(TENANT_EPOCHS.prefix) for key in changes if TENANT_EPOCHS.matches_key(key)]
         return {key: value for key, value in changes.items() if self._may_restore(key, value, deleted)}
 
@@ -168,10 +172,14 @@ class MeshSettings:
         setting = self.find_setting(key)
         if setting is None:
             return True
+
         name = key.removeprefix(setting.prefix)
         is_tenant = setting is TENANTS and name != DEFAULT
-        if setting is TENANT_EPOCHS or (is_tenant and (value is None or name in deleted)):
+        deletes_or_revives_tenant = is_tenant and (value is None or name in deleted)
+        if setting is TENANT_EPOCHS or deletes_or_revives_tenant:
             return False
+
+        # A value of another setting may mention a tenant that was deleted since.
         if value is None or setting.drop_tenant is None:
             return True
         parsed = setting.parse_value(key, value, SpecProblems())

@@ -31,20 +31,26 @@ class Storage:
     """
 
     def __init__(self, data: Path, *, salvage: bool = False, cipher: Cipher = PLAIN) -> None:
-        """Raise UnreadableStorage, OSError. `salvage`: start without the damaged parts; replicas fill them in."""
+        """Open the archive. Raises UnreadableStorage, OSError.
+
+        `salvage`: start without the damaged parts; replicas fill them in.
+        """
         self.folder = data / "log"
         self._salvage = salvage
         self._cipher = cipher
         self.folder.mkdir(parents=True, exist_ok=True)
+
         path = data / "archive.sqlite"
         if not (salvage or path.exists()) and list_log_files(self.folder):
             raise UnreadableStorage(f"{path} is missing; the log alone is not all that this node had. {REMEDY}")
-        if salvage and (dropped := salvage_archive(path)) != []:
+        dropped = salvage_archive(path) if salvage else []
+        if dropped != []:  # None stands for all slots
             log.error(
                 "a damaged part of the archive was put aside; replicas fill it in",
                 path=path,
                 slots=dropped or "all",
             )
+
         self.batches = ArchivedBatches(Archive(path, cipher))
         self.log_index = LogIndex()
         self.on_damage: list[Callable[[int], None]] = []

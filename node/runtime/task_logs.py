@@ -37,7 +37,11 @@ class TaskLogs:
         The field `level` is "info", "warning" or "error". With `verbose`, the node's log has it only at level debug.
         """
         level = fields.pop("level", None)
-        (log.debug if fields.pop("verbose", False) else log.info)(event, **fields)
+        if fields.pop("verbose", False):
+            log.debug(event, **fields)
+        else:
+            log.info(event, **fields)
+
         if (task := fields.pop("task", None)) is None:
             return
         plugin = fields.pop("plugin", None)
@@ -57,7 +61,8 @@ class TaskLogs:
     def _add_line(self, task: str, level: LogLevel, text: str) -> None:
         lines = self._lines.setdefault(task, deque(maxlen=MAX_LINES_PER_TASK))
         self._lines.move_to_end(task)
-        self._count += len(lines) < MAX_LINES_PER_TASK
+        if len(lines) < MAX_LINES_PER_TASK:  # otherwise the new line displaces the oldest
+            self._count += 1
         if len(text) > MAX_LINE_LENGTH:
             text = text[: MAX_LINE_LENGTH - 1] + "…"
         text = text.encode(errors="replace").decode()
