@@ -80,13 +80,17 @@ async def _discover_nodes(seconds: float) -> list["MdnsAdvert"]:
 async def decide_startup(
     data_dir: Path, options: JoinOptions, finder: Finder = _discover_nodes, enter: TokenJoiner | None = None
 ) -> StartDecision | RefuseDecision:
-    """Raise BadKey or BadToken for input that cannot be read, and whatever `enter` raises."""
+    """Decide how the node starts, by the table in the module's docstring.
+
+    Raises BadKey or BadToken for input that cannot be read, and whatever `enter` raises.
+    """
     stored = load_cluster_key(data_dir)
     token = parse_token(options.join) if options.join is not None else None
     addresses = token.addresses if token else ()
     file_key = read_cluster_key(options.key_file) if options.key_file else None
     if token and file_key and token.mesh_id != file_key.mesh_id:
         return RefuseDecision(describe_mesh_mismatch(token.mesh_id, file_key.mesh_id))
+
     given = token or file_key
     if stored and given and stored.mesh_id != given.mesh_id:
         from node.membership.unused import list_uses, set_mesh_aside  # `collect copy` does not need it
@@ -99,13 +103,17 @@ async def decide_startup(
             f"Only an unused node can change its mesh, and this one has had {', '.join(uses)}. "
             "Use another --data-dir, or start without --join and --key-file to stay in the first mesh."
         )
+
     if isinstance(token, OneTimeToken):
         if stored is None:
             assert enter is not None
             stored = await enter(token)
-    elif (given_key := token.cluster if token else file_key) and (stored is None or given_key.is_newer_than(stored)):
-        store_cluster_key(data_dir, given_key)
-        stored = given_key
+    else:
+        given_key = token.cluster if token else file_key
+        if given_key and (stored is None or given_key.is_newer_than(stored)):
+            store_cluster_key(data_dir, given_key)
+            stored = given_key
+
     if stored is None:
         return await _decide_keyless_startup(data_dir, options, finder)
     return StartDecision(stored, addresses=addresses)
@@ -121,7 +129,8 @@ async def _decide_keyless_startup(
             f"{data_dir} belongs to a mesh, but its {CLUSTER_KEY_FILE} is missing. No new mesh was started. {REMEDY} "
             "To start a new mesh, use another --data-dir."
         )
-    if options.mdns and (adverts := await finder(MDNS_SEARCH_SECONDS)):
+    adverts = await finder(MDNS_SEARCH_SECONDS) if options.mdns else []
+    if adverts:
         from node.membership.hints import describe_meshes  # it imports zeroconf
 
         where = describe_meshes(adverts) or "its advert is malformed"
@@ -129,6 +138,7 @@ async def _decide_keyless_startup(
             f"there is already a mesh on this network: {where}. No new one was started. {REMEDY} "
             "To start a separate mesh anyway, use --no-mdns."
         )
+
     cluster = generate_cluster_key()
     store_cluster_key(data_dir, cluster)
     return StartDecision(cluster, founded=True)

@@ -90,19 +90,22 @@ async def refuse_clone(data_dir: Path, roster: Roster, cluster: ClusterKey, *, f
     former = roster.get_entry(keys.id)
     if former is None or not former.join:
         return
+
     origins = load_addresses(data_dir / ORIGINS_FILE)
     new_origins = load_addresses(data_dir / ORIGINAL_FILE)
     former_host = get_host(former.join)
     if not is_loopback(former_host) and former_host not in list_local_addresses(socket.AF_INET, socket.AF_INET6):
-        new_origins.append(former.join)
+        new_origins.append(former.join)  # this directory was last used on another host
     asked = {former.join, *new_origins}
     if new_origins or (follows_network and is_loopback(former_host)):
         asked.update(origins, _sample_members(list_join_addresses(roster)))
+
     context: SyncContext = zmq.Context()
     try:
         answers = await CloneSearch(context, keys, cluster).collect_answers(asked)
     finally:
         context.destroy(linger=0)
+
     if original := next((answer.server for answer in answers if answer.server.id == keys.id), None):
         raise CannotStart(describe_clone(data_dir, f"the node {original.name}", original.gossip))
     if new_origins:

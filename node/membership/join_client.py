@@ -253,12 +253,15 @@ class JoinAttempts:
         `untrusted`: anyone on the network could have made these addresses up.
         """
         key = addresses[0]
-        has_capacity = (
-            len(self._untrusted) < MAX_UNTRUSTED_JOINS if untrusted else len(self._tasks) < MAX_CONCURRENT_JOINS
-        )
-        busy = key in self._tasks or not has_capacity
-        if busy or not self._own_addresses.isdisjoint(addresses) or not self._backoff.is_ready(key, time.monotonic()):
+        if untrusted:
+            has_capacity = len(self._untrusted) < MAX_UNTRUSTED_JOINS
+        else:
+            has_capacity = len(self._tasks) < MAX_CONCURRENT_JOINS
+        if key in self._tasks or not has_capacity:
             return
+        if not self._own_addresses.isdisjoint(addresses) or not self._backoff.is_ready(key, time.monotonic()):
+            return
+
         task = self._tasks[key] = asyncio.create_task(self._try_addresses(addresses, untrusted=untrusted))
         if untrusted:
             self._untrusted.add(key)

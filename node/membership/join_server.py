@@ -202,7 +202,8 @@ class JoinServer:
             self._redeeming.start(self._redeem_token(route, hello))
 
     def _send_reply(self, route: bytes, answer: Welcome | JoinRefusal) -> None:
-        self.refused += isinstance(answer, JoinRefusal)
+        if isinstance(answer, JoinRefusal):
+            self.refused += 1
         with contextlib.suppress(zmq.ZMQError):  # the client has gone, or sent a hundred hellos without reading
             self._socket.send_multipart([route, encode(answer)], zmq.NOBLOCK)
 

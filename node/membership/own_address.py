@@ -72,7 +72,8 @@ class OwnAddress:
     ) -> bool:
         """Return True if `host` has changed. `peers`: the hosts of the live members. `admission`: the latest one."""
         if any(peer != self.host and peer not in network.addresses and not is_loopback(peer) for peer in peers):
-            self._reached_at = now
+            self._reached_at = now  # a live member is on another host
+
         candidate = self._find_best_host(network, admission)
         if candidate != self._candidate:
             self._candidate = candidate
@@ -81,6 +82,7 @@ class OwnAddress:
             self._delay = MIN_DELAY
         if candidate == self.host or now - self._candidate_since < self._delay:
             return False
+
         self.host = candidate
         self._changed_at = now
         self._delay = min(2 * self._delay, MAX_DELAY)

@@ -74,18 +74,18 @@ class IsolationCheck:
         self._met = self._met or others > 0
         if admitted_by and self._since is None:
             self._since = now
+
         if not others and refusing:
             self._set_warning(
                 f"the other members ({_join_first_words(refusing)}) {REVOKED_MESSAGE}", should_log=not self._refused
             )
         elif self._met or self._since is None or now - self._since < ISOLATION_WARNING_DELAY:
             self.warning = None
+        elif admitted_by:
+            warning = _describe_unreachable_address(admitted_by, self._address)
+            self._set_warning(warning, should_log=self.warning is None)
         else:
-            warning = (
-                _describe_unreachable_address(admitted_by, self._address)
-                if admitted_by
-                else _describe_isolation(self._names, self._seeds, failures)
-            )
+            warning = _describe_isolation(self._names, self._seeds, failures)
             self._set_warning(warning, should_log=self.warning is None)
         self._refused = not others and bool(refusing)
 
@@ -105,7 +105,9 @@ def _describe_unreachable_address(admitted_by: str, address: str) -> str:
 
 def _describe_isolation(names: Sequence[str], seeds: Sequence[str], failures: Mapping[str, str]) -> str:
     whom = f"none of the other members ({_join_first_words(names)})" if names else "no other member"
-    reasons = list(failures.values()) or ([f"no node answers at {_join_first_words(seeds)}"] if seeds else [])
+    reasons = list(failures.values())
+    if not reasons and seeds:
+        reasons = [f"no node answers at {_join_first_words(seeds)}"]
     because = f": {'; '.join(reasons[:MAX_LISTED])}" if reasons else ""
     return f"this node has met {whom} since it started{because.rstrip('.?')}. {REMEDY}"
 
@@ -137,9 +139,11 @@ class AddressCheck:
         latest = self._describe_address_mismatch(
             [address for address in map(_parse_ip, host_addresses) if address is not None]
         )
+
         earlier = self.warning
-        self.warning = latest if latest == self._before else self.warning
-        self._before = latest  # counts once two checks agree: the host may just be renewing its address
+        if latest == self._before:  # two checks must agree: the host may just be renewing its address
+            self.warning = latest
+        self._before = latest
         if self.warning and self.warning != earlier:
             log.warning(self.warning)
 

@@ -174,10 +174,13 @@ class RosterExchange:
     def _answer_digest(self, offer: RosterDigest, now: float) -> list[bytes]:
         answers = self._encode_differing_buckets(offer)
         if offer.generation < 0 or self._join_tokens is None or self._ring is None:
-            return answers
+            return answers  # one of the two sides covers only the roster
+
         if offer.key != self._ring.compute_digest():
-            own_generation = self._ring.current.generation
-            answers += self.encode_key_update() if own_generation >= offer.generation else [self.encode_digest(now)]
+            if self._ring.current.generation >= offer.generation:
+                answers += self.encode_key_update()
+            else:  # the sender has the later key, and answers this digest with it
+                answers.append(self.encode_digest(now))
         for name, digest in offer.record_digests.items():
             store = self._stores.get(name)
             if store is not None and store.compute_digest(now) != digest:

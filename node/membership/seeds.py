@@ -82,7 +82,7 @@ def validate_seed(entry: str) -> None:
 
 
 async def _lookup_srv(name: str, resolver: "Resolver | None") -> list[tuple[str, int]]:
-    """Raise UnresolvedName."""
+    """Return host and port of each SRV record of a service name, the preferred first. Raises UnresolvedName."""
     import dns.asyncresolver
     import dns.exception
     import dns.rdatatype
@@ -99,7 +99,7 @@ async def _lookup_srv(name: str, resolver: "Resolver | None") -> list[tuple[str,
 
 
 async def _lookup_host(host: str, port: int) -> list[str]:
-    """Raise UnresolvedName."""
+    """Return the numeric `host:port` addresses of a host. Raises UnresolvedName."""
     try:
         answers = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:  # UnicodeError: the name is not valid in DNS

@@ -98,7 +98,7 @@ class SwimDriver:
     def __init__(
         self, context: SyncContext, identity: NodeIdentity, settings: MembershipConfig, on_effect: OnEffect
     ) -> None:
-        """Raise CannotBind, BadAddress, MetaTooLarge. No socket stays open then."""
+        """Open the sockets. Raises CannotBind, BadAddress, MetaTooLarge; no socket stays open then."""
         self._context = context
         self._identity = identity
         self._settings = settings
@@ -107,16 +107,19 @@ class SwimDriver:
         self._guard = identity.clone_guard
         self._on_effect = on_effect
         self._rng = random.Random()
+
         self._contacts_path = settings.data_dir / CONTACTS_FILE
         self._saving = threading.Lock()
         self._saved = b""
         self._stores = (identity.join_tokens, *identity.shared_records)
         self._records_saved = (b"", identity.ring.compute_digest(), *(store.encode() for store in self._stores))
         self._new_member = asyncio.Event()
+
         with contextlib.ExitStack() as opening:
             self._open_sockets(context, settings, opening)
             self._swim = self._create_swim(settings)
             self._stack = opening.pop_all()
+
         self.join_attempts = JoinAttempts(
             context,
             identity.ring,
@@ -146,6 +149,7 @@ class SwimDriver:
             addresses=self._list_join_addresses,
             save=self._save_records,
         )
+
         self._probe_interval = settings.config.probe_interval
         self._dialled: dict[NodeId, float] = {}
         self._loop = asyncio.get_running_loop()

@@ -111,7 +111,7 @@ def parse_token(text: str) -> JoinToken | OneTimeToken:
 
 
 def _build_one_time_token(addresses: tuple[str, ...], secret: bytes, key: bytes, mesh: bytes, *_: Any) -> OneTimeToken:
-    """Raise ValueError, TypeError. Ignores further elements, which a later version may add."""
+    """Build the token, ignoring further elements that a later version may add. Raises ValueError, TypeError."""
     if (len(secret), len(key), len(mesh)) != (SECRET_LENGTH, RAW_KEY_LENGTH, MESH_LENGTH) or not addresses:
         raise ValueError("a part of the one-time token has the wrong length")
     return OneTimeToken(addresses, secret, z85.encode(key), mesh.hex())
@@ -203,15 +203,11 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True
 
     def validate(self, now: float) -> None:
         """Raise BadRoster if a value is out of bounds."""
-        valid = (
-            len(self.verifier) == VERIFIER_LENGTH
-            and 1 <= self.uses <= MAX_USES
-            and _is_valid_node_id(self.issuer)
-            and len(self.used) <= MAX_CLAIMS
-            and 0 <= self.expires <= now + 2 * MAX_TOKEN_TTL
-            and all(0 <= used_at < 1 << 53 and _is_valid_node_id(node) for node, used_at in self.used)
-        )
-        if not valid:
+        has_valid_limits = 1 <= self.uses <= MAX_USES and 0 <= self.expires <= now + 2 * MAX_TOKEN_TTL
+        has_valid_ids = len(self.verifier) == VERIFIER_LENGTH and _is_valid_node_id(self.issuer)
+        are_uses_valid = (0 <= used_at < 1 << 53 and _is_valid_node_id(node) for node, used_at in self.used)
+        has_valid_uses = len(self.used) <= MAX_CLAIMS and all(are_uses_valid)
+        if not (has_valid_limits and has_valid_ids and has_valid_uses):
             raise BadRoster("the record of a join token has a value out of bounds")
 
     def explain_refusal(self, node: NodeId, now: float) -> str | None:

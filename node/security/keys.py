@@ -120,7 +120,7 @@ def to_base32(data: bytes) -> str:
 
 
 def from_base32(text: str) -> bytes:
-    """Raise ValueError."""
+    """Reverse `to_base32`. Raises ValueError."""
     return base64.b32decode(text.upper() + "=" * (-len(text) % 8))
 
 
@@ -144,7 +144,7 @@ def parse_cluster_key(text: str, where: str) -> ClusterKey:
 
 
 def read_cluster_key(path: Path) -> ClusterKey:
-    """Raise BadKey if the file is missing, unreadable or has no key."""
+    """Read a key file. Raises BadKey if it is missing, unreadable or has no key."""
     try:
         text = path.read_text(encoding="ascii", errors="replace")
     except OSError as error:

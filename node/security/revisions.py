@@ -126,6 +126,7 @@ class Revisions(SharedRecords[Revision]):
             before = known.edits[key].value if known else UNSET
             if value != before or (known and known.until_ms):
                 edits[key] = SettingEdit(value, before, last.get(key, NO_STAMP))
+
         return Revision(
             number=ordered[-1].number + 1 if ordered else 1,
             node=node,

@@ -73,16 +73,13 @@ class RosterEntry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         return msgspec.structs.replace(self, revoked=verdicts % 2 == 1, verdicts=verdicts)
 
     def validate(self) -> None:
-        """Raise BadRoster."""
-        valid = (
-            _Z85.fullmatch(self.public_key) is not None
-            and 0 <= self.boot < MAX_BOOT
-            and len(self.name) <= MAX_NAME_LENGTH
-            and self.name.isprintable()
-            and 0 <= self.verdicts < MAX_BOOT
-        )
-        if not valid:
+        """Raise BadRoster if a value is out of bounds, or an address is malformed."""
+        has_valid_key = _Z85.fullmatch(self.public_key) is not None
+        has_valid_name = len(self.name) <= MAX_NAME_LENGTH and self.name.isprintable()
+        has_valid_counts = 0 <= self.boot < MAX_BOOT and 0 <= self.verdicts < MAX_BOOT
+        if not (has_valid_key and has_valid_name and has_valid_counts):
             raise BadRoster("an entry has a key, boot, name or number of verdicts out of bounds")
+
         try:
             for address in filter(None, (self.gossip, self.bulk, self.join)):
                 split_address(address)

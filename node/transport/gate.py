@@ -58,7 +58,7 @@ class ZapHandler:
         return self._thread.is_alive()
 
     def start(self) -> None:
-        """Raise ZMQError if the context already has a handler, InsecureLibzmq if libzmq does not suffice."""
+        """Start the thread. Raises ZMQError if the context has a handler, InsecureLibzmq if libzmq does not suffice."""
         require_secure_libzmq()
         self._socket = self._context.socket(zmq.REP, socket_class=zmq.Socket)
         self._socket.linger = 0
