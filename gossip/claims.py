@@ -79,10 +79,12 @@ class ClaimHandler:
                     self.check_address(known, claim.address, now)
                 return
             _validate_incarnation_jump(claim.boot, claim.incarnation, known)
+
         _validate_boot(claim)
         meta = decode_meta(claim.meta)
         if not self._boots.accept_claim(claim, sender, now):
             return
+
         since = known.since if known is not None and known.state is MemberState.ALIVE else now
         member = Member(claim.id, claim.boot, claim.incarnation, MemberState.ALIVE, claim.address, meta, since)
         self._store_member(member, claim.meta)
@@ -161,6 +163,7 @@ class ClaimHandler:
             if record.incarnation == known.incarnation:
                 self.check_address(known, record.address, now)
             return
+
         dead_or_left = record.state in (MemberState.DEAD, MemberState.LEFT)
         if dead_or_left and (known is None or known.state not in LIVE):
             self._store_inactive_member(record, known, sender, now)

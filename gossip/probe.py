@@ -72,7 +72,8 @@ class Prober:
         """Ask helpers to ping the target, and ping it again. Called when the probe timeout passes without an Ack."""
         core = self._core
         probe = self._probe
-        if probe is None or (target := core.table.members.get(probe.target)) is None:
+        target = None if probe is None else core.table.members.get(probe.target)
+        if probe is None or target is None:
             return
         helpers = core.table.sample_members(
             core.config.indirect_probes, lambda member: member.state is MemberState.ALIVE and member.id != target.id
@@ -87,7 +88,8 @@ class Prober:
         """Ping again. The pings are spread evenly up to the verdict, even if local health has delayed it."""
         core = self._core
         probe = self._probe
-        if probe is None or (target := core.table.members.get(probe.target)) is None:
+        target = None if probe is None else core.table.members.get(probe.target)
+        if probe is None or target is None:
             return
         self._send_ping(probe, target)
         probe.repeats += 1

@@ -110,6 +110,7 @@ class Swim:
             return core.effects
         if not self._started:
             self._start_timers(now)
+
         match event:
             case Received(sender, payload):
                 self._handle_packet(sender, payload, now)
@@ -133,6 +134,7 @@ class Swim:
                 self._core.forgotten.discard(member)
             case _:
                 assert_never(event)
+
         if self._local.leaving and core.me not in core.broadcasts:
             self._finish_leave()
         return core.effects
@@ -162,10 +164,12 @@ class Swim:
         if sender == core.me:
             core.report_conflict(core.me, (core.own.address, packet.address), packet.boot, now)
             return
+
         self._update_boot(sender, packet, now)
         known = core.table.members.get(sender)
         if known is not None and known.incarnation == packet.incarnation:
             self._claims.check_address(known, packet.address, now)
+
         stale = known is not None and packet.boot < known.boot
         accused = False
         for message in packet.messages:
@@ -214,8 +218,10 @@ class Swim:
             return False
         about_me = claim.id == self._core.me
         match claim:
+            case Alive() if about_me:
+                self._local.handle_alive_claim(claim, sender, now)
             case Alive():
-                (self._local.handle_alive_claim if about_me else self._claims.apply_alive)(claim, sender, now)
+                self._claims.apply_alive(claim, sender, now)
             case Suspect() | Dead() | Departed() if about_me:
                 return self._local.handle_accusation(claim.boot, claim.incarnation, sender, now)
             case Suspect():

@@ -88,7 +88,9 @@ class Ownership:
         node must still run with that boot.
         """
         member = self.members.get(NodeId(node))
-        return member is not None and _is_live(member) and member.meta.ready and (boot is None or member.boot == boot)
+        if member is None or (boot is not None and member.boot != boot):
+            return False
+        return _is_live(member) and member.meta.ready
 
     def find_steward(self, slot: int, claim: Token, now: float) -> NodeId | None:
         """Return the steward of a slot. claim: the largest claim in the slot's ledger.
@@ -155,13 +157,10 @@ class Ownership:
         member = self.members.get(NodeId(node))
         if member is None or not self.damping.count_deaths(member.id, now) or self._is_node_stable(member.id, now):
             return None
+
         owners = self.placement.get_replicas(slot)
-        stayed = [
-            owner
-            for owner in owners
-            if owner == self.me
-            or (owner != node and self.is_node_ready(owner) and self.members[owner].since < member.since)
-        ]
+        ready = [owner for owner in owners if owner not in (self.me, node) and self.is_node_ready(owner)]
+        stayed = [self.me, *(owner for owner in ready if self.members[owner].since < member.since)]
         return member.since if self.me in owners and 2 * len(stayed) > len(owners) else None
 
     def should_reclaim_slot(self, slot: int, node: str, now: float) -> bool:

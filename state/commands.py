@@ -185,12 +185,12 @@ COMMAND_TYPES = {
 
 def encode_command(command: Command, *, revision: int, at_ms: int, indices: list[int], by: str = "") -> CommandFact:
     """Build the fact that stores a command for the tasks with these indices."""
-    arguments = {
-        field.name: value
-        for field in msgspec.structs.fields(command)
-        if (value := getattr(command, field.name)) != field.default
-        and (value or field.default_factory is msgspec.NODEFAULT)
-    }
+    arguments = {}
+    for field in msgspec.structs.fields(command):
+        value = getattr(command, field.name)
+        is_default = value == field.default or (not value and field.default_factory is not msgspec.NODEFAULT)
+        if not is_default:
+            arguments[field.name] = value
     run = arguments.pop("run", "")
     return CommandFact(revision, command.kind, at_ms, indices, by, arguments, run)
 

@@ -92,6 +92,7 @@ class Document:
         if parsed.client is None:
             self.last_update = parsed
             return
+
         client, clock = self._clients.get(author, (parsed.client, 0))
         if client != parsed.client or clock != parsed.first:
             raise MalformedUpdate(f"client {parsed.client} clock {parsed.first}; expected {client} clock {clock}")
@@ -101,12 +102,14 @@ class Document:
         keys = self._keys.setdefault(author, set())
         if len(new_keys) != len(set(new_keys)) or not keys.isdisjoint(new_keys):
             raise MalformedUpdate("puts a key in twice")
+
         try:
             self._doc.apply_update(update)
         except BaseException as error:  # a panic of the library derives from BaseException
             if isinstance(error, KeyboardInterrupt | SystemExit):
                 raise
             raise MalformedUpdate(f"the library refused the update: {error}") from None
+
         self.last_update = parsed
         keys.update(new_keys)
         self._clients[author] = (client, parsed.first + parsed.entries)
@@ -199,6 +202,7 @@ def _parse_structs(reader: _Reader) -> ParsedUpdate:
     first = reader.read_varint()
     if not 0 < count <= MAX_KEYS:
         raise MalformedUpdate(f"{count} entries in one update")
+
     replaced: set[int] = set()
     items: list[UpdateItem] = []
     for clock in range(first, first + count):
@@ -210,11 +214,15 @@ def _parse_structs(reader: _Reader) -> ParsedUpdate:
                 raise MalformedUpdate("entry outside the root map")
             key = _decode_key(reader.read_bytes())
         elif info == _OVERWRITE:
-            if reader.read_varint() != client or (origin := reader.read_varint()) >= clock:
+            is_own_entry = reader.read_varint() == client
+            if is_own_entry:
+                origin = reader.read_varint()
+            if not is_own_entry or origin >= clock:
                 raise MalformedUpdate("overwrites another client's entry")
             replaced.add(origin)
         else:
             raise MalformedUpdate(f"entry of kind {info}")
+
         if reader.read_varint() != 1 or reader.read_byte() != _BYTES:
             raise MalformedUpdate("value is not one byte string")
         items.append(UpdateItem(clock, key, origin, reader.read_bytes()))

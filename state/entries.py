@@ -120,6 +120,7 @@ class TaskGroup:
         elif part.content != self.content:
             self._record_conflict(self.content, self.created_ms, self.origin)
             self._record_conflict(part.content, part.created_ms, part.origin)
+
         location = PartLocation(part.created_ms, part.origin, key, segment)
         first = min(self.parts.values(), default=None)
         known_ms = self.created_ms
@@ -131,6 +132,7 @@ class TaskGroup:
             self.content = part.content
         if part.created_ms != known_ms:
             self.duplicate_created_ms = tuple(sorted({*self.duplicate_created_ms, max(known_ms, part.created_ms)}))
+
         self.segment = min(self.segment, segment)
         self.count = max(self.count, part.count)
         self.checkpoint_key = max(self.checkpoint_key, part.checkpoint_key)

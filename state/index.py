@@ -90,6 +90,7 @@ class FactIndex:
         author = Writer(parts[4])
         if task.summaries and summaries.is_fact_summarized(task.summaries, kind, name, author):
             return
+
         if isinstance(fact, FactFragment) and kind == "s":
             if summary := assemble_fragments(self.fragments, "|".join(parts), fact, PrunedRunsSummary):
                 summaries.add_summary(task, summary)
@@ -99,7 +100,7 @@ class FactIndex:
                 task.ensure_run(name).writers.setdefault(author, [])
         elif not (task.summaries and summaries.is_fact_summarized(task.summaries, "r", name, author)):
             self._add_run_fact(task.ensure_run(name), parts, fact)
-        elif isinstance(fact, LetterList):
+        elif isinstance(fact, LetterList):  # dead letters outlive their pruned run
             _add_letters(task.old_letters.setdefault((name, author), {}), fact)
 
     def _add_run_fact(self, run: RunFacts, parts: list[str], fact: facts.Fact) -> None:

@@ -78,6 +78,7 @@ class Ledger:
         """New values for keys of archived batches, by the CRDT entry that each one replaces. `restore_batch` uses
         them.
         """
+
         self._index = FactIndex()
         self.batches = self._index.batches
         self._chains: dict[Writer, bytes] = {}
@@ -89,6 +90,7 @@ class Ledger:
         """Where the newest value is stored, for keys that may be overwritten."""
         self._keys_by_entry: dict[tuple[int, int], str] = {}
         """The reverse of `_locations`: CRDT entry -> key."""
+
         self._client_id = client_id
         self._hash: bytes | None = None
         self._recent_parts: dict[str, int] = {}
@@ -110,12 +112,14 @@ class Ledger:
         for batch, key, fact in facts:
             group = self.batches.get(batch) if batch is not None else None
             segment = group.segment if group and group.segment in self._segments else self._open_segment(author)
-            written.setdefault(segment, []).append((key, value := model.encode_fact(fact)))
+            value = model.encode_fact(fact)
+            written.setdefault(segment, []).append((key, value))
             self._mark_fact_validated(key, value, fact)
             self._index_fact(segment, key, fact)
             changes.append((key, fact))
             if isinstance(fact, model.SubmitPart) and len(fact.specs) == 1:
                 self._spec_cache = {key: fact.specs}  # the answer to the submit reads it at once
+
         envelopes = [
             self._build_envelope(author, segment, dict(chunk))
             for segment, content in written.items()
@@ -167,11 +171,14 @@ class Ledger:
             return None
         if envelope.seq != head + 1:
             raise SequenceGap(head + 1)
+
         try:
             raw = self._merge_update(envelope)
         except MalformedUpdate as error:
             raise BadEnvelope(str(error)) from None
         self._advance_head(envelope.author, envelope.seq, envelope.update)
+
+        # Facts that cannot be read, or whose key names another author, are ignored.
         changes: list[FactChange] = []
         for key, value in raw:
             try:
@@ -265,6 +272,7 @@ class Ledger:
             for name, batch in self.batches.items()
         }
         pruned = {name for name, batch in self.batches.items() for task in batch.tasks.values() if task.summaries}
+
         for key, value in self._iter_stored_facts():
             if pruned and parse_batch_name(key) in pruned and self._index.is_fact_summarized(key):
                 continue
@@ -313,12 +321,15 @@ class Ledger:
         applied.
         """
         assert self.floors == self.heads
+        heads = {str(author): head for author, head in self.heads.items()}
+        chains = {str(author): chain for author, chain in self._chains.items()}
+        compacted = {str(opener): number for opener, number in self._compacted.items()}
         return Snapshot(
             SNAPSHOT_VERSION,
             self.slot,
-            {str(author): head for author, head in self.heads.items()},
-            {str(author): chain for author, chain in self._chains.items()},
-            {str(opener): number for opener, number in self._compacted.items()},
+            heads,
+            chains,
+            compacted,
             [self._to_stored_fact(key, value) for key, value in sorted(self._snapshot_values.items())],
             list(archived),
         )
@@ -332,10 +343,12 @@ class Ledger:
         that are dropped because the other replica dropped them.
         """
         ahead = {Writer(a): head for a, head in snapshot.heads.items() if head > self.heads.get(Writer(a), 0)}
-        facts = [*snapshot.facts, *(fact for name in sorted(rows or {}) for fact in (rows or {})[name])]
+        rows = rows or {}
+        facts = [*snapshot.facts, *(fact for name in sorted(rows) for fact in rows[name])]
         known = {parse_batch_name(fact.key) for fact in facts} | set(snapshot.archived)
         dropped = [name for name, b in self.batches.items() if name not in known and self._is_in_snapshot(b, snapshot)]
         self.compact(expired=dropped)
+
         for opener, number in snapshot.folded.items():
             self._compacted[Writer(opener)] = max(self._compacted.get(Writer(opener), 0), number)
         changes = [change for fact in facts if (change := self._merge_fact(fact, ahead)) is not None]
@@ -361,6 +374,7 @@ class Ledger:
             location = self._locations.get(fact.key)
             if location is None or location.seq >= fact.seq:
                 return None
+
         try:
             decoded = model.decode_fact(fact.key, fact.value, self._check)
             self._index.add(SegmentId(self.slot, author, 0), fact.key, decoded)
@@ -424,16 +438,20 @@ class Ledger:
     def get_spec(self, batch: str, index: int) -> bytes:
         """Return the canonical spec as submitted, or `facts.LOST_SPEC`. Raises KeyError."""
         for start in sorted(self.batches[batch].parts, reverse=True):
-            if start <= index < start + len(specs := self.get_part_specs(batch, start)):
-                return specs[index - start]
+            if start <= index:
+                specs = self.get_part_specs(batch, start)
+                if index < start + len(specs):
+                    return specs[index - start]
         if index not in self.batches[batch].present:
             raise KeyError(index)
         return model.LOST_SPEC
 
     def get_specs(self, batch: str, indices: Sequence[int]) -> list[bytes]:
         """Return the specs of many tasks; see `get_spec`."""
-        if self.batches[batch].parts.keys() == {0} and max(indices) < len(specs := self.get_part_specs(batch, 0)):
-            return [specs[index] for index in indices]
+        if self.batches[batch].parts.keys() == {0}:
+            specs = self.get_part_specs(batch, 0)
+            if max(indices) < len(specs):
+                return [specs[index] for index in indices]
         return [self.get_spec(batch, index) for index in indices]
 
     def get_part_specs(self, batch: str, start: int) -> list[bytes]:

@@ -174,12 +174,15 @@ def merge_commands(commands: Iterable[CommandFact]) -> DesiredState:
     ordered = sorted(unordered, key=_command_sort_key) if len(unordered) > 1 else unordered
     if not ordered:
         return DEFAULT_DESIRED
+
     state: dict[str, Any] = {"cancelled_at": -1, "generation": 0}
     requests: dict[str, RunRequest] = {}
     for fact, before in zip(ordered, [None, *ordered], strict=False):
         if fact != before:
             _apply_command(state, requests, fact)
-    if (edits := state.pop("edits", None)) and any(edit.is_concurrent for edit in edits):
+
+    edits = state.pop("edits", None)
+    if edits and any(edit.is_concurrent for edit in edits):
         state["concurrent_edits"] = tuple(edits)
     return DesiredState(
         revision=ordered[-1].revision,
@@ -197,6 +200,7 @@ def _apply_command(state: dict[str, Any], requests: dict[str, RunRequest], fact:
     command = decode_command(fact)
     if isinstance(command, Edit):
         _record_edit(state, command, fact)
+
     match command:
         case Pause():
             state["paused"] = True
@@ -421,6 +425,7 @@ def list_covered_ranges(task: TaskFacts, generation: int) -> list[tuple[str, tup
     for carried in (carried for summary in task.summaries for carried in summary.collected):
         if carried.generation == generation:
             ranges.update({("", repr(part)): ("", part) for part in carried.covered})
+
     for name, run in sorted(task.runs.items()):
         fact = pick_run_fact(run.facts)
         plan = pick_plan(run)

@@ -59,8 +59,10 @@ class LogReplayer(Generic[LocationT]):
 
     def release_deferred_envelopes(self, names: list[EnvelopeId]) -> list[bytes]:
         """Return the deferred envelopes, in order, that can follow the named ones. For use after startup."""
+        if not self._deferred:
+            return []
         ready = []
-        for slot, author, seq in names if self._deferred else ():
+        for slot, author, seq in names:
             deferred = self._deferred.get((slot, author), {})
             following = seq + 1
             while following in deferred:

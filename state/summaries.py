@@ -40,19 +40,22 @@ def is_fact_summarized(summaries: Iterable[PrunedRunsSummary], kind: str, run: s
     if kind == "s":
         number, _, first_writer = run.partition("-")
         return any(int(number) <= summary.replaces.get(first_writer, 0) for summary in summaries)
-    return any(
-        run <= max(summary.through.get(writer, ""), summary.through.get(ALL_WRITERS, ""))
-        and is_run_pruned([summary], run)
-        and run not in summary.unfinished
-        and not (kind in "lx" and run in summary.with_letters)
-        for summary in summaries
-    )
+
+    for summary in summaries:
+        last_summarized = max(summary.through.get(writer, ""), summary.through.get(ALL_WRITERS, ""))
+        if run > last_summarized or not is_run_pruned([summary], run):
+            continue
+        keeps_letters = kind in "lx" and run in summary.with_letters
+        if run not in summary.unfinished and not keeps_letters:
+            return True
+    return False
 
 
 def add_summary(task: TaskFacts, summary: PrunedRunsSummary) -> None:
     """Add a summary that no other replaces, and forget what it replaces."""
     known = {other.name: other for other in sorted((*task.summaries, summary), key=_get_last_imported_run)}
     task.summaries = tuple(known[name] for name in sorted(known) if not is_fact_summarized([summary], "s", name, ""))
+
     letters = dict(task.old_letters)
     for name, run in list(task.runs.items()):
         for writer in [writer for writer in run.writers if is_fact_summarized([summary], "r", name, writer)]:
@@ -60,6 +63,7 @@ def add_summary(task: TaskFacts, summary: PrunedRunsSummary) -> None:
             _remove_writer_facts(run, writer)
         if not run.writers:
             del task.runs[name]
+
     task.old_letters = {
         key: by_id for key, by_id in letters.items() if by_id and not is_fact_summarized([summary], "l", *key)
     }

@@ -143,10 +143,9 @@ class SharedSlotCache:
             holders = placement.get_holders
             owners = placement.get_replicas
             me = self._me
-            self._by_peer[peer] = SharedSlots(
-                [slot for slot in local_slots if me in holders(slot) and peer in holders(slot)],
-                [slot for slot in local_slots if me not in holders(slot) and peer in owners(slot)],
-            )
+            held = [slot for slot in local_slots if me in holders(slot) and peer in holders(slot)]
+            strays = [slot for slot in local_slots if me not in holders(slot) and peer in owners(slot)]
+            self._by_peer[peer] = SharedSlots(held, strays)
         return self._by_peer[peer]
 
 

@@ -61,6 +61,7 @@ class CopyTracker:
         self._ownership = ownership
         self._stewarded = stewarded
         self._me = replicator.me
+
         self._confirmed: dict[int, dict[NodeId, HeadMap]] = {}
         self._unconfirmed: dict[int, set[NodeId]] = {}
         self._pending_queries: dict[NodeId, tuple[int, dict[int, HeadMap]]] = {}
@@ -70,6 +71,7 @@ class CopyTracker:
         self._effects: list[Effect] = []
         self._query_number = 0
         self._next_round_at = 0.0
+
         self._placement = Placement((), slots=1)
         self._replica_slots: set[int] = set()
         """Slots of which this node is known to be a replica under this placement."""
@@ -140,6 +142,7 @@ class CopyTracker:
         self._live = live
         self._target_copies = {}
         self._replica_slots = set()
+
         for slot, ledger in self._replicator.ledgers.items():
             owners = placement.get_replicas(slot)
             if not ledger.heads:
@@ -149,7 +152,8 @@ class CopyTracker:
                 continue
             self._confirmed.pop(slot, None)
             old_owners = old_placement.get_replicas(slot) if old_placement.is_valid_slot(slot) else ()
-            if new := {n for n in owners if n != self._me and n in live and not (n in old_owners and n in old_live)}:
+            live_before = old_live.intersection(old_owners)
+            if new := {node for node in owners if node in live} - live_before - {self._me}:
                 self._unconfirmed.setdefault(slot, set()).update(new)
 
     def tick(self, now: float) -> None:
@@ -239,7 +243,9 @@ class CopyTracker:
         """Return the live replicas. If there are none, the node that keeps the copy in another region."""
         live = [node for node in self._placement.get_replicas(slot) if node in self._live]
         copy = self._placement.get_remote_copy(slot)
-        return live or [node for node in (copy,) if node is not None and node in self._live]
+        if not live and copy is not None and copy in self._live:
+            return [copy]
+        return live
 
     def _is_slot_replicated(self, slot: int) -> bool:
         """Return True if enough replicas have all data that is here."""
@@ -253,5 +259,6 @@ class CopyTracker:
         )
 
     def _has_heads(self, slot: int, heads: Mapping[str, int]) -> bool:
-        local_heads = ledger.heads if (ledger := self._replicator.ledgers.get(slot)) else {}
+        ledger = self._replicator.ledgers.get(slot)
+        local_heads = ledger.heads if ledger else {}
         return all(local_heads.get(Writer(author), 0) >= seq for author, seq in heads.items())

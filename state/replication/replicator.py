@@ -141,10 +141,12 @@ class Replicator:
         """Another node holds envelopes of this boot that this node does not have. So an earlier run, whose data
         was lost, used the same boot.
         """
+
         self._client_id = client_id
         self._check = check
         self._on_change = on_change
         self._on_gone = on_gone
+
         self._effects: list[Effect] = []
         self._pending: list[tuple[int, str, int, bytes]] = []
         self._waiting: list[tuple[int, NodeId | None, list[tuple[int, str, int]]]] = []
@@ -154,6 +156,7 @@ class Replicator:
         self._writes: dict[int, PendingWrite] = {}
         self._by_envelope: dict[tuple[int, int], int] = {}
         self._last_write_id = 0
+
         self._shared_slots = SharedSlotCache(me)
         self._heads_sent_at: dict[tuple[NodeId, int], float] = {}
         self._snapshot_offered_at: dict[tuple[NodeId, int], float] = {}
@@ -302,6 +305,7 @@ class Replicator:
             self._try_settle(write_id, write, late=True)
         if late or len(self._by_envelope) > 4 * len(self._writes) + 1000:
             self._by_envelope = {k: i for k, i in self._by_envelope.items() if i in self._writes}
+
         for peer in self.sync_schedule.take_due_peers(self.live, self.synced, now):
             root = antientropy.hash_digests(self._collect_shared_digests(peer))
             self._effects.append(Send(peer, messages.Digest(root)))
@@ -387,10 +391,13 @@ class Replicator:
 
     def _handle_ack(self, sender: NodeId, items: list[tuple[int, str, int]]) -> None:
         for slot, author, seq in items:
-            if author != self.writer or (write_id := self._by_envelope.get((slot, seq))) is None:
+            write_id = self._by_envelope.get((slot, seq)) if author == self.writer else None
+            if write_id is None:
                 continue
-            if (write := self._writes.get(write_id)) is None or (unacked := write.peers.get(sender)) is None:
+            write = self._writes.get(write_id)
+            if write is None or sender not in write.peers:
                 continue
+            unacked = write.peers[sender]
             unacked.discard((slot, seq))
             if not unacked:
                 self._try_settle(write_id, write)
@@ -416,21 +423,27 @@ class Replicator:
             self._effects.append(Send(sender, messages.SlotDigests(local_digests)))
 
     def _compare_slots(self, sender: NodeId, slots: Mapping[int, bytes]) -> None:
-        holders = self.placement.get_holders
-        differing = {
-            slot: _copy_heads(self.ensure_ledger(slot).heads)
-            for slot, digest in slots.items()
-            if self.placement.is_valid_slot(slot)
-            and (slot not in self.ledgers or self.ledgers[slot].hash != digest)
-            and self.sync_schedule.should_request_slot(sender, slot, self.synced, self._now)
-        }
+        """Send a peer the heads of the slots whose digests differ from those that it has sent."""
+        differing = {}
+        for slot, digest in slots.items():
+            if not self.placement.is_valid_slot(slot):
+                continue
+            differs = slot not in self.ledgers or self.ledgers[slot].hash != digest
+            if differs and self.sync_schedule.should_request_slot(sender, slot, self.synced, self._now):
+                differing[slot] = _copy_heads(self.ensure_ledger(slot).heads)
+
+        # The peer sends no digest for a slot of which it has no data.
         for slot, ledger in self.ledgers.items():
-            if slot not in slots and ledger.heads and self.me in (h := holders(slot)) and sender in h:
-                differing[slot] = _copy_heads(ledger.heads)
+            if slot not in slots and ledger.heads:
+                holders = self.placement.get_holders(slot)
+                if self.me in holders and sender in holders:
+                    differing[slot] = _copy_heads(ledger.heads)
+
         if differing:
             self._effects.append(Send(sender, messages.Heads(differing)))
 
     def _compare_heads(self, sender: NodeId, slots: Mapping[int, Mapping[str, int]], *, answer: bool) -> None:
+        """Send a peer what its heads lack. With `answer`, also ask it for what this node lacks."""
         ranges: list[tuple[int, str, int, int]] = []
         wanted: dict[int, dict[str, int]] = {}
         behind = False
@@ -441,15 +454,17 @@ class Replicator:
             ledger = self.ensure_ledger(slot)
             local_heads = ledger.heads
             self.boot_reused |= peer_heads.get(self.writer, 0) > local_heads.get(self.writer, 0)
+
             lacking = antientropy.find_missing_ranges(local_heads, peer_heads)
             if any(first <= ledger.floors.get(author, 0) for author, first, _ in lacking):
-                self._offer_snapshot(sender, slot)
+                self._offer_snapshot(sender, slot)  # some of these envelopes were compacted away
             else:
                 ranges.extend((slot, str(a), first, last) for a, first, last in lacking)
             if answer and antientropy.is_behind_peer(local_heads, peer_heads):
                 behind = True
                 if self.sync_schedule.should_request_slot(sender, slot, self.synced, self._now):
                     wanted[slot] = _copy_heads(local_heads)
+
         if answer and not behind:  # a far peer that writes all the time is never quite equal
             self.synced |= {sender} & self.sync_schedule.far
         if ranges:

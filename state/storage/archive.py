@@ -184,6 +184,7 @@ class Archive:
         with self._lock:
             rows = dict(self._staged)
             snapshots = dict(self._staged_snapshots)
+
         encrypt = self._cipher.encrypt
         try:
             self._writer.execute("begin immediate")
@@ -197,6 +198,8 @@ class Archive:
                 self._writer.execute("rollback")
             busy = isinstance(error, sqlite3.OperationalError)
             raise OSError(f"{self.path}: {error}" if busy else f"{self.path} is damaged ({error}); {REMEDY}") from None
+
+        # What was staged anew during the commit stays staged.
         with self._lock:
             self._staged = {key: row for key, row in self._staged.items() if rows.get(key) is not row}
             self._staged_snapshots = {

@@ -56,6 +56,7 @@ def audit_archive(path: Path, after: tuple[int, str], limit: int) -> AuditResult
     size = 0
     damaged = list[ArchiveDamage]()
     last = after
+
     try:
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as db:
             db.text_factory = decode_lossy_text
@@ -64,7 +65,7 @@ def audit_archive(path: Path, after: tuple[int, str], limit: int) -> AuditResult
                 damaged += find_corrupt_snapshots(db)
             for slot, columns in _iter_rows(db, after, limit):
                 last = (slot, columns[0])
-                rows = rows + 1
+                rows += 1
                 size += len(columns[6])
                 if reason := _check_row(slot, columns):
                     damaged.append(ArchiveDamage(slot, columns[0], reason))

@@ -41,8 +41,10 @@ class LogWriter:
 
     def submit_records(self, payloads: Sequence[bytes], done: DurableCallback) -> None:
         with self._wake:
-            if not self._queue or not isinstance(last := self._queue[-1], _AppendGroup):
-                self._queue.append(last := _AppendGroup())
+            last = self._queue[-1] if self._queue else None
+            if not isinstance(last, _AppendGroup):
+                last = _AppendGroup()
+                self._queue.append(last)
             last.submissions.append((payloads, done))
             self._wake.notify()
 
@@ -73,9 +75,11 @@ class LogWriter:
                     self._wake.wait()
                 if not self._queue:
                     return
+
             wait = GROUP_COMMIT_DELAY - (time.monotonic() - last)
             if wait > 0 and not self._closing:
                 time.sleep(wait)
+
             with self._wake:
                 operations = self._queue
                 self._queue = []
