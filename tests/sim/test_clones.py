@@ -5,7 +5,7 @@ import pytest
 from tests.sim.clones import simulate_clones
 from tests.support.repetitions import list_seeds
 
-pytestmark = pytest.mark.core
+pytestmark = [pytest.mark.costly, pytest.mark.core]
 
 
 @pytest.mark.parametrize("seed", list_seeds(suite=1, campaign=10))

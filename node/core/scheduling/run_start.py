@@ -9,6 +9,7 @@ from msgspec import json, structs
 from collect_node.plugin import Range, ShardPlan, ordering
 from collect_node.schema.spec import Limits, RangeSpec
 from node.core.forecast.past_runs import GOOD_STATES
+from node.core.protocol.empty_fields import EMPTY, FILLED
 from node.core.protocol.jobs import CONCURRENCY_HINT, PRIVATE_MESH_ID, Job, hash_position
 from node.core.protocol.streams import narrow_job
 from node.core.scheduling.bound_names import collect_bound_names
@@ -457,7 +458,7 @@ def _build_stream_job(task: LiveTask, run: LiveRun, stream_runs: RunStreams, job
 
 
 def _select_stream(fields: Fields, name: str) -> Fields:
-    return {name: fields[name]} if name in fields else {}
+    return {key: fields[key] for key in (name, name + EMPTY, name + FILLED) if key in fields}
 
 
 def _may_have_records(state: StreamState | None) -> bool:
@@ -482,11 +483,10 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
     publishes = run.solo or (is_step and run.phase == "publish")
     plans = is_step and run.phase == "plan"
 
-    uses_fields = spec.transform or spec.streams
     if run.known_fields is None:
-        run.known_fields = merge.merge_seen_fields(task.facts, run.generation) if uses_fields else {}
+        run.known_fields = merge.merge_seen_fields(task.facts, run.generation)
     names = _find_bound_names(task, run)
-    run_names = _find_run_names(task, names) if run.solo and uses_fields else None
+    run_names = _find_run_names(task, names) if run.solo and (spec.transform or spec.streams) else None
 
     job = Job(
         key=run.make_job_key(str(task.id), shard),

@@ -23,7 +23,7 @@ from pathlib import Path
 
 import msgspec
 
-from collect_node.platform.files import open_descriptor, sync_file
+from collect_node.platform.files import open_descriptor, path_exists, sync_file
 from collect_node.schema.access import AuditEntry
 from node.services.audit.heads import DAY, KEPT_DAYS
 from state.storage.durable import replace_file
@@ -101,7 +101,7 @@ class AuditChain:
         """Delete the entries of a tenant before an instant, and return their number. Raises OSError."""
         count = 0
         for path in self._list_files():
-            lines = _read_lines(path) if path.exists() else []  # `append` removes old files
+            lines = _read_lines(path) if path_exists(path) else []  # `append` removes old files
             kept = [_make_stub(line) if _is_entry_expired(line, tenant, before) else line for line in lines]
             old = sum(map(_is_stub, lines))
             new = sum(map(_is_stub, kept))
@@ -126,7 +126,8 @@ class AuditChain:
         count = 0
         number = int(files[0].stem) - 1 if files else 0
         self._check_oldest_entries(files, heads)
-        last = heads.get(number) if number else ""
+        last = heads.get(number) if number else ""  # None: the hash before the oldest kept entry is unknown
+
         for path in files:
             if int(path.stem) != number + 1:
                 raise LogTampered(f"entries {number + 1} to {int(path.stem) - 1} are missing")
@@ -138,6 +139,7 @@ class AuditChain:
                 last = _hash_line(line)
                 if heads.get(number, last) != last:
                     raise LogTampered(f"entry {number} or an earlier one was changed: other nodes remember another")
+
         if max([self.number, *heads]) > number:
             raise LogTampered(f"the entries after {number} are missing")
         if number > self.number:
@@ -210,7 +212,7 @@ def _truncate_torn_line(path: Path) -> None:
 
 def _replace_first_lines(path: Path, lines: list[bytes]) -> None:
     """Replace the first lines of the file. Its remaining lines and modification time are kept."""
-    if path.exists():
+    if path_exists(path):
         state = path.stat()
         replace_file(path, b"\n".join([*lines, *_read_lines(path)[len(lines) :], b""]))
         os.utime(path, ns=(state.st_atime_ns, state.st_mtime_ns))

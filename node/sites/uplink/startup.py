@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from collect_node.platform.files import path_exists
 from collect_node.schema.access import TenantPolicy
 from node.config.config import KEYS, Address, Config
 from node.files import CannotStart
@@ -12,7 +13,7 @@ from node.spec.tenant_grants import list_upstream_grants
 
 
 def is_site(config: Config) -> bool:
-    return bool(config.upstream.token) or (config.node.data_dir / STATE_FILE).exists()
+    return bool(config.upstream.token) or path_exists(config.node.data_dir / STATE_FILE)
 
 
 def build_policy(config: Config) -> TenantPolicy | None:
@@ -31,7 +32,8 @@ def prepare_site(config: Config, *, joins: bool) -> Config:
         read_token(config.upstream.token)
     mesh = config.mesh
     is_bind_given = mesh.bind is not KEYS["mesh.bind"].default
-    if not is_site(config) or joins or mesh.seeds or mesh.key_file or mesh.advertise:
+    expects_members = joins or mesh.seeds or mesh.key_file or mesh.advertise
+    if not is_site(config) or expects_members:
         return config
     if len(Roster.load(config.node.data_dir / ROSTER_FILE).list_entries()) > 1:
         return config

@@ -1,4 +1,5 @@
 import asyncio
+import contextlib
 import sqlite3
 from pathlib import Path
 from typing import Any
@@ -11,10 +12,11 @@ from plugins.options.decoding import OptionErrors, decode_options
 from plugins.sql.reading import scan
 from plugins.sql.reading.source import SqlSource
 from tests.plugins.sample_data import collect_run, make_request
+from tests.support.waiting import HANG_TIMEOUT
 
 
 def create_database_file(folder: Path, *statements: str) -> None:
-    with sqlite3.connect(folder / "x.db") as db:
+    with contextlib.closing(sqlite3.connect(folder / "x.db")) as db, db:
         for statement in statements:
             db.execute(statement)
     db.close()
@@ -164,7 +166,7 @@ async def test_a_cancelled_query_ends(tmp_path: Path) -> None:
     await source.initialize(make_context(options, roots=FolderRoots(tmp_path)))
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(source.plan(make_request()), 0.5)
-    await asyncio.wait_for(source.shutdown(), 5)
+    await asyncio.wait_for(source.shutdown(), HANG_TIMEOUT)
 
 
 async def test_a_missing_file_is_not_made(tmp_path: Path) -> None:
@@ -194,6 +196,7 @@ async def test_an_oversized_row_is_refused(tmp_path: Path) -> None:
             await read_rows(tmp_path, query=f"SELECT id, {value} AS v FROM t", key="id")
 
 
+@pytest.mark.costly
 async def test_pages_of_large_rows_have_fewer_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan, "MAX_PAGE_BYTES", 10_000)
     wide = "SELECT value AS k, CASE WHEN value % 7 THEN 'x' ELSE hex(zeroblob(2000)) END AS v FROM generate"
