@@ -102,7 +102,7 @@ class Swim:
         """
         return self._contacts.list_addresses() if self._started else sorted(self._first_contacts)
 
-    def handle(self, event: Event, now: float) -> list[Effect]:
+    def handle(self, event: Event, now: float) -> list[Effect]:  # noqa: C901 -- one case for each event
         """Handle an event. now: local time in seconds, monotonic. Raises only MetaTooLarge, for SetMeta."""
         core = self._core
         core.effects = []
@@ -271,7 +271,7 @@ class Swim:
         pause = config.probe_timeout if timer.key[0] == "indirect" else config.probe_interval
         core.timers.set(timer.key, now + pause, span=pause, postponed=True)
 
-    def _fire_timer(self, timer: Timer, now: float) -> None:
+    def _fire_timer(self, timer: Timer, now: float) -> None:  # noqa: C901 -- one case for each timer
         match timer.key:
             case ("probe", _):
                 self._prober.start(now)

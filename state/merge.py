@@ -192,7 +192,7 @@ def merge_commands(commands: Iterable[CommandFact]) -> DesiredState:
     )
 
 
-def _apply_command(state: dict[str, Any], requests: dict[str, RunRequest], fact: CommandFact) -> None:
+def _apply_command(state: dict[str, Any], requests: dict[str, RunRequest], fact: CommandFact) -> None:  # noqa: C901 -- one case for each command
     """Change the fields of `DesiredState` in `state`, or add a request for a run.
 
     Of a command that this version cannot read, only the revision counts.

@@ -94,7 +94,7 @@ def normalize_field(name: str, value: Any) -> Any:
         raise ValueError(f"the field {name!r} contains itself, or is nested too deeply; flatten it") from None
 
 
-def _normalize_value(value: Any) -> Any:
+def _normalize_value(value: Any) -> Any:  # noqa: C901 -- one flat case for each type
     """Return a value in the classes of the type system, at any depth. An object of a subclass becomes its base."""
     if type(value) in _PLAIN_CLASSES or type(value) is JsonText:
         return value

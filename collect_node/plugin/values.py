@@ -54,7 +54,7 @@ _TYPE_BY_CLASS: dict[type, Type] = {
 }
 
 
-def to_json_value(value: Any) -> Any:
+def to_json_value(value: Any) -> Any:  # noqa: C901 -- one flat case for each type
     """Return the JSON form of a value, at any depth. Raises ValueError for a class that has none."""
     if type(value) in JSON_CLASSES:
         return value

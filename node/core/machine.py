@@ -264,7 +264,7 @@ class Core:
         self._set_time(now, wall_ms)
         self._dispatch_message(sender, message)
 
-    def _dispatch_message(self, sender: NodeId, message: ReplicaMessage) -> None:
+    def _dispatch_message(self, sender: NodeId, message: ReplicaMessage) -> None:  # noqa: C901 -- one case for each message
         match message:
             case messages.Envelopes() | messages.StoredAck():  # the most frequent first
                 self.replicator.handle_message(sender, message, self.now)

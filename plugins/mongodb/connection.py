@@ -273,7 +273,7 @@ def _explain_missing_privilege(text: str, options: MongoOptions) -> Permanent:
     )
 
 
-def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
+def _translate_error(error: Exception, options: MongoOptions) -> CollectError:  # noqa: C901 -- one case for each error
     from pymongo import errors
 
     user, _, server = urlsplit(options.url).netloc.rpartition("@")

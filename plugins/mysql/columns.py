@@ -177,7 +177,7 @@ def _format_type(name: str, listed: str, sign: str) -> str:
     raise UnknownSyntax
 
 
-def _take_attribute(tokens: deque[str], parsed: ParsedColumn) -> ParsedColumn:
+def _take_attribute(tokens: deque[str], parsed: ParsedColumn) -> ParsedColumn:  # noqa: C901 -- one case for each keyword
     """Take one attribute of a column, and return the column with it. Raises UnknownSyntax."""
     changes: dict[str, Any] = {}
     match word := tokens.popleft().upper():

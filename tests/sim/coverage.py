@@ -164,7 +164,7 @@ def _patch_execution(hits: Hits) -> list[Patch]:
     ]
 
 
-def _patch_stewardship(hits: Hits) -> list[Patch]:
+def _patch_stewardship(hits: Hits) -> list[Patch]:  # noqa: C901 -- each probe is a nested function
     def handover(self: Steward, slots: Any) -> None:
         hits["handover"] += sum(slot not in self.scheduler.owned_slots for slot in slots)
 
@@ -239,7 +239,7 @@ def _patch_stewardship(hits: Hits) -> list[Patch]:
     ]
 
 
-def _patch_bulk(hits: Hits) -> list[Patch]:
+def _patch_bulk(hits: Hits) -> list[Patch]:  # noqa: C901 -- each probe is a nested function
     def take(real: Callable[..., Any]) -> Callable[..., Any]:
         def call(self: BulkGroup, count: int, node: Any, now: float) -> Any:
             taken = real(self, count, node, now)

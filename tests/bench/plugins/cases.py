@@ -71,7 +71,7 @@ def chunk_records(records: Sequence[Record]) -> Iterator[Sequence[Record]]:
 
 
 @contextlib.asynccontextmanager
-async def file_cases(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
+async def file_cases(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:  # noqa: C901 -- each case is a nested function
     import pyarrow as pa
     import pyarrow.parquet as pq
 
@@ -296,7 +296,7 @@ async def mongodb_cases(folder: Path, records: list[Record]) -> AsyncIterator[Ca
 
 
 @contextlib.asynccontextmanager
-async def redis_cases(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
+async def redis_cases(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:  # noqa: C901 -- each case is a nested function
     from redis.asyncio import Redis
 
     texts = [{name: str(value) for name, value in record.items()} for record in records]
