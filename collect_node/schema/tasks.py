@@ -6,7 +6,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from collect_node.plugin.faults import Fault, convert_old_reason
+from collect_node.plugin.faults import Fault
+from collect_node.plugin.notices import Notice, convert_old_notices
 from collect_node.schema.losses import Loss
 
 TASK_STATES = ("pending", "scheduled", "running", "paused", "succeeded", "partial", "failed", "cancelled")
@@ -71,11 +72,12 @@ class Run(msgspec.Struct, kw_only=True):
     - `held_back`: the new tables and columns that it has left out, because the task masks or drops a field.
     - `schema_changes`: the columns that it has added to the sinks, or widened there.
     - `error_code`: a short, stable word for the cause of `error`, once the run has ended.
-    - `fault`: `error` as a value. It is null if a node of version 3.0.0 has reported the error.
+    - `fault`: `error` as a value. It is null if the run has failed under version 3.0.0.
     - `warnings`: what to know about its result, for example that it was not read from one snapshot.
     - `sink_bytes_per_day`: the bytes of data files that the task has written into lake tables in the last 24 hours, as
       of this run.
     - `sink_wait`: why changes are not in a lake table yet, and until when.
+    - `notices`: some of the `warnings` and `schema_changes` as values, by their text.
     """
 
     id: str
@@ -99,6 +101,16 @@ class Run(msgspec.Struct, kw_only=True):
     sink_bytes_per_day: int | None = None
     sink_wait: str | None = None
     fault: Fault | None = None
+    notices: dict[str, Notice] | None = None
+
+    def __post_init__(self) -> None:
+        """Complete the answer of a node of version 3.1.0."""
+        if self.notices is None:
+            self.notices = convert_old_notices(self.warnings, self.schema_changes)
+
+    def find_notice(self, text: str) -> Notice | None:
+        """Return one of the `warnings` or `schema_changes` as a value, if it has a kind."""
+        return (self.notices or {}).get(text)
 
 
 def is_same_run(first: str, second: str) -> bool:
@@ -307,13 +319,8 @@ class Task(msgspec.Struct, kw_only=True):
     status: str = ""
     copied_at: str | None = None
     last_fault: Fault | None = None
-    reason_code: str | None = None
+    reason_code: str | None = ""
     targets: TargetSummary | None = None
-
-    def __post_init__(self) -> None:
-        """Complete the answer of an older node."""
-        if self.reason_code is None:
-            self.reason_code = convert_old_reason(self.reason or "")
 
 
 def explain_reload(ref: str, *, has_targets: bool = False) -> str:

@@ -3,8 +3,8 @@
 A search says hello at some join sockets, and then at the addresses that their rosters have for this id.
 
 Before it listens, a node searches at its own last address. If it was on another host, it also asks some members, since
-the original may have moved. Any answer with the cluster key and this node's id refuses the start, so an original of
-version 3.0 is protected too. Without one the node starts: its folder was moved or restored, or it is cut off.
+the original may have moved. Any answer with the cluster key and this node's id refuses the start.
+Without one the node starts: its folder was moved or restored, or it is cut off.
 
 The hellos of a running node carry a challenge, and `clone_guard` decides. Only the node's own key can stop it: the
 connection proves the key of a challenge, and a keyed hash proves that of an answer.
@@ -91,19 +91,22 @@ async def refuse_clone(data_dir: Path, roster: Roster, cluster: ClusterKey, *, f
     former = roster.get_entry(keys.id)
     if former is None or not former.join:
         return
+
     origins = load_addresses(data_dir / ORIGINS_FILE)
     new_origins = load_addresses(data_dir / ORIGINAL_FILE)
     former_host = get_host(former.join)
     if not is_loopback(former_host) and former_host not in list_local_addresses(socket.AF_INET, socket.AF_INET6):
-        new_origins.append(former.join)
+        new_origins.append(former.join)  # this directory was last used on another host
     asked = {former.join, *new_origins}
     if new_origins or (follows_network and is_loopback(former_host)):
         asked.update(origins, _sample_members(list_join_addresses(roster)))
+
     context: SyncContext = zmq.Context()
     try:
         answers = await CloneSearch(context, keys, cluster).collect_answers(asked)
     finally:
         context.destroy(linger=0)
+
     if original := next((answer.server for answer in answers if answer.server.id == keys.id), None):
         raise CannotStart(describe_clone(data_dir, f"the node {original.name}", original.gossip))
     if new_origins:

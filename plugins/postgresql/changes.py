@@ -53,6 +53,7 @@ from collect_node.plugin.changes import (
     TableState,
 )
 from collect_node.plugin.errors import LogAhead
+from collect_node.plugin.notices import SCHEMA_CHANGE, Notice
 from collect_node.plugin.options import InvalidOption, about
 from plugins.capabilities import CountsSlots, FreeSlots
 from plugins.changes.log import (
@@ -319,7 +320,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
             position = None
         omitted = await self.list_extension_tables() if position is None else {}
         if omitted:
-            self.context.report_schema_change(describe_omitted_tables(omitted))
+            self.context.report_schema_change(Notice(SCHEMA_CHANGE).attach(describe_omitted_tables(omitted)))
 
         self._slot = slot = self._name_slot(context.changes.owner, position.origin["slot"] if position else "")
         async with self.borrow_connection() as db:

@@ -13,6 +13,7 @@ import msgspec
 from collect_node.plugin import Range, ShardPlan, Since
 from collect_node.plugin.data import Token
 from collect_node.plugin.faults import Fault
+from collect_node.plugin.notices import Notices, convert_old_notices, merge_notices
 from collect_node.plugin.remedies import SetOption
 from collect_node.plurals import format_count
 from collect_node.schema.access import TenantPolicy
@@ -26,6 +27,8 @@ from state.facts import (
     StreamProfile,
     StreamState,
     TargetTotals,
+    merge_drop_counts,
+    merge_schema_changes,
 )
 
 AFTER_ALL_TRANSFORMS = 1 << 16
@@ -165,8 +168,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `earlier_tables`: only for a change stream that starts over: the `ChangePosition.tables` of its last checkpoint.
     `is_first_run`: the task has had no other run and takes over no sink, so its sinks have none of its rows.
     `related`: only for a job that publishes a stream together with others: the jobs that publish these.
-    `checkpoint_key`: see `node.execution.host.checkpoints`. Empty while the mesh has a node of version 3.0.0,
-    and for bulk tasks without a transform.
+    `checkpoint_key`: see `node.execution.host.checkpoints`. Empty for bulk tasks without a transform.
     `bookmarks`: by stream. Only `collect copy` sets it, if its sink keeps them.
     `targets`: the run collects only those with these ids. `target_resets`: like `stream_resets`, by id.
     `target`: the one to which a worker has narrowed the job; see `node.targets.scope`.
@@ -282,7 +284,9 @@ def explain_missing_cursor(since: Since | None, max_cursor: Any, records: int) -
 
     If a first run finds records but no cursor value, the next run would collect them all again.
     """
-    if since is None or not since.field or since.value is not None or max_cursor is not None or not records:
+    if since is None or not since.field or since.value is not None:  # not a first run with a cursor field
+        return ""
+    if max_cursor is not None or not records:
         return ""
     return (
         f"no row has a usable value in the field {since.field!r}, so the next run would collect everything again; "
@@ -309,6 +313,24 @@ class JobCounts(msgspec.Struct, array_like=True):
     names: BoundNames | None = None
     writes: SinkWrites | None = None
     targets: TargetTotals | None = None
+    notices: Notices | None = None
+
+    def __post_init__(self) -> None:
+        if self.notices is None and (self.warnings or self.schema_changes or self.changed):  # from version 3.1.0
+            self.notices = convert_old_notices(self.warnings, self.schema_changes, self.changed)
+
+    def add_notices(self, other: "JobCounts") -> None:
+        """Add the changed values, the schema changes and the warnings of `other`."""
+        self.changed = merge_drop_counts(self.changed, other.changed)
+        self.schema_changes = merge_schema_changes(self.schema_changes, other.schema_changes)
+        self.warnings = merge_schema_changes(self.warnings, other.warnings)
+        self.notices = merge_notices(self.notices, other.notices, self.changed, self.schema_changes, self.warnings)
+
+    def select_warnings(self) -> "JobCounts":
+        """Return counts that have only the warnings."""
+        if not self.warnings:
+            return JobCounts()
+        return JobCounts(warnings=self.warnings, notices=merge_notices(self.notices, {}, self.warnings))
 
 
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):

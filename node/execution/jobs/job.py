@@ -35,6 +35,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.changes import SlotSize
 from collect_node.plugin.faults import NO_FAULT
+from collect_node.plugin.notices import merge_notices
 from collect_node.plugin.remedies import KEEP_SLOT, Phrase
 from node.core.protocol.jobs import (
     FixedPlan,
@@ -45,7 +46,6 @@ from node.core.protocol.jobs import (
 )
 from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
-from node.execution.host.checkpoints import UNENCRYPTED_WARNING
 from node.execution.host.job_calls import EraseJob, EraseResult, SlotJob
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugin_host import PluginHost
@@ -177,7 +177,6 @@ class JobRun:
 
         if self.job.key.kind in ("solo", "shard", "publish") and self.job.stream is None:
             await self._adopt_source_key()
-        self._warn_of_plain_checkpoints()
 
         match self.job.key.kind:
             case "plan":
@@ -186,9 +185,8 @@ class JobRun:
                 return await self._run_shard(publish=kind == "solo")
             case "publish":
                 await self._publish_run(self.job.shards, JobCounts(written=self.job.records))
-                counts = JobCounts(
-                    warnings=self.plugins.notices.pending.warnings, writes=self.plugins.notices.sum_writes()
-                )
+                counts = self.plugins.notices.pending.select_warnings()
+                counts.writes = self.plugins.notices.sum_writes()
                 return {"state": "done", "counts": counts}
             case "steps":
                 return await self._run_steps()
@@ -242,11 +240,6 @@ class JobRun:
         if "sink-foreign" in codes:
             with contextlib.suppress(Permanent, Refused):
                 await take_over_copy(self.plugins)
-
-    def _warn_of_plain_checkpoints(self) -> None:
-        job = self.job
-        if job.key.kind in ("plan", "solo", "shard") and not job.checkpoint_key and self.plugins.facts.needs_encryption:
-            self.plugins.notices.warn(UNENCRYPTED_WARNING)
 
     async def _compare_task(self) -> dict[str, Any]:
         from node.execution.jobs.diff_job import DiffJob
@@ -333,7 +326,9 @@ class JobRun:
 
         await self._take_over_copy([stream.fault.code for stream in plan.streams if stream.fault])
         counts = planner.published.get("counts", JobCounts())
-        warnings = merge_schema_changes(self.plugins.notices.pending.warnings, counts.warnings)
+        pending = self.plugins.notices.pending.select_warnings()
+        warnings = merge_schema_changes(pending.warnings, counts.warnings)
+        notices = merge_notices(pending.notices, counts.notices, warnings, counts.schema_changes, counts.changed)
         return {
             "state": "planned",
             "plans": plan.shards,
@@ -343,7 +338,9 @@ class JobRun:
             "stream_plans": plan.streams,
             "streams": planner.profiles,
             **planner.published,
-            "counts": msgspec.structs.replace(counts, warnings=warnings, names=self.plugins.binder.found or None),
+            "counts": msgspec.structs.replace(
+                counts, warnings=warnings, notices=notices, names=self.plugins.binder.found or None
+            ),
         }
 
     async def _run_shard(self, *, publish: bool) -> dict[str, Any]:

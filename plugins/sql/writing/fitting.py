@@ -31,6 +31,7 @@ from collect_node.plugin import (
 from collect_node.plugin.data import EncodedRows
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys
 from collect_node.plugin.evolution import SchemaEvolution, holds_plain_text, transpose_records
+from collect_node.plugin.notices import WIDENED_COLUMN, Notice, read_schema_change
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin.values import to_json_value
 from plugins.sql.coercion import ValueCheck
@@ -183,10 +184,15 @@ class TableFitter(SinkPart):
     def _lacks_unique_index(self, plan: TablePlan, table: TableSchema | None) -> bool:
         return bool(table and plan.unique and self.schemas.build_unique_index(plan.table, table, plan.key))
 
-    def _report_changes(self, name: str, notices: Sequence[str]) -> None:
+    def _report_changes(self, table: str, changes: list[str]) -> None:
+        """Tell the user of changed columns. If the sink has several tables, each text names its table."""
         has_several_tables = STREAM_PLACEHOLDER in self._context.options.table
-        for notice in notices:
-            self._context.report_schema_change(f"table {name}: {notice}" if has_several_tables else notice)
+        for text in changes:
+            if has_several_tables:
+                notice = replace(read_schema_change(text), table=table)
+                self._context.report_schema_change(notice.attach(f"table {table}: {text}"))
+            else:
+                self._context.report_schema_change(text)
 
     async def _declare_json_texts(
         self, plan: TablePlan, stored: Sequence[Field], declared: Schema, fields: Sequence[Field]
@@ -444,11 +450,10 @@ class TableFitter(SinkPart):
         for name in dict.fromkeys([plan.table, plan.name] if plan.inherits else [plan.table]):
             if await self.schemas.would_round_integers(name, column):
                 exact = self._choose_column(Field(column.name, types.DECIMAL, column.nullable), ())
-                start = f"column {column.name} "
-                notices[:] = [
-                    text.replace(" to float64", f" to {exact.type}") if text.startswith(start) else text
-                    for text in notices
-                ]
+                widened = Notice(WIDENED_COLUMN, column=column.name)
+                for index, text in enumerate(notices):
+                    if read_schema_change(text) == widened:  # its text names the float that is not used after all
+                        notices[index] = widened.attach(str(exact.type).join(text.rsplit(str(column.type), 1)))
                 return exact
         return column
 
