@@ -63,7 +63,7 @@ class NestedEndpoints:
         for depth in range(len(levels) - 1, 0, -1):
             own = {name for name in levels[depth].placeholders if name.startswith("parent")}
             self._needs[depth] = own | inner
-            inner = {name.removeprefix("parent.") for name in self._needs[depth] if name.startswith("parent.parent")}
+            inner = {name.removeprefix("parent.") for name in self._needs[depth] if _is_of_grandparent(name)}
 
         self.dropped: list[Dropped] = []
         self.has_parent_list = len(levels) > 1 and levels[0].repeatable
@@ -206,11 +206,16 @@ class NestedEndpoints:
         found = {}
         for name in self._needs[depth]:
             path = name.partition(".")[2]
-            if name.startswith("parent.parent"):
+            if _is_of_grandparent(name):
                 found[name] = values.get(path)
             else:
                 found[name] = Selector(path).search_document(record)
         return found
+
+
+def _is_of_grandparent(placeholder: str) -> bool:
+    """Check for `parent.parent.id` and the like. `parent.parent_id` is a field of the parent itself."""
+    return placeholder.split(".")[:2] == ["parent", "parent"]
 
 
 def omit_keys(position: PageState, *keys: str) -> PageState:

@@ -413,6 +413,20 @@ async def test_children_are_requested_side_by_side_and_come_in_order(api: FakeAp
     assert 3 <= most <= 5
 
 
+async def test_a_field_of_a_parent_may_begin_with_parent(api: FakeApi) -> None:
+    async def handle(request: web.Request) -> web.Response:
+        rows = [{"id": 1, "parent_id": 7}] if request.path == "/folders" else [{"sent": request.query.get("above")}]
+        return web.json_response(rows)
+
+    api.handler = handle
+    (batch,) = await api.collect_batches(
+        parent={"url": api.build_url("/folders")},
+        params={"above": "{parent.parent_id}"},
+        add_fields={"above": "{parent.parent_id}"},
+    )
+    assert list(batch.records) == [{"sent": "7", "above": 7}]
+
+
 async def test_parents_may_be_chained_and_may_be_plain_ids(api: FakeApi) -> None:
     async def handle(request: web.Request) -> web.Response:
         parts = request.path.strip("/").split("/")
