@@ -5,7 +5,6 @@ from typing import Literal
 import msgspec
 
 from collect_node.plugin.faults import Fault
-from collect_node.plurals import format_count
 
 ARGUMENTS_FROM_STDIN = "--arguments-from-stdin"
 """As the only argument of `collect`: read the arguments as a line of JSON, and stop when standard input closes."""
@@ -81,4 +80,8 @@ class CopyResult(msgspec.Struct, kw_only=True):
 
     def describe_changed_values(self) -> list[str]:
         """Return one sentence for each entry of `changed_values`."""
-        return [f"{format_count(count, 'value')} changed in {reason}" for reason, count in self.changed_values.items()]
+        sentences = []
+        for reason, count in self.changed_values.items():
+            noun = "value" if count == 1 else "values"
+            sentences.append(f"{count:,} {noun} changed in {reason}")
+        return sentences

@@ -6,7 +6,6 @@ from typing import Any, Literal, get_args
 import msgspec
 
 from collect_node.plugin.faults import Fault
-from collect_node.plurals import format_count
 from collect_node.schema.tasks import ResultPage
 
 TargetState = Literal["failed", "missing", "pending", "succeeded"]
@@ -47,8 +46,11 @@ def rank_target(target: TargetItem) -> tuple[int, str]:
 def format_states(states: Mapping[str, int]) -> str:
     """Format the numbers of targets as in "3 targets: 1 failed, 2 succeeded"."""
     counts = ", ".join(f"{states[state]:,} {state}" for state in TARGET_STATES if states.get(state))
+    if not counts:
+        return "the targets are not read yet"
     total = sum(states.values())
-    return f"{format_count(total, 'target')}: {counts}" if counts else "the targets are not read yet"
+    noun = "target" if total == 1 else "targets"
+    return f"{total:,} {noun}: {counts}"
 
 
 def format_cursors(target: TargetItem) -> str:
