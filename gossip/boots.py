@@ -39,6 +39,8 @@ class BootVerifier:
         if known is None or known.state not in LIVE or claim.boot <= known.boot or sender == claim.id:
             self.record_boot(claim.id, claim.boot, sender)
             return True
+
+        # Another node says that a live member has restarted. Ask the member itself, once per probe interval.
         self._rumours[claim.id] = claim
         if now - self._last_query_at.get(claim.id, float("-inf")) >= self._core.config.probe_interval:
             self._last_query_at[claim.id] = now
@@ -56,7 +58,7 @@ class BootVerifier:
         before reading the packet's messages.
         """
         known = self._core.table.members.get(sender)
-        consistent = packet.incarnation >> 32 == packet.boot
+        consistent = packet.incarnation >> 32 == packet.boot  # see `first_incarnation`
         if known is None or packet.boot >= known.boot or not consistent:
             return None
         long_dead = known.state not in LIVE and now - known.since > self._core.config.gossip_to_dead

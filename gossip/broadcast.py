@@ -16,7 +16,10 @@ MIN_MESSAGE_BYTES = 20
 
 @dataclass(slots=True)
 class Broadcast:
-    """rank: times sent, then length and age as negative numbers. The smallest rank goes first."""
+    """A queued message.
+
+    rank: times sent, then length and age as negative numbers. The smallest rank goes first.
+    """
 
     subject: NodeId
     encoded: bytes
@@ -69,12 +72,14 @@ class BroadcastQueue:
         while free_bytes >= MIN_MESSAGE_BYTES and position < len(queue):
             broadcast = queue[position]
             if len(broadcast.encoded) > free_bytes:
+                # Skip to the first message that fits among those that were sent equally often.
                 position = bisect_left(queue, (broadcast.rank[0], -free_bytes), key=_rank)
                 continue
             if dead is None or not broadcast.accuses or broadcast.subject == dead:
                 free_bytes -= len(broadcast.encoded)
                 taken.append(broadcast)
             position += 1
+
         for broadcast in taken:
             self._mark_broadcast_sent(broadcast, max_sends)
         return [broadcast.encoded for broadcast in taken]

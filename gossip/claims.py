@@ -131,11 +131,14 @@ class ClaimHandler:
         known = self._find_member_with_boot(claim.id, claim.boot, claim.incarnation)
         if known is None or not is_newer_claim(claim.incarnation, MemberState.LEFT, known):
             return
+
+        # Remember who has first reported the leave of this incarnation.
         first = self._departing.setdefault(claim.id, (claim.incarnation, sender))
         if first[0] != claim.incarnation:
             first = self._departing[claim.id] = (claim.incarnation, sender)
         if sender == first[1] and sender != claim.id and known.state is not MemberState.DEAD:
-            return
+            return  # wait for a second reporter
+
         self._change_state(known, claim.incarnation, MemberState.LEFT, now)
         self._core.broadcast(claim.id, claim, now)
 
@@ -168,6 +171,8 @@ class ClaimHandler:
         if dead_or_left and (known is None or known.state not in LIVE):
             self._store_inactive_member(record, known, sender, now)
             return
+
+        # Apply the record as the claims that gossip would have brought: first Alive, then its state.
         self.apply_alive(Alive(record.id, record.boot, record.incarnation, record.address, record.meta), sender, now)
         if record.state is MemberState.LEFT:
             self.apply_departed_claim(Departed(record.id, record.boot, record.incarnation), sender, now)

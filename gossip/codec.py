@@ -49,12 +49,13 @@ encode = msgspec.msgpack.Encoder().encode
 
 def encode_header(boot: Boot, incarnation: int, address: str) -> bytes:
     """Return the bytes that begin every packet of this sender until its boot, incarnation or address changes."""
-    return bytes([VERSION, 0x94]) + encode(boot) + encode(incarnation) + encode(address)
+    return bytes([VERSION, 0x94]) + encode(boot) + encode(incarnation) + encode(address)  # 0x94: an array of four
 
 
 def encode_packet(header: bytes, parts: list[bytes]) -> bytes:
     """Join messages that are already encoded. Gossip is encoded once and sent many times."""
     count = len(parts)
+    # MessagePack's prefix of an array: one byte for up to 15 items, otherwise three.
     array = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
     return b"".join((header, array, *parts))
 

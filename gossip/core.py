@@ -41,11 +41,14 @@ class LocalHealth:
         self.score = min(self._limit - 1, max(0, self.score + delta))
 
     def record_lag(self, seconds: float, now: float) -> None:
+        """Record that a timer has fired this many seconds late."""
         if now - self._last_lag > self._spacing:
             self.adjust_score(1)
             self._last_lag = now
         if seconds <= LAG_LIMIT:
             return
+
+        # A delay soon after the last one continues the same period of lag.
         began = now - seconds
         if began - self._lag_ended > LAG_PERIOD:
             self._lag_began = began
@@ -58,6 +61,8 @@ class LocalHealth:
 
 
 class SwimContext:
+    """The state that the parts of the machine share, and their way to send packets and report effects."""
+
     def __init__(self, me: Member, encoded_meta: bytes, config: SwimConfig, rng: random.Random) -> None:
         self.me = me.id
         self.config = config
@@ -84,6 +89,7 @@ class SwimContext:
         """
         content = list(parts)
         if self.broadcasts:
+            # The array of messages has a prefix of up to 3 bytes; see `encode_packet`.
             free_bytes = PACKET_BYTES - len(self.header) - 3 - sum(map(len, parts))
             member = self.table.members.get(to)
             dead = to if member is not None and member.state not in LIVE else None

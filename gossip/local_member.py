@@ -69,7 +69,7 @@ class LocalMember:
         self._boots.on_own_boot_reported(claim.boot, sender, now)
         if claim.boot != own.boot or claim.incarnation < own.incarnation or self.leaving:
             return
-        if claim.address not in self._addresses:
+        if claim.address not in self._addresses:  # this node never had the address, so another one runs with its key
             reported = core.report_conflict(own.id, (own.address, claim.address), claim.boot, now)
             if reported and claim.incarnation > own.incarnation:
                 # Refute only when the conflict is reported: two duplicates would outbid each other forever.

@@ -67,7 +67,10 @@ class Meta(msgspec.Struct, frozen=True):
 
 
 class Member(msgspec.Struct, frozen=True):
-    """address: "host:port" of the gossip and control plane. since: local time of the last change of state."""
+    """One node of the mesh, as this node knows it.
+
+    address: "host:port" of the gossip and control plane. since: local time of the last change of state.
+    """
 
     id: NodeId
     boot: Boot

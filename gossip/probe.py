@@ -44,7 +44,9 @@ class Relay:
 
 
 class Prober:
-    """Its timers: `probe` starts a probe, `indirect` asks the helpers, `repeat` pings again, `verdict` judges.
+    """Probes one member at a time, and helps with the probes of others.
+
+    Its timers: `probe` starts a probe, `indirect` asks the helpers, `repeat` pings again, `verdict` judges.
     `relay` belongs to a probe on behalf of another member.
     """
 
@@ -138,6 +140,8 @@ class Prober:
                 core.health.adjust_score(-1)
                 core.timers.set(("probe", ""), max(now, probe.started + core.config.probe_interval))
             return
+
+        # Otherwise it may answer a ping that this node has sent as a helper.
         relay = self._relays.get(ack.sequence)
         if relay is not None and relay.target == sender:
             del self._relays[ack.sequence]

@@ -135,6 +135,7 @@ class Swim:
             case _:
                 assert_never(event)
 
+        # A leave is complete when its announcement has left the gossip queue.
         if self._local.leaving and core.me not in core.broadcasts:
             self._finish_leave()
         return core.effects
@@ -161,7 +162,7 @@ class Swim:
         except Malformed:
             self.rejected += 1
             return
-        if sender == core.me:
+        if sender == core.me:  # another node runs with this node's key
             core.report_conflict(core.me, (core.own.address, packet.address), packet.boot, now)
             return
 
@@ -190,7 +191,9 @@ class Swim:
             self._claims.apply_alive(rumour, sender, now)
 
     def _handle_message(self, sender: NodeId, address: str, message: Message, now: float) -> bool:
-        """Return True if the sender considers this node suspect, dead or departed, and should get its current Alive at
+        """Pass one message to its handler.
+
+        Returns True if the sender considers this node suspect, dead or departed, and should get its current Alive at
         once.
         """
         match message:
@@ -206,6 +209,7 @@ class Swim:
                 accused = self._handle_records(sender, records, now)
                 if not answer:
                     return accused
+                # The member list includes this node's current entry, so no separate Alive is needed.
                 _send_member_list(self._core, sender, address, answer=False, now=now)
             case Alive() | Suspect() | Dead() | Departed():
                 return self._handle_claim(message, sender, now)
@@ -299,7 +303,7 @@ class Swim:
                 self._claims.reap_member(NodeId(member))
             case ("own boot", _):
                 self._boots.check_own_boot(now)
-            case ("leave", _):
+            case ("leave", _):  # stop announcing the leave, so that `handle` finishes it
                 self._core.broadcasts.discard(self._core.me)
 
     def _run_gossip_round(self, now: float) -> None:

@@ -8,7 +8,10 @@ from gossip.member import LIVE, Member
 
 
 class MemberTable:
-    """members: all known members, this node included. live_count: how many are alive or suspect."""
+    """The member list.
+
+    members: all known members, this node included. live_count: how many are alive or suspect.
+    """
 
     def __init__(self, me: Member, encoded_meta: bytes, rng: random.Random) -> None:
         self.members: dict[NodeId, Member] = {me.id: me}

@@ -9,8 +9,9 @@ TimerKey = tuple[str, str | int]
 
 
 class Timer(NamedTuple):
-    """Ordered by due time, then by the order of setting. span: seconds that the timer was set for. postponed: it
-    fired late once and was set again.
+    """One timer. Timers are ordered by due time, then by the order of setting.
+
+    span: seconds that the timer was set for. postponed: it fired late once and was set again.
     """
 
     due: float
@@ -41,6 +42,7 @@ class Timers:
         self._current.clear()
 
     def next_deadline(self) -> float | None:
+        """Return when the next timer is due. On the way, drops the timers that were cancelled or replaced."""
         heap = self._heap
         current = self._current
         while heap:

@@ -20,7 +20,9 @@ _INDEX_SUFFIXES = [f"{index:03x}" for index in range(_CACHED_INDICES)]
 
 
 class TaskId(NamedTuple):
-    """slot: the slot number, which includes the region. batch: name of the task group. group_index: position in
+    """The parts of a task id.
+
+    slot: the slot number, which includes the region. batch: name of the task group. group_index: position in
     the group, 0 to 4095. A task that was submitted alone is a group of one.
     """
 

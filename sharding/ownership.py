@@ -42,7 +42,7 @@ def next_token(claim: Token, me: NodeId, boot: int) -> Token:
 
 
 class OwnershipConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """All times are in seconds.
+    """The delays after which slots move to other nodes. All times are in seconds.
 
     takeover_delay: time from a steward's death to the takeover. Shorter: faster recovery, but more tasks run
         twice after a false death.
@@ -114,6 +114,7 @@ class Ownership:
             return replica
         if not self.regions.is_region_dead(get_region(slot), now):
             return None
+        # If the home region has no candidates left, the replicas are already in other regions.
         copy = self.placement.get_remote_copy(slot) if at_home else replica
         return copy if copy is not None and self.is_node_ready(copy) else None
 
@@ -214,8 +215,9 @@ class FlapDamping:
         return len(death_times) if death_times else 0
 
     def compute_return_delay(self, node: NodeId, base_delay: float, now: float) -> float:
-        """Return the seconds that a returning node must stay alive before it gets its slots back. base: the value
-        for a node that never died.
+        """Return the seconds that a returning node must stay alive before it gets its slots back.
+
+        base_delay: the value for a node that never died.
         """
         deaths = self.count_deaths(node, now)
         delay = base_delay * FLAP_BACKOFF_FACTOR ** min(max(0, deaths - 1), 16)

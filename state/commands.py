@@ -50,7 +50,11 @@ class Delete(Command, frozen=True):
 
 
 class Undelete(Command, frozen=True):
-    """With `cancelled_at`, the task is restored or moved back, and both fields say how it was before the deletion."""
+    """Undoes a deletion.
+
+    Without `cancelled_at`, a deleted task is created again under its name. With it, the task is restored or moved
+    back, and both fields say how it was before the deletion.
+    """
 
     kind = "undelete"
     cancelled_at: int | None = None
@@ -69,21 +73,21 @@ class Edit(Command, frozen=True, kw_only=True):
 
 
 class SetPriority(Edit, frozen=True):
-    """None goes back to the priority of the spec."""
+    """Sets the priority of a task. None goes back to the priority of the spec."""
 
     kind = "priority"
     priority: int | None
 
 
 class ChangeLimits(Edit, frozen=True):
-    """Keys that are not named keep their values. None undoes all changes."""
+    """Overrides the task's `limits`. Keys that are not named keep their values. None undoes all changes."""
 
     kind = "limits"
     limits: dict[str, Any] | None
 
 
 class ChangeRetryPolicy(Edit, frozen=True):
-    """Keys that are not named keep their values. None undoes all changes."""
+    """Overrides the task's `retry`. Keys that are not named keep their values. None undoes all changes."""
 
     kind = "retry-policy"
     retry: dict[str, Any] | None

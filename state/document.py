@@ -57,6 +57,7 @@ class Document:
         self._map: Map[Any] = self._doc.get(ROOT, type=Map)
         self._update: bytes = b""
         self._clients: dict[str, tuple[int, int]] = {}
+        """Author -> its client id, and the clock at which its next update must begin."""
         self._keys: dict[str, set[str]] = {}
         """Keys by author. An author adds a key once and changes it by overwriting its own entry."""
         self.last_update: ParsedUpdate = _EMPTY
@@ -74,7 +75,8 @@ class Document:
             for key, value in facts.items():
                 self._map[key] = value
         self._keys.setdefault(author, set()).update(facts)
-        # it may hold the specs of 500 tasks
+
+        # Keep no reference to the update: it may hold the specs of 500 tasks.
         update = self._update
         self._update = b""
         parsed = self.last_update = parse_update(update)
@@ -98,6 +100,7 @@ class Document:
             raise MalformedUpdate(f"client {parsed.client} clock {parsed.first}; expected {client} clock {clock}")
         if any(other[0] == client for name, other in self._clients.items() if name != author):
             raise MalformedUpdate(f"client {client} is another author's")
+
         new_keys = [item.key for item in parsed.items if item.key is not None]
         keys = self._keys.setdefault(author, set())
         if len(new_keys) != len(set(new_keys)) or not keys.isdisjoint(new_keys):

@@ -121,6 +121,7 @@ class TaskGroup:
             self._record_conflict(self.content, self.created_ms, self.origin)
             self._record_conflict(part.content, part.created_ms, part.origin)
 
+        # The earliest part provides the metadata. `[:3]` compares locations without their segment.
         location = PartLocation(part.created_ms, part.origin, key, segment)
         first = min(self.parts.values(), default=None)
         known_ms = self.created_ms
@@ -137,6 +138,7 @@ class TaskGroup:
         self.count = max(self.count, part.count)
         self.checkpoint_key = max(self.checkpoint_key, part.checkpoint_key)
         self.present.update(range(part.start, part.start + len(part.specs)))
+
         known = self.parts.get(part.start)
         if known is None or location[:3] <= known[:3]:
             self.parts[part.start] = location

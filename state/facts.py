@@ -389,7 +389,10 @@ def make_publish_key(stream: str) -> str:
 
 
 def split_shard_key(key: str) -> tuple[str, str]:
-    """Return the stream of a shard, and the key by which source and sinks know it. The stream is "" if there is one."""
+    """Return the stream of a shard, and the key by which source and sinks know it.
+
+    The stream is "" if the task has only one.
+    """
     stream, _, shard = key.rpartition("/")
     return stream, shard
 
@@ -726,6 +729,7 @@ def assemble_fragments(
     received[int(number)] = fragment.data
     if len(received) < fragment.count:
         return None
+
     del waiting[name]
     try:
         data = zlib.decompressobj().decompress(

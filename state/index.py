@@ -40,7 +40,10 @@ def decode_specs(key: str, value: bytes, check: facts.FactValidator) -> list[byt
 
 
 class FactIndex:
-    """batches: by name. claim: the largest claim to be the slot's steward. Adding a fact twice does no harm."""
+    """Groups the facts of one slot by batch, task and run. Adding a fact twice does no harm.
+
+    batches: by name. claim: the largest claim to be the slot's steward.
+    """
 
     def __init__(self) -> None:
         self.batches: dict[str, TaskGroup] = {}
@@ -56,6 +59,7 @@ class FactIndex:
         elif isinstance(fact, SubmitPart):
             self._add_part(segment, key, parts[1], fact)
         else:
+            # A fact of another author may arrive before the batch's first part.
             if parts[1] not in self.batches:
                 self.batches[parts[1]] = TaskGroup(segment)
             self._add_batch_fact(self.batches[parts[1]], parts, fact)
@@ -79,12 +83,15 @@ class FactIndex:
             for index in fact.indices:
                 batch.ensure_task(index).commands.append(fact)
             return
+
+        # All other facts are about one task of the batch.
         index = int(parts[2])
         if not 0 <= index <= MAX_INDEX:
             raise ValueError(f"task {index}; the last one may be {MAX_INDEX}")
         self._add_task_fact(batch.ensure_task(index), parts, fact)
 
     def _add_task_fact(self, task: TaskFacts, parts: list[str], fact: facts.Fact) -> None:
+        """Add a fact about one task. `parts`: its key, split into kind, batch, index, run, author and the rest."""
         kind = parts[0]
         name = parts[3]
         author = Writer(parts[4])
@@ -99,13 +106,16 @@ class FactIndex:
             if not summaries.is_run_pruned(task.summaries, name):
                 task.ensure_run(name).writers.setdefault(author, [])
         elif not (task.summaries and summaries.is_fact_summarized(task.summaries, "r", name, author)):
+            # The usual case: the run has not been pruned.
             self._add_run_fact(task.ensure_run(name), parts, fact)
         elif isinstance(fact, LetterList):  # dead letters outlive their pruned run
             _add_letters(task.old_letters.setdefault((name, author), {}), fact)
 
     def _add_run_fact(self, run: RunFacts, parts: list[str], fact: facts.Fact) -> None:
+        """Add a fact about one run. Of a kind that may be overwritten, it replaces its author's earlier value."""
         author = Writer(parts[4])
-        letters = run.writers.setdefault(author, [])
+        letter_ids = run.writers.setdefault(author, [])
+
         if isinstance(fact, RunFact):
             run.facts[author] = fact
         elif isinstance(fact, RunPlan):
@@ -120,7 +130,7 @@ class FactIndex:
                 known = run.ended.get(ended.key)
                 run.ended[ended.key] = ended if known is None else pick_shard_outcome(known, ended)
         elif isinstance(fact, LetterList):
-            letters += [letter.id for letter in fact.letters]
+            letter_ids += [letter.id for letter in fact.letters]
             _add_letters(run.letters, fact)
         elif isinstance(fact, ClearedLetters):
             run.cleared.update(fact.ids)

@@ -25,6 +25,7 @@ from state.snapshot import MUTABLE_KINDS, Snapshot, StoredFact, parse_batch_name
 from state.snapshot import VERSION as SNAPSHOT_VERSION
 
 _UNKNOWN_SEQ = 1 << 62
+"""The sequence number of a part that was restored from the archive. No snapshot counts as including it."""
 MAX_SEGMENT_BYTES = 1 << 20
 MAX_SEGMENT_TASKS = 10_000
 CHUNK_BYTES = 256 << 10
@@ -63,7 +64,10 @@ class _Segment:
 
 
 class Ledger:
-    """client_id: returns a fresh random 53-bit id for each document of this process. check: see `facts.decode_fact`."""
+    """The facts of one slot.
+
+    client_id: returns a fresh random 53-bit id for each document of this process. check: see `facts.decode_fact`.
+    """
 
     def __init__(
         self, slot: int, client_id: Callable[[], int], check: model.FactValidator = model.skip_validation
@@ -82,9 +86,11 @@ class Ledger:
         self._index = FactIndex()
         self.batches = self._index.batches
         self._chains: dict[Writer, bytes] = {}
+        """Author -> a hash over all its updates so far."""
         self._segments: dict[SegmentId, _Segment] = {}
         self._open_segments: dict[Writer, SegmentId] = {}
         self._compacted: dict[Writer, int] = {}
+        """Opener -> the number of its last compacted segment."""
         self._snapshot_values: dict[str, bytes] = {}
         self._locations: dict[str, _ValueLocation] = {}
         """Where the newest value is stored, for keys that may be overwritten."""
@@ -144,10 +150,12 @@ class Ledger:
         self._hash = None
 
     def _open_segment(self, author: Writer) -> SegmentId:
+        """Return the segment that takes the author's new facts. Opens the next one if it has none, or a full one."""
         if (segment := self._open_segments.get(author)) is not None:
             stored_segment = self._segments[segment]
             if stored_segment.bytes < MAX_SEGMENT_BYTES and stored_segment.tasks < MAX_SEGMENT_TASKS:
                 return segment
+
         number = segment.number if segment else self._compacted.get(author, 0)
         segment = self._open_segments[author] = SegmentId(self.slot, author, number + 1)
         self._ensure_segment(segment)
@@ -195,6 +203,7 @@ class Ledger:
         return changes
 
     def _merge_update(self, envelope: Envelope) -> Iterable[tuple[str, bytes]]:
+        """Apply the envelope's update, and return its keys and encoded values. Raises MalformedUpdate."""
         segment = envelope.segment
         if segment.number <= self._compacted.get(segment.opener, 0):
             # The document was compacted away. A key has one author whose updates come in order, so the update
@@ -202,6 +211,8 @@ class Ledger:
             values = self._resolve_keys(parse_update(envelope.update), None, envelope.seq)
             self._snapshot_values.update((k, v) for k, v in values.items() if model.parse_author(k) == envelope.author)
             return values.items()
+
+        # A new segment is kept only after its first update was accepted.
         stored_segment = self._segments.get(segment) or _Segment(Document(self._client_id()))
         stored_segment.document.apply_update(envelope.update, author=envelope.author)
         self._segments[segment] = stored_segment
@@ -213,10 +224,12 @@ class Ledger:
         values: dict[str, bytes] = {}
         for item in parsed.items:
             assert parsed.client is not None
+            # An item without a key overwrites an earlier entry, and has that entry's key.
             key = item.key or self._keys_by_entry.pop((parsed.client, item.origin), None)
-            if key is None:
+            if key is None:  # that entry is in the archive
                 self.unresolved[parsed.client, item.origin] = item, seq
                 continue
+
             known = self._locations.get(key)
             if known is not None and known.seq > seq:  # an archived row had a later value
                 self._keys_by_entry[parsed.client, item.clock] = key
@@ -258,6 +271,7 @@ class Ledger:
                 rows[batch].append(self._to_stored_fact(key, value))
             elif batch not in expired:
                 kept[key] = value
+
         self._prune_bookkeeping(kept)
         self._close_segments(kept)
         for name in [*rows, *expired]:
@@ -276,10 +290,12 @@ class Ledger:
         for key, value in self._iter_stored_facts():
             if pruned and parse_batch_name(key) in pruned and self._index.is_fact_summarized(key):
                 continue
+            # Only dead letters ("l") and commands to replay them ("w") hold records.
             letters = erased.get(parse_batch_name(key)) if key[:1] in "lw" else None
             yield key, remove_erased_records(key, value, letters) if letters else value
 
     def _iter_stored_facts(self) -> Iterable[tuple[str, bytes]]:
+        """Yield every key with its encoded value. Of a key that is stored in several places, only the newest."""
         for key, value in self._snapshot_values.items():
             if key not in self._locations or self._locations[key].segment is None:
                 yield key, value
@@ -303,6 +319,7 @@ class Ledger:
         self.uncompacted_bytes = 0
 
     def _prune_bookkeeping(self, kept: Mapping[str, bytes]) -> None:
+        """Forget the hashes, locations and waiting fragments of all keys that are not in `kept`."""
         self._validated = {key: value for key, value in self._validated.items() if key in kept}
         for key in self._locations.keys() - kept.keys():
             location = self._locations.pop(key)
@@ -345,6 +362,8 @@ class Ledger:
         ahead = {Writer(a): head for a, head in snapshot.heads.items() if head > self.heads.get(Writer(a), 0)}
         rows = rows or {}
         facts = [*snapshot.facts, *(fact for name in sorted(rows) for fact in rows[name])]
+
+        # A batch has expired if the other replica had all its parts and no longer holds it.
         known = {parse_batch_name(fact.key) for fact in facts} | set(snapshot.archived)
         dropped = [name for name, b in self.batches.items() if name not in known and self._is_in_snapshot(b, snapshot)]
         self.compact(expired=dropped)
@@ -367,12 +386,16 @@ class Ledger:
         )
 
     def _merge_fact(self, fact: StoredFact, ahead: Mapping[Writer, int] | None) -> FactChange | None:
+        """Add a fact of a snapshot or the archive. Returns the change; None if the fact is ignored.
+
+        ahead: only facts of these authors are taken. None: those of all authors.
+        """
         author = model.parse_author(fact.key)
         if author is None or (ahead is not None and author not in ahead):
             return None
         if fact.key in self._snapshot_values:
             location = self._locations.get(fact.key)
-            if location is None or location.seq >= fact.seq:
+            if location is None or location.seq >= fact.seq:  # the fact is immutable, or ours is at least as new
                 return None
 
         try:
@@ -380,6 +403,7 @@ class Ledger:
             self._index.add(SegmentId(self.slot, author, 0), fact.key, decoded)
         except DECODE_ERRORS:
             return None
+
         self._snapshot_values[fact.key] = fact.value
         self._mark_fact_validated(fact.key, fact.value, decoded)
         if fact.key[:1] in MUTABLE_KINDS:
@@ -392,7 +416,7 @@ class Ledger:
         for fact in facts:
             location = self._locations.get(fact.key)
             if (location and location.seq >= fact.seq) or (fact.key in self._snapshot_values and location is None):
-                continue
+                continue  # memory has a value that is at least as new, or the same immutable fact
             if (change := self._merge_fact(self._apply_overwrites(fact), None)) is not None:
                 changes.append(change)
                 if fact.key[0] == "b":
@@ -460,6 +484,7 @@ class Ledger:
         if (specs := self._spec_cache.get(key)) is None:
             stored_segment = self._segments.get(segment)
             value = (stored_segment and stored_segment.document.get(key)) or self._snapshot_values[key]
+            # A value that has not changed since it was validated is not checked again.
             check = model.skip_validation if self._validated.get(key) == hash(value) else self._check
             specs = decode_specs(key, value, check)
             self._spec_cache = {key: specs}
@@ -491,7 +516,7 @@ def remove_erased_records(key: str, value: bytes, erased: AbstractSet[tuple[int,
                 else letter
                 for letter in fact.letters
             ]
-        else:
+        else:  # a command, which may be a request to replay dead letters
             for letter in fact.arguments.get("letters", ()):
                 if (fact.indices[0], letter["id"]) in erased:
                     letter["record"] = None

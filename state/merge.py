@@ -155,9 +155,11 @@ DEFAULT_DESIRED = DesiredState()
 
 
 def _command_sort_key(fact: CommandFact) -> tuple[int, int, str, bytes]:
-    """The last element decides only between commands of one kind in the same millisecond. It uses the encoded
-    bytes, which are equal on all replicas. JSON could not encode every value that a hostile author might put
-    into the arguments.
+    """Order commands by revision, time and kind.
+
+    The last element decides only between commands of one kind in the same millisecond. It uses the encoded bytes,
+    which are equal on all replicas. JSON could not encode every value that a hostile author might put into the
+    arguments.
     """
     return (fact.revision, fact.at_ms, fact.kind, msgspec.msgpack.encode(fact))
 
@@ -177,8 +179,8 @@ def merge_commands(commands: Iterable[CommandFact]) -> DesiredState:
 
     state: dict[str, Any] = {"cancelled_at": -1, "generation": 0}
     requests: dict[str, RunRequest] = {}
-    for fact, before in zip(ordered, [None, *ordered], strict=False):
-        if fact != before:
+    for fact, previous in zip(ordered, [None, *ordered], strict=False):
+        if fact != previous:  # a repeated fact counts once
             _apply_command(state, requests, fact)
 
     edits = state.pop("edits", None)
@@ -247,8 +249,9 @@ def _record_edit(state: dict[str, Any], edit: Edit, fact: CommandFact) -> None:
         data = edit.spec
         if edit.edited and not is_concurrent:
             state.update(edits=[], duplicates=frozenset())
-    else:
+    else:  # every other edit has one field of its own, which comes first
         data = msgspec.msgpack.encode(msgspec.structs.astuple(edit)[0])
+
     record = EditRecord(
         kind=fact.kind,
         data=data,
@@ -263,16 +266,20 @@ def _record_edit(state: dict[str, Any], edit: Edit, fact: CommandFact) -> None:
 
 
 def _replace_spec(state: dict[str, Any], command: ReplaceSpec, fact: CommandFact) -> None:
+    """Apply a new spec to the fields of `DesiredState` in `state`. It undoes the overrides of earlier edits."""
     state.update(spec=command.spec, spec_revision=fact.revision, priority=None, limits=None, retry=None)
     state["generation"] += command.generation
     if command.generation and not command.edited:
         state["reset_generation"] = state["generation"]
+
+    # A task that starts over forgets the cursor that the user had set, unless this command sets one.
     if command.cursor is not msgspec.UNSET:
         state.update(cursor=command.cursor, cursor_revision=fact.revision)
     elif command.generation:
         state.update(cursor=None, cursor_revision=0)
     for name, given in (command.stream_cursors or {}).items():
         state.setdefault("stream_cursors", {})[name] = (fact.revision, *given)
+
     if command.adopted_ms:
         state["adopted_ms"] = command.adopted_ms
     if command.rescheduled:
@@ -348,8 +355,13 @@ def list_dead_letters(task: TaskFacts, replay: str = "") -> list[tuple[str, Lett
     """
     cleared = _collect_cleared_ids(task, replay)
     letters = sorted(task.collect_letters().items())
-    latest = {i: name for (name, i), _ in letters}  # a retry finds them again
-    return [(name, letter) for (name, i), letter in letters if i not in cleared and latest[i] == name]
+    # A retry finds the same dead letters again. Each is listed under the latest run that has it.
+    latest = {letter_id: name for (name, letter_id), _ in letters}
+    return [
+        (name, letter)
+        for (name, letter_id), letter in letters
+        if letter_id not in cleared and latest[letter_id] == name
+    ]
 
 
 def collect_letter_ids(task: TaskFacts) -> set[str]:
@@ -359,6 +371,7 @@ def collect_letter_ids(task: TaskFacts) -> set[str]:
 
 
 def _collect_cleared_ids(task: TaskFacts, replay: str) -> set[str]:
+    """Return the ids of the dead letters that were erased, or replayed by a published run or by the run `replay`."""
     cleared = set(task.erased)
     for name, run in task.runs.items():
         if run.cleared and (name == replay or _is_run_published(run)):
@@ -393,12 +406,14 @@ def list_carried_state(task: TaskFacts, generation: int, revision: int = 0) -> l
     states = [carried for summary in task.summaries for carried in summary.collected]
     for name, run in task.runs.items():
         if (fact := pick_run_fact(run.facts)) is not None:
+            # Only a published run passes on its source state and its fields.
             plan, new_fields = (pick_plan(run), fact.totals.fields) if fact.published else (None, {})
             plan_notes = plan.notes if plan else {}
             published = (fact.origin or name) if fact.published else ""
             states.append(
                 CarriedState(name, fact.generation, fact.revision, fact.cursor, plan_notes, new_fields, [], published)
             )
+
     states = [carried for carried in states if carried.generation == generation and carried.revision >= revision]
     return sorted(states, key=attrgetter("run"))
 

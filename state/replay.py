@@ -30,8 +30,10 @@ class LogGap(NamedTuple):
 
 
 class LogReplayer(Generic[LocationT]):
-    """load: applies an envelope; returns None if an earlier one is missing (`Core.load_envelope`). keep: records where
-    an applied envelope is stored.
+    """Applies the records of the log, each author's in sequence.
+
+    load: applies an envelope; returns None if an earlier one is missing (`Core.load_envelope`).
+    keep: records where an applied envelope is stored.
     """
 
     def __init__(
@@ -48,6 +50,8 @@ class LogReplayer(Generic[LocationT]):
             self._deferred.setdefault((item.slot, item.author), {})[item.seq] = (data, location)
             return
         self._keep(name, location)
+
+        # Apply the envelopes that were waiting for this one.
         slot, author, seq = name
         deferred = self._deferred.get((slot, author), {})
         while (entry := deferred.pop(seq + 1, None)) is not None:

@@ -45,7 +45,7 @@ def is_fact_summarized(summaries: Iterable[PrunedRunsSummary], kind: str, run: s
         last_summarized = max(summary.through.get(writer, ""), summary.through.get(ALL_WRITERS, ""))
         if run > last_summarized or not is_run_pruned([summary], run):
             continue
-        keeps_letters = kind in "lx" and run in summary.with_letters
+        keeps_letters = kind in "lx" and run in summary.with_letters  # "l": dead letters, "x": their removal
         if run not in summary.unfinished and not keeps_letters:
             return True
     return False
@@ -56,6 +56,7 @@ def add_summary(task: TaskFacts, summary: PrunedRunsSummary) -> None:
     known = {other.name: other for other in sorted((*task.summaries, summary), key=_get_last_imported_run)}
     task.summaries = tuple(known[name] for name in sorted(known) if not is_fact_summarized([summary], "s", name, ""))
 
+    # Remove the replaced facts from the runs, but set their dead letters aside.
     letters = dict(task.old_letters)
     for name, run in list(task.runs.items()):
         for writer in [writer for writer in run.writers if is_fact_summarized([summary], "r", name, writer)]:
@@ -64,6 +65,7 @@ def add_summary(task: TaskFacts, summary: PrunedRunsSummary) -> None:
         if not run.writers:
             del task.runs[name]
 
+    # Keep the dead letters that the summary does not replace. The others need no erasure any more.
     task.old_letters = {
         key: by_id for key, by_id in letters.items() if by_id and not is_fact_summarized([summary], "l", *key)
     }

@@ -42,6 +42,7 @@ class WarmingService(Service):
             await asyncio.gather(asyncio.sleep(SEARCH_INTERVAL), *requests)
 
     def _find_upcoming_runs(self) -> Iterator[LiveTask]:
+        """Yield the scheduled tasks whose next run is due in the window of this search, and is allowed to start."""
         scheduler = self.host.core.scheduler
         latest = read_boottime() + LEAD_SECONDS
         now_ms = read_wall_ms()

@@ -1,4 +1,4 @@
-"""Describes the databases that SQLAlchemy reaches for commands, connections and the web page."""
+"""Describes the databases that are reached through SQLAlchemy, for commands, connections and the web page."""
 
 from collect_node.plugin import System
 

@@ -45,7 +45,10 @@ REPLY_GAP = 1.0
 
 
 class SyncSchedule:
-    """near: live nodes of this region. far: live nodes of other regions."""
+    """Decides when each peer gets a digest, and which peer is asked for the missing data of a slot.
+
+    near: live nodes of this region. far: live nodes of other regions.
+    """
 
     def __init__(self, me: NodeId, far_interval: float = FAR_INTERVAL) -> None:
         self.me = me
@@ -55,6 +58,7 @@ class SyncSchedule:
         self._next_near = 0.0
         self._next_far: dict[NodeId, float] = {}
         self._pending_requests: dict[int, tuple[NodeId, float]] = {}
+        """Slot -> the peer that was asked for it, and until when its answer is awaited."""
 
     def update_members(self, live: frozenset[NodeId], far: frozenset[NodeId], now: float) -> None:
         """Record the live nodes. New nodes are compared at once."""
@@ -69,13 +73,14 @@ class SyncSchedule:
 
     def take_due_peers(self, live: Iterable[NodeId], synced: Container[NodeId], now: float) -> list[NodeId]:
         """Return the peers that should get a digest now. synced: peers that this node has been in sync with."""
-        near = now >= self._next_near
-        if near:
+        is_near_due = now >= self._next_near
+        if is_near_due:
             self._next_near = now + NEAR_INTERVAL
+
         peers = []
         for peer in sorted(set(live) - {self.me}):
             if peer not in self.far:
-                if near:
+                if is_near_due:
                     peers.append(peer)
             elif now >= self._next_far.get(peer, now):
                 self._next_far[peer] = now + (self._interval if peer in synced else NEAR_INTERVAL)
@@ -116,8 +121,10 @@ class SyncSchedule:
 
 
 class SharedSlots(NamedTuple):
-    """both: slots that this node and the peer should hold. strays: slots that the peer replicates and this node
-    still holds.
+    """The slots that this node compares with one peer.
+
+    both: slots that this node and the peer should hold.
+    strays: slots that the peer replicates and this node still holds.
     """
 
     both: list[int]

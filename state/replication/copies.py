@@ -52,7 +52,10 @@ class MissingCopies(msgspec.Struct, frozen=True):
 
 
 class CopyTracker:
-    """stewarded(slot): returns True if this node is the slot's steward now."""
+    """Asks replicas to confirm their copies, and answers such queries.
+
+    stewarded(slot): returns True if this node is the slot's steward now.
+    """
 
     def __init__(self, replicator: Replicator, ownership: Ownership, stewarded: Callable[[int], bool]) -> None:
         self.draining = False
@@ -63,11 +66,15 @@ class CopyTracker:
         self._me = replicator.me
 
         self._confirmed: dict[int, dict[NodeId, HeadMap]] = {}
+        """For slots of which this node is no replica: the heads that each replica has confirmed."""
         self._unconfirmed: dict[int, set[NodeId]] = {}
+        """For slots of which this node is a replica: the new and returning replicas that have yet to confirm."""
         self._pending_queries: dict[NodeId, tuple[int, dict[int, HeadMap]]] = {}
+        """The number and the content of the last query to each node."""
         self._unanswered: dict[NodeId, int] = {}
         self._next_query_at: dict[NodeId, float] = {}
         self._pending_replies: list[tuple[int, NodeId, messages.CopyReply]] = []
+        """Replies that wait for a batch of the log to become durable: that batch, the receiver, the reply."""
         self._effects: list[Effect] = []
         self._query_number = 0
         self._next_round_at = 0.0
@@ -150,6 +157,7 @@ class CopyTracker:
             if self._me not in owners:
                 self._unconfirmed.pop(slot, None)
                 continue
+
             self._confirmed.pop(slot, None)
             old_owners = old_placement.get_replicas(slot) if old_placement.is_valid_slot(slot) else ()
             live_before = old_live.intersection(old_owners)
@@ -183,6 +191,7 @@ class CopyTracker:
 
     def _iter_due_queries(self) -> Iterable[tuple[int, NodeId]]:
         """Yield the (slot, node) pairs that are still to be asked."""
+        # Slots that this node holds without being a replica: ask the replicas that lack some of its data.
         for slot in self._list_stray_slots():
             if self.draining or self.stopping or self._stewarded(slot):
                 yield from (
@@ -190,6 +199,8 @@ class CopyTracker:
                     for node in self._list_live_replicas(slot)
                     if not self._is_replica_up_to_date(slot, node)
                 )
+
+        # Slots of which this node is the first live replica: ask the new and returning replicas.
         for slot, nodes in sorted(self._unconfirmed.items()):
             live = [node for node in self._placement.get_replicas(slot) if node in self._live]
             if live[:1] == [self._me]:
@@ -210,10 +221,11 @@ class CopyTracker:
 
     def handle_reply(self, sender: NodeId, answer: messages.CopyReply) -> None:
         number, slots = self._pending_queries.get(sender, (0, {}))
-        if answer.number != number:
+        if answer.number != number:  # it answers an earlier query
             return
         self._unanswered.pop(sender, None)
         self._next_query_at.pop(sender, None)
+
         for slot in answer.slots:
             if slot not in slots:
                 continue

@@ -19,11 +19,12 @@ REPORT_TTL = 3.0
 
 
 class ReplicationLag:
-    """Uses the heads that replicas send each other when their digests differ."""
+    """Measures how far this node lags, from the heads that replicas send each other when their digests differ."""
 
     def __init__(self, replicator: Replicator) -> None:
         self._replicator = replicator
         self._reports: dict[NodeId, tuple[float, int]] = {}
+        """Node -> when it last sent its heads, and how many of its envelopes this node lacked then."""
         self._digest_at: dict[NodeId, float] = {}
         self._current_at: dict[NodeId, float] = {}
         """This node has what each other node had at this time."""
@@ -80,7 +81,10 @@ again is slow, not frozen, and would otherwise wait for ever.
 
 
 class CatchUpTracker:
-    """synced: the nodes that this node has synced with since they appeared. The replicator maintains the set."""
+    """Tracks whether this node has caught up with each other node after losing contact.
+
+    synced: the nodes that this node has synced with since they appeared. The replicator maintains the set.
+    """
 
     def __init__(self, synced: set[NodeId]) -> None:
         self._synced = synced
@@ -97,7 +101,7 @@ class CatchUpTracker:
     def update_members(self, live: frozenset[NodeId], now: float) -> None:
         joined = live - self._since.keys()
         self._since = {node: self._since.get(node, now) for node in live}
-        if joined & self._known:
+        if joined & self._known:  # a node has returned, and old messages of it may still arrive
             self._settles_at = now + SETTLE_TIME
         self._start_waiting_for_nodes(joined)
         self._known |= live
@@ -111,8 +115,11 @@ class CatchUpTracker:
             self._since = dict.fromkeys(self._since, now)
             self._settles_at = now + SETTLE_TIME
             self._start_waiting_for_nodes(frozenset(self._since))
+
+        # While old messages may still arrive, a comparison does not show that this node is in sync.
         if now < self._settles_at:
             self._synced -= {node for node, since in self._since.items() if now < since + SETTLE_TIME}
+
         if not self._synced.isdisjoint(self._waiting_since):
             self._waiting_since = {
                 node: since for node, since in self._waiting_since.items() if node not in self._synced

@@ -53,6 +53,7 @@ class PendingWrite:
     @property
     def level(self) -> int:
         """The number of disks that hold the write; at most 2 are counted."""
+        # A peer with an empty set has stored all envelopes of the write.
         return (1 + (set() in self.peers.values())) if self.locally_durable else 0
 
     def is_overdue(self, now: float, *, stalled: bool) -> bool:
@@ -110,7 +111,9 @@ class AckLatency:
 
 
 class Replicator:
-    """on_change(slot, changes, author): called at once for every fact that becomes known here. It returns
+    """Holds the ledgers of this node, and keeps them equal to those of the other replicas.
+
+    on_change(slot, changes, author): called at once for every fact that becomes known here. It returns
     the keys for which it has meanwhile reported newer facts.
 
     on_gone(slot, batches): called for batches that left memory because they were archived or dropped.
@@ -149,12 +152,18 @@ class Replicator:
 
         self._effects: list[Effect] = []
         self._pending: list[tuple[int, str, int, bytes]] = []
+        """The envelopes for the next batch of the log; see `Append.items`."""
         self._waiting: list[tuple[int, NodeId | None, list[tuple[int, str, int]]]] = []
+        """What waits for the next batch: `(write id, None, envelopes)` for a write of this node,
+        `(0, sender, envelopes)` for an acknowledgement, and `(0, None, [])` for a barrier.
+        """
         self._outbox: dict[NodeId, list[bytes]] = {}
         self._batch = 0
         self._appending: dict[int, list[tuple[int, NodeId | None, list[tuple[int, str, int]]]]] = {}
+        """The `_waiting` of each batch that is not durable yet."""
         self._writes: dict[int, PendingWrite] = {}
         self._by_envelope: dict[tuple[int, int], int] = {}
+        """`(slot, sequence)` of an envelope of this node -> the id of its write."""
         self._last_write_id = 0
 
         self._shared_slots = SharedSlotCache(me)
@@ -181,14 +190,17 @@ class Replicator:
         write_id = self._last_write_id
         produced, changes = self.ensure_ledger(slot).write(self.writer, facts)
         write = self._writes[write_id] = PendingWrite(disks, now + ACK_TIMEOUT)
+
         names = [(slot, str(item.author), item.seq) for item in produced]
         encoded = [envelopes.encode_envelope(item) for item in produced]
         self._pending.extend((*name, data) for name, data in zip(names, encoded, strict=True))
+
         for peer in self.list_peers(slot):
             self._outbox.setdefault(peer, []).extend(encoded)
             write.peers[peer] = {(slot, seq) for _, _, seq in names}
             if names:
                 self.ack_latency.record_send(peer, (slot, names[-1][2]), now)
+
         for _, _, seq in names:
             self._by_envelope[slot, seq] = write_id
         self._waiting.append((write_id, None, names))
@@ -243,6 +255,7 @@ class Replicator:
             author = parse_author(key)
             assert author is not None
             by_author.setdefault(author, []).append((key, fact))
+
         newer: set[str] = set()
         for author, authored in by_author.items():
             newer |= self._on_change(slot, [change for change in authored if change[0] not in newer], author)
@@ -303,6 +316,7 @@ class Replicator:
         late = [(i, pending) for i, pending in self._writes.items() if pending.is_overdue(now, stalled=self.stalled)]
         for write_id, write in late:
             self._try_settle(write_id, write, late=True)
+        # Envelopes of settled writes are not removed one by one, but here in bulk.
         if late or len(self._by_envelope) > 4 * len(self._writes) + 1000:
             self._by_envelope = {k: i for k, i in self._by_envelope.items() if i in self._writes}
 
@@ -354,13 +368,14 @@ class Replicator:
     # ---- receiving
 
     def _apply_envelopes(self, sender: NodeId, items: list[bytes], now: float) -> None:
+        """Apply a peer's envelopes, queue the new ones for the log, and acknowledge them once they are durable."""
         names: list[tuple[int, str, int]] = []
         for data in items:
             try:
                 item = envelopes.decode_envelope(data)
                 if not is_valid_slot(item.slot):
                     raise BadEnvelope(f"there is no slot {item.slot}")
-                if item.author == self.writer:
+                if item.author == self.writer:  # a new envelope under this node's own name shows a reused boot
                     self.boot_reused |= item.seq > self.ensure_ledger(item.slot).heads.get(item.author, 0)
                     continue
                 changes = self.ensure_ledger(item.slot).apply_envelope(item)
@@ -371,10 +386,11 @@ class Replicator:
             except BadEnvelope:
                 self.rejected += 1
                 continue
+
             name = (item.slot, str(item.author), item.seq)
             if self.placement.get_remote_copy(item.slot) != self.me:  # no write waits for the copy in another region
                 names.append(name)
-            if changes is not None:
+            if changes is not None:  # a repeated envelope is acknowledged again, but not logged again
                 self._pending.append((*name, data))
                 self._on_change(item.slot, changes, item.author)
         if names:

@@ -74,7 +74,7 @@ def compress_facts(facts: Sequence[StoredFact]) -> bytes:
 
 
 def decompress_facts(data: bytes) -> list[StoredFact]:
-    """Raise CorruptData if `compress_facts` did not produce the data."""
+    """Reverse `compress_facts`. Raises CorruptData if it did not produce the data."""
     try:
         return _facts_decoder.decode(zlib.decompress(data))
     except (zlib.error, msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -115,11 +115,12 @@ def merge_rows(local: ArchiveRow, remote: ArchiveRow) -> ArchiveRow:
 
 
 class Archive:
-    """Two threads use it: `commit` and `delete_expired_rows` run on the log's thread, everything else on the event
-    loop's.
+    """The SQLite file with the snapshots and the finished batches of this node.
 
-    counts: slot -> (tenant, state) -> number of tasks. The constructor raises UnreadableStorage if the file cannot be
-    opened.
+    Two threads use it: `commit` and `delete_expired_rows` run on the log's thread, everything else on the event loop's.
+    The constructor raises UnreadableStorage if the file cannot be opened.
+
+    counts: slot -> (tenant, state) -> number of tasks.
     """
 
     def __init__(self, path: Path, cipher: Cipher = PLAIN) -> None:
@@ -309,7 +310,7 @@ class Archive:
             raise CorruptData(str(error)) from None
 
     def _run_query(self, query: str, *arguments: int | str) -> list[tuple[Any, ...]]:
-        """Raise CorruptData if the file is corrupt, and OSError if it cannot be read at the moment."""
+        """Return a query's rows. Raises CorruptData for a corrupt file, and OSError if it cannot be read just now."""
         try:
             return self._reader.execute(query, arguments).fetchall()
         except sqlite3.OperationalError as error:

@@ -33,7 +33,7 @@ SNAPSHOT_NAME = ""
 
 
 class ArchiveDamage(NamedTuple):
-    """batch: its name, or SNAPSHOT_NAME. slot: -1 if the file as a whole is damaged."""
+    """One damaged part of the archive. batch: its name, or SNAPSHOT_NAME. slot: -1 if the whole file is damaged."""
 
     slot: int
     batch: str
@@ -41,7 +41,10 @@ class ArchiveDamage(NamedTuple):
 
 
 class AuditResult(NamedTuple):
-    """next: where to continue; None at the end. rows: number of rows read. size: their bytes."""
+    """The result of one call of `audit_archive`.
+
+    next: where to continue; None at the end. rows: number of rows read. size: their bytes.
+    """
 
     next: tuple[int, str] | None
     rows: int
@@ -61,7 +64,7 @@ def audit_archive(path: Path, after: tuple[int, str], limit: int) -> AuditResult
     try:
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as db:
             db.text_factory = decode_lossy_text
-            if after < (0, ""):
+            if after < (0, ""):  # the first call
                 damaged += _check_sqlite_pages(db)
                 damaged += find_corrupt_snapshots(db)
             for slot, columns in _iter_rows(db, after, limit):
@@ -160,6 +163,7 @@ def describe_damage(folder: Path, archive: Path) -> Iterator[str]:
     for number in files:
         size, ranges = scrub_log_file(log, number, lambda: None)
         for path, offset, end in ranges:
+            # An interrupted write at the end of the last file is no damage: the next start cuts it off.
             if not (number == files[-1] and end == size and _is_torn_write(log, number, offset)):
                 yield f"{path} is damaged from byte {offset} to {end}"
     for slot, batch, reason in audit_archive(archive, (-1, ""), -1).damaged:
@@ -213,8 +217,9 @@ def _drop_corrupt_slots(path: Path, backup_path: Path) -> list[int]:
         db.text_factory = decode_lossy_text
         if db.execute("pragma integrity_check(1)").fetchone() != ("ok",):
             raise sqlite3.DatabaseError("the database file is corrupt")
-        if not db.execute("select 1 from sqlite_master where name = 'archived'").fetchone():
+        if not db.execute("select 1 from sqlite_master where name = 'archived'").fetchone():  # no tables yet
             return []
+
         bad = {damage.slot for find in (find_corrupt_snapshots, find_corrupt_rows) for damage in find(db)}
         if bad:
             db.execute("pragma wal_checkpoint(truncate)")

@@ -110,6 +110,7 @@ class _FileScanner:
         self.end = self._parse_header()
 
     def _parse_header(self) -> int:
+        """Return the offset of the first record; 0 if the header is damaged. Raises UnreadableStorage."""
         if len(self.data) < HEADER_SIZE:
             return 0
         _, version, number = _FILE_HEADER.unpack_from(self.data)
@@ -154,10 +155,11 @@ class _FileScanner:
         rest = self.data[self.end :]
         if not rest.strip(b"\x00"):
             return True
-        if self.end == 0:
+        if self.end == 0:  # the file has no intact header
             return len(self.data) < HEADER_SIZE
         if len(rest) < _RECORD.size:
             return True
+
         length, kind, checksum = _RECORD.unpack_from(rest)
         if _compute_checksum(kind, rest[_RECORD.size :]) == checksum:
             return False  # the record is complete, so its length field is damaged
@@ -166,6 +168,7 @@ class _FileScanner:
     def find_next_record(self, offset: int) -> int | None:
         """Return the offset of the next intact record after damage at `offset`, if any."""
         for candidate in range(offset + 1, len(self.data) - _RECORD.size + 1):
+            # Byte 4 of a record is its kind. Testing it first is cheaper than reading a record.
             if self.data[candidate + 4] in (ENVELOPE, CLOSED) and self.read_at(candidate) is not None:
                 return candidate
         return None
@@ -199,6 +202,7 @@ class Log:
         self._number = 0
         self._size = self._durable_size = 0
         self._dirty = False
+        """A failed write or sync may have left bytes beyond `_size`."""
         self._read_fds: dict[int, int] = {}
         self._read_lock = threading.Lock()  # no descriptor is closed while another thread reads it
 
@@ -223,6 +227,7 @@ class Log:
             if not salvage:
                 raise damaged
             log.salvaged.append(damaged)
+
         files = list_log_files(folder)
         intact_records = 0
         for number, path in files:
@@ -242,8 +247,10 @@ class Log:
             if kind == ENVELOPE:
                 count += 1
                 on_record(self._cipher.decrypt(payload), LogLocation(scan.number, offset))
+
         if scan.is_intact():
             return count
+        # Only an interrupted write at the end of the last file may be cut off. Anything else is damage.
         if not (last and scan.has_torn_tail() and self._is_tail_disposable(scan)):
             raise LogDamaged(scan.path, scan.end, "checksum or framing", before + count)
         self._truncate_tail(scan)

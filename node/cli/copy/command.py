@@ -88,6 +88,7 @@ def copy_data(
         raise UsageError("--stream needs --full-refresh; to choose the tables to copy, use --table")
     if reload and accept_new:
         raise UsageError("--reload cannot be combined with --accept-new; copy with --accept-new first")
+
     from node.cli.copy import session
     from node.cli.copy.arguments import CopyArguments
 

@@ -32,7 +32,10 @@ ERROR_QUANTILE = 0.8
 
 
 class Baseline:
-    """An unusual value differs from the expected value by more than `min_delta`, and by more than `min_ratio` of it."""
+    """The usual values of one metric, by season.
+
+    An unusual value differs from the expected value by more than `min_delta`, and by more than `min_ratio` of it.
+    """
 
     def __init__(self, *, min_delta: float, min_ratio: float) -> None:
         self._min_delta = min_delta
@@ -68,10 +71,12 @@ class Baseline:
         if not self._seasons:
             self.record_value(season, value)
             return None
+
         middle = self._compute_median(season)
         expected = middle + self._compute_level()
         error = math.log1p(value) - expected
         unusual = self._is_known_season(season[:1]) and self._is_outlier(value, from_log_scale(expected), error)
+
         if not (unusual and self._streak):  # an incident counts once
             self._errors = [*self._errors, error][-MAX_ERRORS:]
         if unusual and self._is_known_season(season):
@@ -89,7 +94,7 @@ class Baseline:
     def _record_outlier(self, season: Season, value: float, error: float) -> None:
         self._streak.append(error)
         self._strikes[season] = self._strikes.get(season, 0) + 1
-        if len(self._streak) == LEVEL_SHIFT_STREAK:
+        if len(self._streak) == LEVEL_SHIFT_STREAK:  # all seasons have moved to a new level
             self._shift += median(self._streak)
             self._streak.clear()
             del self._strikes[season]

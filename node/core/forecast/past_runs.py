@@ -61,10 +61,11 @@ def _count_failed_attempts(run: RunFacts) -> int:
 def select_run_samples(old_runs: TaskFacts, desired: merge.DesiredState) -> list[RunSample]:
     """Return the samples to keep from these runs and summaries, oldest first."""
     by_time = {item.scheduled_ms: item for summary in old_runs.summaries for item in summary.samples}
-    not_whole = {request.run for request in desired.requests if request.kind != "run" or request.targets}
+    # Retries, replays and runs of some targets do only a part of the work, so they are no samples.
+    limited_runs = {request.run for request in desired.requests if request.kind != "run" or request.targets}
     for name, run in old_runs.runs.items():
         fact = merge.pick_run_fact(run.facts)
-        if fact and fact.state in GOOD_STATES and not fact.error and name not in not_whole:
+        if fact and fact.state in GOOD_STATES and not fact.error and name not in limited_runs:
             streams = {stream: item.records for stream, item in fact.streams.items() if len(fact.streams) > 1}
             by_time[fact.scheduled_ms] = RunSample(
                 fact.generation, fact.scheduled_ms, fact.started_ms, fact.finished_ms,
@@ -155,7 +156,10 @@ class PastRuns:
                 del self.recent[next(iter(self.recent))]
 
     def _learn_run(self, fact: RunFact, errors: int, kind: str | None, *, judge: bool) -> list[Anomaly]:
-        """Learn from one run, and return its anomalies. `kind`: that of its request; "targets" for a run of some."""
+        """Learn from one run, and return its anomalies.
+
+        `kind`: that of the run's request, or "targets" if the run has collected only some of the task's targets.
+        """
         if fact.state not in GOOD_STATES or fact.error:
             return []
         if kind in ("letters", "targets") or fact.generation != self.effective.generation:
@@ -211,7 +215,7 @@ class PastRuns:
             for stream in fact.streams:
                 if stream not in self._streams and len(self._streams) < MAX_STREAMS:
                     self._streams[stream] = RUN_METRICS["records"].create_baseline()
-        if fact.streams:
+        if fact.streams:  # a known stream that this run lacks counts with 0 records
             for stream, baseline in self._streams.items():
                 profile = fact.streams.get(stream)
                 yield "records", stream, baseline, max(0, profile.records) if profile else 0

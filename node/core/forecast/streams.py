@@ -110,9 +110,11 @@ class SchemaTracker:
 def _diff_fields(before: Mapping[str, int], current: Mapping[str, int]) -> Iterator[tuple[str, str]]:
     for name, bits in {**before, **current}.items():
         if name not in before or name not in current:
-            if not bits & OPTIONAL_BIT and name not in CHANGE_FIELDS:  # the rows of a first load lack these
+            # An optional field may just be missing from the sample. The rows of a first load lack the CHANGE_FIELDS.
+            if not bits & OPTIONAL_BIT and name not in CHANGE_FIELDS:
                 yield name, "is new" if name in current else "is gone"
             continue
+
         old = _describe_types(before[name])
         new = _describe_types(bits)
         if old and new and set(old).isdisjoint(new):

@@ -19,7 +19,7 @@ MAX_NAMES = 50
 
 
 def select_source_fields(fields: Fields) -> Fields:
-    """Return only the fields that the transforms have found."""
+    """Return only the fields that the transforms have found, without the lists of `EMPTY` and `FILLED` fields."""
     return {stream: names for stream, names in fields.items() if not stream.endswith((EMPTY, FILLED))}
 
 

@@ -54,8 +54,9 @@ SNAPSHOT_LOST = "snapshot-lost"
 
 
 class JobKey(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False, cache_hash=True):
-    """`kind`: "plan", "shard", "publish", "steps", or "solo" (runs and publishes the only shard of a source).
+    """Identifies a job.
 
+    `kind`: "plan", "shard", "publish", "steps", or "solo" (runs and publishes the only shard of a source).
     `shard`: the shard's key; "" for plan, publish and steps, "0" for solo. The publish job of a stream has one.
     """
 

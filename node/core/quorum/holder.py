@@ -17,6 +17,11 @@ Propose = Callable[[str, int, LeaseToken, Callable[[LeaseResult], None]], None]
 
 @dataclass(slots=True, eq=False)
 class _SlotLeaseState:
+    """The lease of one slot.
+
+    `until`: when it ends. `next_at`: when to send the next request. `busy`: a request is under way.
+    """
+
     token: LeaseToken | None = None
     until: float = 0.0
     next_at: float = 0.0
@@ -38,7 +43,9 @@ class SlotLeases:
         self._propose = propose
         self._slots: dict[int, _SlotLeaseState] = {}
         self._granted: dict[int, dict[NodeId, float]] = {}
+        """Slot -> executor -> until when it was allowed to run the slot's jobs."""
         self._blocked_until: dict[int, float] = {}
+        """Slot -> until when a lost executor may still run its jobs."""
         self._now = 0.0
 
     def get_time_left(self, slot: int, now: float) -> float:

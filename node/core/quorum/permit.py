@@ -26,6 +26,11 @@ WAITING_POLL_INTERVAL = 0.2
 
 @dataclass(slots=True, eq=False)
 class _Permit:
+    """The permit of one job.
+
+    `owner`: its steward. `since`: when it was leased. `until`: when its time ends. `waits`: it has not started yet.
+    """
+
     job: Job
     owner: NodeId
     slot: int

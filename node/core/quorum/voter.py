@@ -75,6 +75,10 @@ class Voter:
         self._store_promise(Promise(EPOCH_FLOOR_NAME, (floor, "", 0)))
 
     def _try_grant_lease(self, request: VoteRequest, now: float) -> bool:
+        """Grant or renew a lease, and return whether that was possible.
+
+        A new token needs an epoch above all promised ones, and no other writer may hold the lease.
+        """
         promise = self.promises.get(request.name)
         grant = promise.grant if promise is not None else None
         renewed = grant == request.token
@@ -83,6 +87,8 @@ class Voter:
                 return False
             if self._is_granted_to_other(request.name, request.token, now):
                 return False
+
+        # A renewal never shortens the grant.
         ttl = max(request.ttl, promise.ttl) if renewed and promise is not None else request.ttl
         self._store_promise(Promise(request.name, request.token, request.token, ttl, request.note))
         until = now + request.ttl + compute_lease_margin(request.ttl)
@@ -128,6 +134,7 @@ class Voter:
 
     def _is_granted_to_other(self, name: str, token: LeaseToken, now: float) -> bool:
         grant = self.promises[name].grant if name in self.promises else None
+        # `[1:]` is the holder of a token, without the epoch.
         return grant is not None and grant[1:] != token[1:] and now < self._expires_at.get(name, now)
 
     def merge_promises(self, promises: Iterable[Promise], now: float) -> None:

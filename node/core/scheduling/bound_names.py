@@ -44,6 +44,7 @@ def collect_bound_names(task: LiveTask, *, without: str = "") -> BoundNames:
     names = merge_task_names(task.facts, without=without)
     if task.run is not None and not without:
         names = names.add(task.run.shards.sum_totals().names)
+    # The plans of the ignored run and of the open run count in any case.
     for name in {without, task.run.name if task.run else ""} & task.facts.runs.keys():
         plan = merge.pick_plan(task.facts.runs[name])
         if plan and plan.names:

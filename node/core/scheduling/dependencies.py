@@ -53,6 +53,7 @@ def is_triggered_run(run: str) -> bool:
 
 def list_current_runs(group: TaskGroup, facts: TaskFacts) -> list[tuple[str, RunFact | None]]:
     """List the runs of a named task since it was last created, the newest first. A bulk outcome has no fact."""
+    # An undelete without arguments creates a deleted task again. One with arguments only restores it.
     created = max(
         (fact.revision for fact in facts.commands if fact.kind == "undelete" and not fact.arguments), default=0
     )
@@ -65,6 +66,7 @@ def list_awaited_tasks(
     group: TaskGroup, facts: TaskFacts, desired: DesiredState, upstream: UpstreamState
 ) -> list[UpstreamTask]:
     """List the upstream tasks that have not succeeded since the last run began."""
+    # Retries, replays and runs of some targets do not count as the last run.
     repeats = {request.run for request in desired.requests if request.kind != "run" or request.targets}
     if not (runs := list_current_runs(group, facts)):
         return [task for task in upstream.tasks if not task.run]

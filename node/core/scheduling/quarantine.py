@@ -44,6 +44,7 @@ def count_crash(scheduler: SchedulerState, task: LiveTask, run: LiveRun, shard: 
     run.facts_dirty = True
     if run.crashes < MAX_CRASHES or task.is_cancelled(run.request):
         return False
+
     run.crashes = shard.stalled_attempts = 0  # after a resume, the task gets all its attempts again
     slot, batch, index = task.id
     reason = f"it hung or crashed its worker {MAX_CRASHES} times without progress; last error: {shard.error}"

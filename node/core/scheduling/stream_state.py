@@ -73,6 +73,7 @@ def _list_run_states(name: str, run: RunFacts) -> Iterator[StreamState]:
 
 
 def _merge_states(older: StreamState, newer: StreamState) -> StreamState:
+    """Combine two states of one generation of a stream. A new reload discards the older cursor and source state."""
     if newer.plan.reload > older.plan.reload:
         older = replace(older, cursor=None, source_state={})
     cursors = older.cursor, newer.cursor

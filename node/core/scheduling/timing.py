@@ -103,7 +103,7 @@ class ThroughputMeter:
 
 @dataclass(slots=True, eq=False)
 class NodeSpeeds:
-    """Learns which nodes read the target of a task quickly. Only the steward knows this, so a new one learns again."""
+    """Learns which nodes read the source of a task quickly. Only the steward knows this, so a new one learns again."""
 
     _costs: dict[NodeId, float] = field(default_factory=dict)
     """Seconds per record in the last shard of each node, the oldest first."""
@@ -119,9 +119,10 @@ class NodeSpeeds:
         """Return the nodes for the next shard: those that were not slow, or now and then the least known node."""
         costs = {node: cost for node, cost in self._costs.items() if node in nodes}
         best = min(costs.values(), default=math.inf)
-        if best == math.inf:
+        if best == math.inf:  # no shard has succeeded yet: try the unknown nodes, or else the one that failed first
             return [node for node in nodes if node not in costs] or list(costs)[:1]
 
+        # Now and then, try an unknown node, or else the one that was measured longest ago.
         probed = next((node for node in nodes if node not in costs), next(iter(costs)))
         self._since_probe += 1
         if self._since_probe >= min(MAX_PROBE_GAP, MIN_PROBE_GAP * costs.get(probed, best) / best):

@@ -50,8 +50,10 @@ class AuditHeads(SharedRecords[AuditHead]):
     max_records = MAX_NUMBER
 
     def get_hashes(self, node: str, now: float) -> dict[int, str]:
-        """Map the numbers of the entries that members remember of this node to their hashes. Of two hashes for one
-        number, no log can have both, so the result has a hash that no entry has.
+        """Map the numbers of the entries that members remember of this node to their hashes.
+
+        If members remember two hashes for one number, no log can match both. The number then maps to "conflict",
+        which matches no entry.
         """
         hashes: dict[int, str] = {}
         for head in self.list_records(now):

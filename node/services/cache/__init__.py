@@ -8,6 +8,6 @@ miss. The levels see only hashed names and encrypted values, so neither a tenant
     memory, redis, mesh
              the levels
 
-The design has the levels as plugins. They live here, because the last one needs the calls between nodes, and because
-all worker processes of a node share the first one.
+The levels are not plugins, because the last one needs the calls between nodes, and because all worker processes of a
+node share the first one.
 """

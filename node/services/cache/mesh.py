@@ -70,6 +70,8 @@ class DiskCache:
                 free = shutil.disk_usage(self._path).free - RESERVED_BYTES
                 max_bytes = min(max_bytes, self._path.stat().st_size + free)
             db.executemany("REPLACE INTO entries VALUES (?, ?)", entries.items())
+
+            # Delete the oldest entries until the file is within its limit, or empty.
             oldest = "DELETE FROM entries WHERE rowid IN (SELECT rowid FROM entries ORDER BY rowid LIMIT 16)"
             while db.execute(_USED).fetchone()[0] > max_bytes and db.execute(oldest).rowcount:
                 pass
@@ -116,6 +118,8 @@ class AccessDurableDisk(AccessDisk, name="cache.durable"):
 
 
 class MeshLevel:
+    """The level of the cache on the disks of the nodes, for either the ordinary or the durable entries."""
+
     def __init__(self, host: ServiceHost, *, durable: bool) -> None:
         self._host = host
         self._durable = durable
@@ -140,6 +144,7 @@ class MeshLevel:
         return any(answer is not None for answer in await asyncio.gather(*writes))
 
     def _assign_nodes(self, names: Iterable[str]) -> dict[NodeId, list[str]]:
+        """Map each node of this region to the names of the entries that it stores."""
         core = self._host.core
         others = core.ownership.get_live_nodes() - core.replicator.sync_schedule.far - {core.me}
         holders = defaultdict(list)

@@ -25,7 +25,7 @@ class _MongoStoreOptions(MongoOptions):
 
 
 class MongoStore:
-    """A `MirrorStore`."""
+    """A `MirrorStore` that writes to the collections of a MongoDB database."""
 
     tables: Sequence[str] = (TASKS, RUNS, LETTERS)
 

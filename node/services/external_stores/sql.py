@@ -11,7 +11,7 @@ from plugins.sql.url import ConnectionSettings, Tls, parse_database_url
 
 
 class SqlStore:
-    """A `MirrorStore`."""
+    """A `MirrorStore` that writes to the tables of an SQL database."""
 
     tables: Sequence[str] = (TASKS, RUNS)
 
@@ -36,6 +36,7 @@ class SqlStore:
         return [dict(zip(columns, row, strict=True)) for row in await self._db.fetch_rows(query, *tasks)]
 
     async def write(self, table: str, rows: Sequence[MirrorRow]) -> None:
+        """Upsert rows. A row is left out if its stored version is higher."""
         db = self._db
         wanted = {row.values["id"]: row.values for row in rows}
         async with db.transaction():
@@ -43,6 +44,7 @@ class SqlStore:
             for name, version in await db.fetch_rows(query + db.for_update, *wanted):
                 if (version or 0) > wanted[name]["version"]:
                     del wanted[name]
+
             columns = {
                 name: db.writer.encode_column(column, [_replace_nul(values[name]) for values in wanted.values()])
                 for name, column in self._schemas[table].columns.items()

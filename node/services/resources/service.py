@@ -30,6 +30,7 @@ class ResourceService(Service):
         self.checks = (self._check_rate_keys,)
 
     async def _check_rate_keys(self, tenant: str, specs: Sequence[bytes]) -> None:
+        """Refuse a `limits.rate_key` that has no setting and no rate, or whose source does not count its requests."""
         for spec in (decode_spec(raw) for raw in specs if b'"rate_key"' in raw):
             if key := spec.limits.rate_key:
                 if self._permits.get_setting(name := qualify_rate_key(tenant, key)) is None:
@@ -44,13 +45,13 @@ class ResourceService(Service):
                     )
 
     async def collect_metrics(self) -> Iterable[Metric]:
-        about = "Requests that this node has allowed for a rate_key."
-        limit = "Requests that this node allows at once for a rate_key."
+        turns_help = "Requests that this node has allowed for a rate_key."
+        limit_help = "Requests that this node allows at once for a rate_key."
         return [
-            Metric("collect_rate_turns_total", "counter", about, schedule.granted, {"key": key})
+            Metric("collect_rate_turns_total", "counter", turns_help, schedule.granted, {"key": key})
             for key, schedule in self._rates.schedules.items()
         ] + [
-            Metric("collect_target_allowed_requests", "gauge", limit, permits.compute_limit(setting), {"key": key})
+            Metric("collect_target_allowed_requests", "gauge", limit_help, permits.compute_limit(setting), {"key": key})
             for key, permits in self._permits.permits.items()
             if (setting := self._permits.get_setting(key))
         ]

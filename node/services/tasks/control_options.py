@@ -7,7 +7,10 @@ from msgspec import UNSET, UnsetType
 
 
 class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """The arguments of all actions. Only those that are set are sent."""
+    """The arguments of all actions. Only those that are set are sent.
+
+    Each comment below first names the actions that use the fields after it.
+    """
 
     # run: see `RunBody`
     full_refresh: bool = False

@@ -149,7 +149,7 @@ class Published(msgspec.Struct, tag=12, array_like=True):
 class Mismatch(msgspec.Struct, tag=13, array_like=True):
     """The sink is not where the site expects it. Nothing more was stored.
 
-    `is_published`: the run of `head` is. `generation`, `run`: the newest that have begun in the sink.
+    `is_published`: the run of `head` is published. `generation`, `run`: the newest that have begun in the sink.
     `after`, `sequence`: the commit after which that run has begun. The sink may have forgotten its position.
     """
 
@@ -186,7 +186,8 @@ class TableRefused(msgspec.Struct, tag=21, array_like=True):
 class StoppedTables(msgspec.Struct, tag=22, array_like=True):
     """The tables that the receiver has stopped.
 
-    `Head.stopped`, before the answer for that head. Until a session has this message, no table is stopped.
+    `tables`: those of `Head.stopped`. The message is sent before the answer for that head. Until a session has this
+    message, no table is stopped.
     """
 
     tables: dict[str, StoppedTable]

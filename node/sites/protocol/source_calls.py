@@ -17,7 +17,7 @@ _Count = Annotated[int, Meta(ge=0, lt=1 << 50)]
 
 
 class ListStreams(msgspec.Struct, tag=1):
-    """Answered with `streams`."""
+    """List the streams of the source. Answered with `streams`."""
 
 
 class OpenStream(msgspec.Struct, tag=2):
@@ -43,11 +43,11 @@ class ReadRows(msgspec.Struct, tag=4):
 
 
 class ReadMore(msgspec.Struct, tag=5):
-    """Answered with the next `batches`."""
+    """Continue the reading that `ReadRows` began. Answered with the next `batches`."""
 
 
 class CountRows(msgspec.Struct, tag=6):
-    """Answered with `count`."""
+    """Count the rows of the open stream. Answered with `count`."""
 
 
 SourceRequest = ListStreams | OpenStream | CatchUp | ReadRows | ReadMore | CountRows
@@ -67,8 +67,9 @@ class SourceDescription(msgspec.Struct, kw_only=True):
 
 
 class SiteTaskState(msgspec.Struct, kw_only=True):
-    """See `ComparedTask`. `cursor_filters`: the values of `is_wide` that leave out rows.
+    """The state of the site's own task, as a comparison needs it; see `ComparedTask`.
 
+    `cursor_filters`: the values of `is_wide` that leave out rows.
     `rejected`: the rows that the last reading has rejected. `has_duplicate_keys`: see `StreamRows`.
     """
 
