@@ -17,6 +17,7 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `queue`: which waiting work is next: fair shares between tenants, priorities, bulk groups
 - `flows`: a share of jobs for work that would otherwise queue behind an unrelated slow server
 - `eligibility`: which nodes can run a task, and why the others cannot
+- `sides`: splits the needs of a task into those of its source and of each sink, which may run on different nodes
 - `leasing`: leases waiting work to executors, and takes it back
 - `results`: turns the reports of executors into facts: progress, retries, the end of a run; counts them by tenant
 - `retries`: whether a failed shard gets another attempt, and when

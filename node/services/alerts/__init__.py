@@ -1,5 +1,6 @@
 """Alerts: finds problems, groups them by cause, and notifies each receiver once for the whole mesh.
 
+    service    scans the tasks on every node, and has one of them send the messages
     settings   receivers, rules and waiting times
     symptoms   what is wrong with one task; groups of symptoms with one cause
     scan       looks at the tasks that this node stewards
