@@ -160,6 +160,7 @@ nav:
           - OpenID Connect: sign-in.md
   - Internals:
       - Architecture: internals/architecture.md
+      - The state in a sink: internals/sink-state.md
       - Heuristics: internals/heuristics.md
       - Developing: internals/developing.md
       - Contributing: repository/CONTRIBUTING.md

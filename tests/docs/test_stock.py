@@ -36,6 +36,8 @@ BLOCKS = {
     ("python-and-notebooks.md", "python"): 8,  # test_notebook.py
     ("python-source.md", "python"): 1,  # test_tutorials.py
     ("resources.md", "python"): 1,  # test_service.py
+    ("sink-state.md", "sh state"): 3,  # test_sink_state.py
+    ("sink-state.md", "sql"): 3,  # test_sink_state.py
     ("stores.md", "sql"): 1,  # test_tasks.py
     ("warehouses.md", "sql untested"): 3,  # the page says that nothing runs them
     ("warehouses.md", "toml dlt"): 2,  # tests/interop/check_dlt.py
