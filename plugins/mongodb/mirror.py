@@ -198,15 +198,15 @@ class ChangeCollections:
 
         # Without a key, a delete matches a document by all its fields.
         query = match_key({field: document[field] for field in key or document})
-        identity = (target, bson.encode(query)) if key else object()
-        earlier = self._writes.pop(identity, [])
+        row_key = (target, bson.encode(query)) if key else object()
+        earlier = self._writes.pop(row_key, [])
         if not is_delete:
-            self._writes[identity] = [_Write(target, build_upsert(data, key), len(data))]
+            self._writes[row_key] = [_Write(target, build_upsert(data, key), len(data))]
         elif deletes:
-            self._writes[identity] = [_Write(target, DeleteOne(query), len(data), is_repeatable=bool(key))]
+            self._writes[row_key] = [_Write(target, DeleteOne(query), len(data), is_repeatable=bool(key))]
         else:
             mark = UpdateOne(query, {"$set": build_mark(self.on_delete, document.get(CHANGED_AT))})
-            self._writes[identity] = [*earlier, _Write(target, mark, len(data))]
+            self._writes[row_key] = [*earlier, _Write(target, mark, len(data))]
 
     async def _create_key_index(self, target: str, key: tuple[str, ...]) -> None:
         if key not in ((), ("_id",)) and (target, key) not in self._indexed:

@@ -31,10 +31,12 @@ def qualify_id(document: dict[str, Any], scope: Scope, key: Sequence[str]) -> di
     """Return the document with the scope and the key in its `_id`. Without a key, its own `_id` is the key."""
     if not (key or "_id" in document):
         return document
-    identity = {scope.column: scope.value} | {name: document[name] for name in key or ["_id"] if name != scope.column}
-    if "_id" in document and "_id" not in identity:
+    document_id = {scope.column: scope.value} | {
+        name: document[name] for name in key or ["_id"] if name != scope.column
+    }
+    if "_id" in document and "_id" not in document_id:
         document = {**document, SOURCE_ID: document["_id"]}
-    return {**document, "_id": identity}
+    return {**document, "_id": document_id}
 
 
 def restore_id(document: dict[str, Any]) -> dict[str, Any]:

@@ -924,8 +924,8 @@ class DatabaseWriter(DatabaseRole[D_co]):
         self, table: str, key: Sequence[Column], keys: Sequence[Row], columns: Sequence[Column], rows: Sequence[Row]
     ) -> None:
         """Set some columns of the rows with these keys. All values are from `encode_column`."""
-        for identity, row in zip(keys, rows, strict=True):
-            where = match_keys(self._db, key, [identity], self.bind_encoded)
+        for row_key, row in zip(keys, rows, strict=True):
+            where = match_keys(self._db, key, [row_key], self.bind_encoded)
             assigned = build_assignments(self._db, columns, row)
             statement = f"UPDATE {table} SET {assigned.text} WHERE {where.text}"  # noqa: S608 -- quoted
             await self._db.execute(statement, *assigned.values, *where.values)

@@ -79,8 +79,8 @@ async def _judge_rows(
 
     missing = await _find_missing_keys(source, sink, pair, key)
     if missing and is_single and not is_history:  # a single row of settings or counters may have been edited
-        identity = [name for name in table.primary_key or _select_texts(table, key) if name in comparable]
-        if not await _find_missing_keys(source, sink, pair, identity):
+        key_columns = [name for name in table.primary_key or _select_texts(table, key) if name in comparable]
+        if not await _find_missing_keys(source, sink, pair, key_columns):
             return []
     if not missing:
         return []

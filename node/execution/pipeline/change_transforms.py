@@ -44,11 +44,11 @@ from node.execution.host.facts import list_table_transforms
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.reserved_names import rename_reserved_fields
 from node.execution.pipeline.traced_transforms import (
-    Identity,
+    RowKey,
     TracedRows,
     TracedTransforms,
-    collect_identities,
-    identify_record,
+    collect_row_keys,
+    extract_row_key,
     join_schemas,
     narrow_batch,
     take_records,
@@ -363,7 +363,7 @@ class TableTransforms(TracedTransforms):
         self, stream: str, changes: Sequence[_Change], old: dict[int, list[Record]], new: dict[int, list[Record]]
     ) -> Iterator[Record]:
         """Yield the deletes and the rows of each change. `old`, `new`: the results by the number of the change."""
-        holders: dict[Identity, Identity] = {}  # the key of a result -> the row of the source that has made it last
+        holders: dict[RowKey, RowKey] = {}  # the key of a result -> the row of the source that has made it last
         run_fields = () if self._key or not self._mirrors else streams.list_run_fields(stream, self._steps)
         has_unique_key = self._needs_key and bool(self._key)
 
@@ -372,9 +372,9 @@ class TableTransforms(TracedTransforms):
             before = old.get(number, [])
             gone = self._list_gone_records(before, after)
             if has_unique_key:  # within one statement, a row may take a key before another row gives it up
-                holder = identify_record(change.row, self._source_key or list(change.row))
-                gone = [record for record in gone if holders.get(identify_record(record, self._key), holder) == holder]
-                holders |= dict.fromkeys(collect_identities(after, self._key), holder)
+                holder = extract_row_key(change.row, self._source_key or list(change.row))
+                gone = [record for record in gone if holders.get(extract_row_key(record, self._key), holder) == holder]
+                holders |= dict.fromkeys(collect_row_keys(after, self._key), holder)
 
             marks = {name: value for name, value in change.marks.items() if name != UNCHANGED}
             for record in gone:
@@ -390,19 +390,19 @@ class TableTransforms(TracedTransforms):
 
     def _add_old_rows(self, records: Sequence[Record], before: Sequence[Record]) -> None:
         """Give each result of an update the earlier result with its key. One that has none is an insert."""
-        earlier = {identify_record(record, self._key): record for record in before}
+        earlier = {extract_row_key(record, self._key): record for record in before}
         for record in records:
-            old = earlier.get(identify_record(record, self._key))
+            old = earlier.get(extract_row_key(record, self._key))
             record.update({CHANGE: "insert"} if old is None else {OLD_ROW: old})
 
     def _list_gone_records(self, before: list[Record], after: list[Record]) -> list[Record]:
         """List the results of an old row that no result of the new row replaces."""
         if not (before and after):
             return before
-        kept = collect_identities(after, self._key)
-        if len(kept) < len(after) or len(collect_identities(before, self._key)) < len(before):  # only in a history
+        kept = collect_row_keys(after, self._key)
+        if len(kept) < len(after) or len(collect_row_keys(before, self._key)) < len(before):  # only in a history
             return [record for record in before if record not in after]
-        return [record for record in before if identify_record(record, self._key) not in kept]
+        return [record for record in before if extract_row_key(record, self._key) not in kept]
 
     def _omit_unknown_values(self, stream: str, record: Record, change: _Change) -> Record:
         if not (omitted := change.marks.get(UNCHANGED)):
@@ -416,7 +416,7 @@ class TableTransforms(TracedTransforms):
 
     def _require_distinct_keys(self, rows: Batch, results: Sequence[Record]) -> None:
         """Raise Permanent if multiplied rows share a key. A history can tell them apart by their whole old rows."""
-        if len(collect_identities(results, self._key)) == len(results):
+        if len(collect_row_keys(results, self._key)) == len(results):
             return
         if self._needs_key and self._key:
             raise Permanent(
@@ -441,7 +441,7 @@ class TableTransforms(TracedTransforms):
         self._has_whole_key = True
 
     def _warn_of_repeated_keys(self, stream: str, results: Sequence[Record]) -> None:
-        if len(collect_identities(results, self._key)) < len(results):
+        if len(collect_row_keys(results, self._key)) < len(results):
             self._task.notices.warn(
                 f"table {stream}: several rows have the same {', '.join(self._key)}, so the copy has only one of them, "
                 f"and loses it when any of them is deleted; {SET_KEY} to the fields that identify a row"

@@ -19,7 +19,8 @@ from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.transforms import ShardTransforms
 
-Identity = tuple[str, ...]
+RowKey = tuple[str, ...]
+"""The values of the key columns of one row, as texts."""
 Marks = Callable[[int], Record]
 """Gives the fields that describe the change of the record with this index."""
 
@@ -170,11 +171,11 @@ class TracedTransforms(ShardTransforms):
             self._has_declared_key = any(set(key) <= record.keys() for record in unchanged.records)
             return self._has_declared_key
 
-        stored = collect_identities(result, key)
+        stored = collect_row_keys(result, key)
         if key and self.has_kept_keys(rows, unchanged, stored, key):
             return True
         self.changes_keys = True
-        return stored <= collect_identities(self.find_keys(batch, key).batch.records, key)
+        return stored <= collect_row_keys(self.find_keys(batch, key).batch.records, key)
 
     def derives_key(self, rows: Batch, source_key: Sequence[str], key: Sequence[str]) -> bool:
         """Check that the key of the results is made of the whole primary key, and of no other field of these rows."""
@@ -186,23 +187,23 @@ class TracedTransforms(ShardTransforms):
         parts = [set(source_key) - {name} for name in source_key] if len(source_key) > 1 else []
         return suffices(source_key) and not any(map(suffices, parts))
 
-    def has_kept_keys(self, rows: Batch, unchanged: Batch, stored: set[Identity], key: Sequence[str]) -> bool:
+    def has_kept_keys(self, rows: Batch, unchanged: Batch, stored: set[RowKey], key: Sequence[str]) -> bool:
         """Check that the opaque transforms have left the keys of these rows as they are.
 
         `unchanged`: the rows after `map_keys` without probes. `stored`: the keys of their results. A transform may give
         each row the key of another, as `id + 1` does. So once, a few rows are transformed again on their own.
         """
-        identities = [identify_record(record, key) for record in select_fields(unchanged.records, key)]
-        if not stored.issubset(identities):
+        row_keys = [extract_row_key(record, key) for record in select_fields(unchanged.records, key)]
+        if not stored.issubset(row_keys):
             return False
 
         if stored and not self._has_kept_sample:
             sample = {min(stored), max(stored)}
-            numbered = zip(unchanged.origins or (), identities, strict=True)
-            records = take_records(rows.records, [origin for origin, identity in numbered if identity in sample])
+            numbered = zip(unchanged.origins or (), row_keys, strict=True)
+            records = take_records(rows.records, [origin for origin, row_key in numbered if row_key in sample])
             again = self.apply_traced(replace(rows, records=records), DeadLetters("", secrets=set())).batch
-            own = [identity for identity in identities if identity in sample]
-            made = [identify_record(record, key) for record in again.records]
+            own = [row_key for row_key in row_keys if row_key in sample]
+            made = [extract_row_key(record, key) for record in again.records]
             self._has_kept_sample = set(made) == sample and made == [own[origin] for origin in again.origins or ()]
         return self._has_kept_sample or not stored
 
@@ -214,13 +215,13 @@ def _keep_key(probed: Record, key: Sequence[str]) -> Record:
     return {name: value for name, value in probed.items() if value is not None}
 
 
-def identify_record(record: Record, key: Sequence[str]) -> Identity:
+def extract_row_key(record: Record, key: Sequence[str]) -> RowKey:
     """Return the key of a record as texts, which are the same for the Python form and the JSON form of a value."""
     return tuple(str(to_json_value(record.get(name))) for name in key)
 
 
-def collect_identities(records: Sequence[Record], key: Sequence[str]) -> set[Identity]:
-    return {identify_record(record, key) for record in select_fields(records, key)}
+def collect_row_keys(records: Sequence[Record], key: Sequence[str]) -> set[RowKey]:
+    return {extract_row_key(record, key) for record in select_fields(records, key)}
 
 
 def select_fields(records: Sequence[Record], names: Collection[str]) -> Sequence[Record]:

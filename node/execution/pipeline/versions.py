@@ -23,7 +23,8 @@ from plugins.transforms.exact_values import describe_field
 
 MAX_REMEMBERED_KEYS = 2_000_000
 """Keys whose versions one shard remembers. They take about 400 MB."""
-Identity = tuple[str, ...]
+RowKey = tuple[str, ...]
+"""The values of the key columns of one row, as texts."""
 _RESPELLED_KINDS = ("date", "datetime", "timestamp", "time", "decimal", "uuid")
 
 
@@ -38,7 +39,7 @@ class VersionFilter:
         self._key = plugins.facts.drop_site_field(key) if plugins.facts.scope else key
         self._stored_limit = parse_version(plugins.facts.job.cursor)
         """No row of an earlier run has a higher version."""
-        self._newest: dict[Identity, ordering.SortKey] = {}
+        self._newest: dict[RowKey, ordering.SortKey] = {}
         self._highest: ordering.SortKey | None = None
         self.dropped = 0
 
@@ -50,10 +51,10 @@ class VersionFilter:
 
         kept = []
         for index, (key, version) in enumerate(zip(keys, versions, strict=True)):
-            identity = _identify_key(key)
-            if not (is_older(version, self._newest.get(identity)) or is_older(version, stored.get(identity))):
+            row_key = _spell_key(key)
+            if not (is_older(version, self._newest.get(row_key)) or is_older(version, stored.get(row_key))):
                 kept.append(index)
-                self._remember_version(identity, version)
+                self._remember_version(row_key, version)
 
         if len(kept) == len(keys):
             return batch
@@ -62,11 +63,11 @@ class VersionFilter:
             return replace(batch, records=Columns(batch.records.table.take(kept)))
         return replace(batch, records=[batch.records[index] for index in kept])
 
-    def _remember_version(self, identity: Identity, version: ordering.SortKey | None) -> None:
+    def _remember_version(self, row_key: RowKey, version: ordering.SortKey | None) -> None:
         if version is None:
-            self._newest.pop(identity, None)
-        elif len(self._newest) < MAX_REMEMBERED_KEYS or identity in self._newest:
-            self._newest[identity] = version
+            self._newest.pop(row_key, None)
+        elif len(self._newest) < MAX_REMEMBERED_KEYS or row_key in self._newest:
+            self._newest[row_key] = version
         elif self._highest is not None and is_older(version, self._highest):
             self._warn_of_unknown_order(f"the run has more than {MAX_REMEMBERED_KEYS:,} keys")
         if version is not None and not is_older(version, self._highest):
@@ -85,14 +86,14 @@ class VersionFilter:
 
     async def _read_stored_versions(
         self, stream: str, keys: Sequence[Sequence[Any]]
-    ) -> dict[Identity, ordering.SortKey | None]:
-        wanted = {_identify_key(key): to_json_value(key) for key in keys if None not in key}
+    ) -> dict[RowKey, ordering.SortKey | None]:
+        wanted = {_spell_key(key): to_json_value(key) for key in keys if None not in key}
         if not self._plugins.facts.get_sink_traits(self._index).has(Comparable):
             self._warn_of_unknown_order("the sink cannot be read")
             return {}
 
         stored = {}
-        asked: dict[tuple[Type | None, ...], dict[tuple[Any, ...], list[Identity]]] = {}
+        asked: dict[tuple[Type | None, ...], dict[tuple[Any, ...], list[RowKey]]] = {}
         batches = read_rows_by_key(self._plugins, self._index, stream, list(wanted.values()))
         async with contextlib.aclosing(batches):
             async for batch in batches:
@@ -100,8 +101,8 @@ class VersionFilter:
                 if targets not in asked:
                     asked[targets] = _group_keys(keys, targets)
                 for key, version in zip(*self._list_versions(batch), strict=True):
-                    for identity in asked[targets].get(_convert_key(key, targets), ()):
-                        stored[identity] = version
+                    for row_key in asked[targets].get(_convert_key(key, targets), ()):
+                        stored[row_key] = version
         return stored
 
 
@@ -136,14 +137,14 @@ def _find_key_type(stored: Batch, name: str) -> Type | None:
     return target if target.kind in _RESPELLED_KINDS else None
 
 
-def _group_keys(keys: Sequence[Sequence[Any]], targets: Sequence[Type | None]) -> dict[tuple[Any, ...], list[Identity]]:
+def _group_keys(keys: Sequence[Sequence[Any]], targets: Sequence[Type | None]) -> dict[tuple[Any, ...], list[RowKey]]:
     """Map each key, as columns of these types store it, to its spellings in the records."""
-    return group_pairs((_convert_key(key, targets), _identify_key(key)) for key in keys if None not in key)
+    return group_pairs((_convert_key(key, targets), _spell_key(key)) for key in keys if None not in key)
 
 
 def _convert_key(key: Sequence[Any], targets: Sequence[Type | None]) -> tuple[Any, ...]:
     """Return the values of a key in these types. A value without a type, or one that does not fit, becomes text."""
-    values: list[Any] = list(_identify_key(key))
+    values: list[Any] = list(_spell_key(key))
     for index, target in enumerate(targets):
         if target is not None:
             with contextlib.suppress(ValueError):
@@ -151,7 +152,7 @@ def _convert_key(key: Sequence[Any], targets: Sequence[Type | None]) -> tuple[An
     return tuple(values)
 
 
-def _identify_key(key: Sequence[Any]) -> Identity:
+def _spell_key(key: Sequence[Any]) -> RowKey:
     """Spell a key as text, because a file may have "7" for the stored 7."""
     return tuple(map(str, key))
 

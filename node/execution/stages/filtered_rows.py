@@ -28,10 +28,10 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.sink_check import decode_identity, read_sink_history
 from node.execution.pipeline.stored_rows import read_rows_by_key
 from node.execution.pipeline.traced_transforms import (
-    Identity,
+    RowKey,
     TracedTransforms,
-    collect_identities,
-    identify_record,
+    collect_row_keys,
+    extract_row_key,
     narrow_batch,
     select_fields,
     take_records,
@@ -64,7 +64,7 @@ class FilteredRows:
         self._reads_tables = source.reads_tables
         self._asks_for_deletes = all(deletes_rows(facts.spec.sink[index]) for index in indexes)
         self._starts_empty = (job.replaces or (job.is_first_run and job.cursor is None)) and not is_resumed
-        self._passed: set[Identity] = set()
+        self._passed: set[RowKey] = set()
         """The keys that this shard has written, where they matter."""
 
     async def open(self) -> None:
@@ -103,7 +103,7 @@ class FilteredRows:
             return result, None
 
         self._key = spell_names(result, self._key)
-        stored = collect_identities(result.records, self._key)
+        stored = collect_row_keys(result.records, self._key)
         if not is_unique:
             self._track_shared_keys(batch, result, stored, has_key=has_key)
         if not needs_keys:
@@ -122,7 +122,7 @@ class FilteredRows:
         removal = replace(self._build_removal(batch, keys, gone.values()), is_only_version=is_unique)
         return self._drop_earlier_versions(result, gone.keys() & stored), removal
 
-    def _track_shared_keys(self, batch: Batch, result: Batch, stored: set[Identity], *, has_key: bool) -> None:
+    def _track_shared_keys(self, batch: Batch, result: Batch, stored: set[RowKey], *, has_key: bool) -> None:
         """Remember the keys that are written, and whether several rows of the source were seen to share one."""
         has_distinct_rows = has_key or self._reads_tables
         if has_distinct_rows and (len(stored) < len(result.records) or stored & self._passed):
@@ -130,16 +130,16 @@ class FilteredRows:
         self._remember_keys(stored)
 
     async def _select_removable_keys(
-        self, batch: Batch, keys: Batch, gone: dict[Identity, int], *, has_key: bool, is_unique: bool
-    ) -> dict[Identity, int]:
+        self, batch: Batch, keys: Batch, gone: dict[RowKey, int], *, has_key: bool, is_unique: bool
+    ) -> dict[RowKey, int]:
         """Narrow the keys of dropped rows to those that the sinks must remove. Warn if other rows may share them.
 
         `has_key`: the source has a primary key. `is_unique`: the key of the sink is unique in the source.
         """
         if self._starts_empty:  # only what this shard has written can be stored
-            gone = {identity: index for identity, index in gone.items() if identity in self._passed}
+            gone = {row_key: index for row_key, index in gone.items() if row_key in self._passed}
         elif has_key:  # a key that this shard has written belongs to another row, which has passed the filter
-            gone = {identity: index for identity, index in gone.items() if identity not in self._passed}
+            gone = {row_key: index for row_key, index in gone.items() if row_key not in self._passed}
         if not gone or is_unique:
             return gone
 
@@ -165,7 +165,7 @@ class FilteredRows:
         traced = set(map(str.casefold, self._trace_fields(batch, source_key)))
         return bool(traced) and traced <= set(map(str.casefold, self._key))
 
-    async def _spare_other_rows(self, batch: Batch, keys: Batch, gone: dict[Identity, int]) -> dict[Identity, int]:
+    async def _spare_other_rows(self, batch: Batch, keys: Batch, gone: dict[RowKey, int]) -> dict[RowKey, int]:
         """Leave out the keys whose stored rows are copies of other rows of the source than the dropped ones."""
         primary = self._trace_fields(batch, batch.schema.key)
         owners = await self._read_owners(batch.stream, keys, gone, primary)
@@ -174,15 +174,15 @@ class FilteredRows:
                 self._warn_of_shared_key("may not be unique in the source", "give it a unique index there")
             return gone
 
-        dropped = collect_identities(keys.records, [*self._key, *primary])
-        own = {identity for identity, owner in owners.items() if (*identity, *owner) in dropped}
+        dropped = collect_row_keys(keys.records, [*self._key, *primary])
+        own = {row_key for row_key, owner in owners.items() if (*row_key, *owner) in dropped}
         if own and self._is_key_repeated(batch):
             self._warn_of_shared_key("is not unique in the source", "run the task with --reload to restore such rows")
-        return {identity: index for identity, index in gone.items() if identity in own or identity not in owners}
+        return {row_key: index for row_key, index in gone.items() if row_key in own or row_key not in owners}
 
     async def _read_owners(
-        self, stream: str, keys: Batch, gone: dict[Identity, int], primary: Sequence[str]
-    ) -> dict[Identity, Identity] | None:
+        self, stream: str, keys: Batch, gone: dict[RowKey, int], primary: Sequence[str]
+    ) -> dict[RowKey, RowKey] | None:
         """Map those of the keys that are stored to the primary keys of their rows. None: these are unknown."""
         names = [*self._key, *primary]
         records = take_records(keys.records, list(gone.values()))
@@ -198,10 +198,10 @@ class FilteredRows:
                 stored_key = spell_names(batch, self._key)
                 stored_primary = spell_names(batch, primary)
                 for row in select_fields(batch.records, [*stored_key, *stored_primary]):
-                    if (identity := identify_record(row, stored_key)) in gone:
+                    if (row_key := extract_row_key(row, stored_key)) in gone:
                         if not all(isinstance(row.get(name), _PLAIN_CLASSES) for name in stored_primary):
                             return None
-                        owners[identity] = identify_record(row, stored_primary)
+                        owners[row_key] = extract_row_key(row, stored_primary)
         return owners
 
     def _is_opaque(self, batch: Batch) -> bool:
@@ -209,13 +209,13 @@ class FilteredRows:
             self._transforms.map_keys(replace(batch, records=[], schema=Schema()), probes=False)
         return self._transforms.is_opaque
 
-    def _remember_keys(self, stored: set[Identity]) -> None:
+    def _remember_keys(self, stored: set[RowKey]) -> None:
         if len(self._passed) < MAX_REMEMBERED_KEYS:
             self._passed |= stored
         else:
             self._starts_empty = False
 
-    def _map_keys(self, batch: Batch, stored: set[Identity]) -> Batch | None:
+    def _map_keys(self, batch: Batch, stored: set[RowKey]) -> Batch | None:
         """Return the key of each record after the transforms, with `origins`. None: it is unknown."""
         binder = self._plugins.binder
         stream = self._name_stream(batch)
@@ -241,29 +241,29 @@ class FilteredRows:
         return names | set(batch.schema.key)
 
     async def _find_gone_rows(
-        self, batch: Batch, keys: Batch, stored: set[Identity], *, may_repeat: bool, has_rejected: bool
-    ) -> dict[Identity, int]:
+        self, batch: Batch, keys: Batch, stored: set[RowKey], *, may_repeat: bool, has_rejected: bool
+    ) -> dict[RowKey, int]:
         """Return the keys whose latest records were dropped, each with its index in `keys`."""
         origins = keys.origins or ()
         versions = list(map(parse_version, self._list_versions(batch))) if self._is_unordered else []
-        latest: dict[Identity, int] = {}
+        latest: dict[RowKey, int] = {}
         repeated = set()
         for index, record in enumerate(keys.records):
             if any(record.get(name) is None for name in self._key):
                 continue
-            identity = identify_record(record, self._key)
-            earlier = latest.setdefault(identity, index)
+            row_key = extract_row_key(record, self._key)
+            earlier = latest.setdefault(row_key, index)
             if earlier != index and may_repeat:
-                repeated.add(identity)
+                repeated.add(row_key)
                 is_late = versions and is_older(versions[origins[index]], versions[origins[earlier]])
-                latest[identity] = earlier if is_late else index
+                latest[row_key] = earlier if is_late else index
 
-        gone = {identity: index for identity, index in latest.items() if identity not in stored or identity in repeated}
+        gone = {row_key: index for row_key, index in latest.items() if row_key not in stored or row_key in repeated}
 
         # These records may have passed or have been rejected. Transforming them again tells which were dropped.
-        unclear = [identity for identity in gone if has_rejected or identity in stored]
+        unclear = [row_key for row_key in gone if has_rejected or row_key in stored]
         if unclear:
-            records = take_records(batch.records, [origins[gone[identity]] for identity in unclear])
+            records = take_records(batch.records, [origins[gone[row_key]] for row_key in unclear])
             again = await self._transforms.run_steps(
                 lambda: self._transforms.apply_traced(replace(batch, records=records), DeadLetters("", secrets=set()))
             )
@@ -275,11 +275,11 @@ class FilteredRows:
         section = self._facts.spec.incremental
         return list_values(batch.records, section.field) if section else ()
 
-    def _drop_earlier_versions(self, result: Batch, gone: set[Identity]) -> Batch:
+    def _drop_earlier_versions(self, result: Batch, gone: set[RowKey]) -> Batch:
         if not gone:
             return result
         keys = enumerate(select_fields(result.records, self._key))
-        kept = [index for index, record in keys if identify_record(record, self._key) not in gone]
+        kept = [index for index, record in keys if extract_row_key(record, self._key) not in gone]
         return replace(result, records=take_records(result.records, kept))
 
     def _build_removal(self, batch: Batch, keys: Batch, indexes: Collection[int]) -> Batch:

@@ -52,26 +52,26 @@ class NetChanges:
         hash(tuple(keys))  # raises TypeError for a key that is a list or an object
         self._count += len(records)
 
-        for identity, record in zip(keys, records, strict=True):
+        for row_key, record in zip(keys, records, strict=True):
             if record.get(CHANGE) == "delete":
-                deleted[identity] = record
-                if identity in rows:
-                    self.gone[identity] = rows.pop(identity)
+                deleted[row_key] = record
+                if row_key in rows:
+                    self.gone[row_key] = rows.pop(row_key)
                 continue
             if UNCHANGED in record:
-                self._fill_values(identity, record)
+                self._fill_values(row_key, record)
             if deleted:
-                deleted.pop(identity, None)
-                self.gone.pop(identity, None)
-            rows[identity] = record
+                deleted.pop(row_key, None)
+                self.gone.pop(row_key, None)
+            rows[row_key] = record
 
-    def _fill_values(self, identity: Any, record: Record) -> None:
+    def _fill_values(self, row_key: Any, record: Record) -> None:
         """Take omitted values from the earlier version of the row, if this commit has one."""
         previous = record.get(PREVIOUS_KEY)
         if previous:  # the key has changed, which is reported as a delete of the old key first
             earlier = self.gone.get(operator.itemgetter(*self.schema.key)(previous))
         else:
-            earlier = self.rows.get(identity)
+            earlier = self.rows.get(row_key)
         if earlier is None:
             return
 
@@ -86,8 +86,8 @@ class NetChanges:
     def discard_records(self, refused: Collection[int]) -> None:
         """Remove the records with these ids."""
         for part in (self.rows, self.deleted, self.gone):
-            for identity in [identity for identity, record in part.items() if id(record) in refused]:
-                del part[identity]
+            for row_key in [row_key for row_key, record in part.items() if id(record) in refused]:
+                del part[row_key]
 
 
 class RowUpdate(TableWrite, frozen=True):

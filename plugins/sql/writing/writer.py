@@ -975,14 +975,14 @@ def _sort_changes(records: Sequence[Record], key: Sequence[str]) -> tuple[list[R
     rows: dict[Any, Record] = {}
     deleted: dict[Any, Record] = {}
     for record in records:
-        identity = tuple(record[field] for field in key)
-        deleted.pop(identity, None)
+        row_key = tuple(record[field] for field in key)
+        deleted.pop(row_key, None)
         if record.get(CHANGE) == "delete":
-            deleted[identity] = record
+            deleted[row_key] = record
         else:
-            rows[identity] = record
+            rows[row_key] = record
 
-    earlier = [rows.pop(identity) for identity in deleted if identity in rows]
+    earlier = [rows.pop(row_key) for row_key in deleted if row_key in rows]
     return earlier, list(deleted.values()), list(rows.values())
 
 
@@ -1011,15 +1011,15 @@ def _refuse_null_keys(records: Sequence[Record], key: Sequence[str]) -> None:
 
 def _keep_last_record_per_key(write: TableWrite, key: Sequence[str]) -> TableWrite:
     """Keep the last record of each key. They are sorted, so two shards lock rows in the same order."""
-    identities = (
+    row_keys = (
         write.values[key[0]] if len(key) == 1 else list(zip(*(write.values[field] for field in key), strict=True))
     )
     with contextlib.suppress(TypeError, ArithmeticError):
-        if all(map(operator.lt, identities, identities[1:])):  # as most sources give them
+        if all(map(operator.lt, row_keys, row_keys[1:])):  # as most sources give them
             return write
 
-    last = {identity: index for index, identity in enumerate(identities)}
+    last = {row_key: index for index, row_key in enumerate(row_keys)}
     try:
-        return write.select_rows([last[identity] for identity in sorted(last)])
+        return write.select_rows([last[row_key] for row_key in sorted(last)])
     except (TypeError, ArithmeticError):  # values of different types, or NaN
-        return write.select_rows([last[identity] for identity in sorted(last, key=repr)])
+        return write.select_rows([last[row_key] for row_key in sorted(last, key=repr)])
