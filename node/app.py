@@ -40,7 +40,7 @@ from node.membership.membership import Membership
 from node.membership.own_address import ADDRESS_CHECK_INTERVAL, OwnAddress, read_host_network
 from node.membership.reachability import AddressCheck, IsolationCheck
 from node.membership.seeds import FormerAddresses, SeedDiscovery
-from node.membership.swim_driver import MembershipConfig, NodeIdentity
+from node.membership.swim_driver import MembershipConfig, NodeCredentials
 from node.runtime.health import CHECK_INTERVAL, StopConditions
 from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
@@ -184,7 +184,7 @@ class NodeApp(LocalNode):
 
         self.membership = Membership(
             self._context,
-            NodeIdentity(
+            NodeCredentials(
                 join_tokens=JoinTokens.load(self._data.path / JoinTokens.file, time.time()),
                 keys=self._keys,
                 boot=self._boot,

@@ -407,7 +407,7 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     label: stands for `{stream}` if the name cannot.
     status: "" if the run collects the stream; otherwise skipped, missing, or failed with `error`.
     cursor: the cursor before the run. since: where the run starts reading, as (value, inclusive).
-    generation: the one that its sinks see. task_generation, identity, reset: the stream starts over if one of them
+    generation: the one that its sinks see. task_generation, rules_hash, reset: the stream starts over if one of them
     changes. They are the task's generation, a hash of its `[streams]` settings, and the revision of its last refresh.
     refreshes: the user has asked for this generation, so it replaces whatever the sinks hold.
     sink_generation: the newest generation in a sink that has stopped the stream.
@@ -431,7 +431,7 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     since: tuple[Any, bool] | None = None
     generation: BoundedInt = 0
     task_generation: BoundedInt = 0
-    identity: str = ""
+    rules_hash: str = ""
     reset: BoundedInt = 0
     refreshes: bool = False
     sink_generation: BoundedInt = 0

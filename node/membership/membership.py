@@ -21,7 +21,7 @@ from node.clock import read_boottime
 from node.logs import get_logger
 from node.membership.enrollment import Enrollment
 from node.membership.own_address import Admission
-from node.membership.swim_driver import MembershipConfig, NodeIdentity, SwimDriver
+from node.membership.swim_driver import MembershipConfig, NodeCredentials, SwimDriver
 from node.membership.timer import LoopHeartbeat
 from node.transport.base import SyncContext
 from plugins.concurrency import TaskSet
@@ -43,18 +43,18 @@ class Membership:
     def __init__(
         self,
         context: SyncContext,
-        identity: NodeIdentity,
+        credentials: NodeCredentials,
         settings: MembershipConfig,
         *,
         on_change: OnChange,
         on_conflict: Callable[[Conflict], None],
     ) -> None:
         self._context = context
-        self._identity = identity
+        self._credentials = credentials
         self._settings = settings
         self._on_change = on_change
         self._on_conflict = on_conflict
-        self.shared_records = identity.shared_records
+        self.shared_records = credentials.shared_records
         self._thread = threading.Thread(target=self._run, name="membership", daemon=True)
         self._ready: Future[None] = Future()
         self._main: asyncio.AbstractEventLoop
@@ -123,7 +123,7 @@ class Membership:
     @property
     def refusing_members(self) -> list[str]:
         """Names of the members that refused this node's key when last dialled."""
-        entries = map(self._identity.roster.get_entry, sorted(self._driver.refusing))
+        entries = map(self._credentials.roster.get_entry, sorted(self._driver.refusing))
         return [entry.name or entry.id for entry in entries if entry is not None]
 
     def list_alternate_addresses(self) -> list[str]:
@@ -183,7 +183,7 @@ class Membership:
 
     async def _run_driver(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._driver = SwimDriver(self._context, self._identity, self._settings, self._notify_main_loop)
+        self._driver = SwimDriver(self._context, self._credentials, self._settings, self._notify_main_loop)
         try:
             self._driver.start()
             self._ready.set_result(None)
@@ -202,7 +202,7 @@ class Membership:
             await asyncio.sleep(HEARTBEAT_CHECK_INTERVAL)
             if self._heartbeat.detect_hang(read_boottime()):
                 log.error("the main loop hangs; the node gives up its slots")
-                meta = self._driver.members[self._identity.keys.id].meta
+                meta = self._driver.members[self._credentials.keys.id].meta
                 hung = msgspec.structs.replace(meta, ready=False, reason="its main loop hangs")
                 self._driver.handle_event(SetMeta(hung))
 

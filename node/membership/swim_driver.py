@@ -59,7 +59,7 @@ OnEffect = Callable[[Changed | Conflict], None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodeIdentity:
+class NodeCredentials:
     """This node's keys and boot, the cluster key, and the nodes and join tokens that it knows.
 
     `shared_records`: what members share besides the join tokens. `clone_guard`: None if clones may run.
@@ -97,22 +97,22 @@ class SwimDriver:
     """Created and used on the membership loop. Any thread may read `members`, `last_heard_at`, `refusing`, `left`."""
 
     def __init__(
-        self, context: SyncContext, identity: NodeIdentity, settings: MembershipConfig, on_effect: OnEffect
+        self, context: SyncContext, credentials: NodeCredentials, settings: MembershipConfig, on_effect: OnEffect
     ) -> None:
         """Raise CannotBind, BadAddress, MetaTooLarge. No socket stays open then."""
         self._context = context
-        self._identity = identity
+        self._credentials = credentials
         self._settings = settings
         self._is_offline = settings.follows_network and is_loopback(settings.advertise or "")
-        self._roster = identity.roster
-        self._guard = identity.clone_guard
+        self._roster = credentials.roster
+        self._guard = credentials.clone_guard
         self._on_effect = on_effect
         self._rng = random.Random()
         self._contacts_path = settings.data_dir / CONTACTS_FILE
         self._saving = threading.Lock()
         self._saved = b""
-        self._stores = (identity.join_tokens, *identity.shared_records)
-        self._records_saved = (b"", identity.ring.compute_digest(), *(store.encode() for store in self._stores))
+        self._stores = (credentials.join_tokens, *credentials.shared_records)
+        self._records_saved = (b"", credentials.ring.compute_digest(), *(store.encode() for store in self._stores))
         self._new_member = asyncio.Event()
         with contextlib.ExitStack() as opening:
             self._open_sockets(context, settings, opening)
@@ -120,15 +120,15 @@ class SwimDriver:
             self._stack = opening.pop_all()
         self.join_attempts = JoinAttempts(
             context,
-            identity.ring,
-            pair=identity.keys.pair,
+            credentials.ring,
+            pair=credentials.keys.pair,
             me=lambda: self._own,
             rng=self._rng,
             on_met=self._on_join_accepted,
             on_own_id=self._guard.suspect_address if self._guard else lambda _: None,
         )
         exchange = RosterExchange(
-            self._roster, identity.join_tokens, identity.ring, self._get_live_boot, identity.shared_records
+            self._roster, credentials.join_tokens, credentials.ring, self._get_live_boot, credentials.shared_records
         )
         self._sync = RosterSync(
             exchange,
@@ -139,10 +139,10 @@ class SwimDriver:
             pause=settings.config.sync_interval / DIGESTS_PER_SYNC,
         )
         self.enrollment = Enrollment(
-            identity.keys.id,
-            ring=identity.ring,
+            credentials.keys.id,
+            ring=credentials.ring,
             roster=self._roster,
-            join_tokens=identity.join_tokens,
+            join_tokens=credentials.join_tokens,
             sync=self._sync,
             addresses=self._list_join_addresses,
             save=self._save_records,
@@ -176,7 +176,7 @@ class SwimDriver:
                 answer_challenge=self._answer_challenge,
             )
         )
-        self._identity.ring.subscribe(self._on_key_changed)
+        self._credentials.ring.subscribe(self._on_key_changed)
         self._sync.start()
         self._tick()
 
@@ -250,33 +250,33 @@ class SwimDriver:
             await challenge_forever(
                 self._guard,
                 context=self._context,
-                keys=self._identity.keys,
-                ring=self._identity.ring,
+                keys=self._credentials.keys,
+                ring=self._credentials.ring,
                 list_members=lambda: self._list_peer_addresses() or list_join_addresses(self._roster),
             )
 
     def _answer_challenge(self, challenge: ProcessClaim) -> tuple[ProcessClaim | None, bytes]:
         answer = self._guard.answer_challenge(challenge, read_boottime()) if self._guard else None
-        return answer, sign_answer(self._identity.keys.pair, challenge, answer)
+        return answer, sign_answer(self._credentials.keys.pair, challenge, answer)
 
     def _on_conflict(self, conflict: Conflict) -> None:
-        if self._guard and conflict.id == self._identity.keys.id:
+        if self._guard and conflict.id == self._credentials.keys.id:
             log.warning("the members know another process with the key of this node", boot=conflict.boot)
             self._guard.on_conflict(conflict.boot)
         else:
             self._on_effect(conflict)
 
     def _open_sockets(self, context: SyncContext, settings: MembershipConfig, opening: contextlib.ExitStack) -> None:
-        identity = self._identity
+        credentials = self._credentials
         self._plane = ZmqPlane(
-            context, bind=settings.bind, keys=identity.keys, roster=self._roster, on_refused=self._on_key_refused
+            context, bind=settings.bind, keys=credentials.keys, roster=self._roster, on_refused=self._on_key_refused
         )
         opening.callback(self._plane.close)
         join_bind = shift_port(settings.bind, JOIN_OFFSET)
         self._join = JoinServer(
             context,
             bind=join_bind,
-            records=JoinRecords(identity.ring, identity.roster, identity.join_tokens),
+            records=JoinRecords(credentials.ring, credentials.roster, credentials.join_tokens),
         )
         opening.callback(self._join.close)
         self.address = choose_advertised_address(self._plane.bound_address, settings.advertise)
@@ -284,10 +284,10 @@ class SwimDriver:
 
     def _create_swim(self, settings: MembershipConfig) -> Swim:
         meta = msgspec.structs.replace(settings.meta, join=self.join_address)
-        keys = self._identity.keys
+        keys = self._credentials.keys
         self._own = RosterEntry(
             public_key=keys.pair.public,
-            boot=self._identity.boot,
+            boot=self._credentials.boot,
             name=meta.name,
             gossip=self.address,
             bulk=settings.bulk,
@@ -295,7 +295,7 @@ class SwimDriver:
         )
         return Swim(
             me=keys.id,
-            boot=self._identity.boot,
+            boot=self._credentials.boot,
             address=self.address,
             meta=meta,
             config=settings.config,
@@ -363,7 +363,7 @@ class SwimDriver:
             self._send_payload(to, address, ROSTER_PREFIX + payload)
 
     def _list_live_peers(self) -> list[NodeId]:
-        me = self._identity.keys.id
+        me = self._credentials.keys.id
         return sorted(id_ for id_, member in self._swim.members.items() if member.state in LIVE and id_ != me)
 
     def _get_live_boot(self, node: NodeId) -> Boot | None:
@@ -373,7 +373,7 @@ class SwimDriver:
     def _on_member_changed(self, effect: Changed) -> None:
         self._on_effect(effect)
         member = effect.member
-        if member.id == self._identity.keys.id:
+        if member.id == self._credentials.keys.id:
             return
         if member.state in (MemberState.DEAD, MemberState.LEFT):
             self._plane.disconnect(member.id)
@@ -422,7 +422,7 @@ class SwimDriver:
 
     def _on_token_redeemed(self, join_token: JoinTokenRecord) -> None:
         log.info("a join token was used", token=join_token.id, uses=len(join_token.used), of=join_token.uses)
-        self._sync.broadcast_records(self._identity.join_tokens, join_token)
+        self._sync.broadcast_records(self._credentials.join_tokens, join_token)
 
     def _on_key_changed(self, key: ClusterKey) -> None:
         log.info("the cluster key was replaced", generation=key.generation)
@@ -462,7 +462,7 @@ class SwimDriver:
     def _save_records(self) -> None:
         """Save the roster, cluster key and shared records if they changed. Any thread may call this."""
         roster = self._roster
-        ring = self._identity.ring
+        ring = self._credentials.ring
         with self._saving:
             versions = (roster.compute_digest(), ring.compute_digest(), *(store.encode() for store in self._stores))
             saves = (roster.save, ring.save, *(store.save for store in self._stores))

@@ -572,7 +572,7 @@ def unbind_table(table: PluginTable) -> PluginTable:
     if "connection" in table and "connection_url" not in table:
         return table
     relative = {
-        name: value.removeprefix("/") for name, value in extract_identity(table).items() if name in ("url", "path")
+        name: value.removeprefix("/") for name, value in strip_connection_url(table).items() if name in ("url", "path")
     }
     return {name: value for name, value in (table | relative).items() if name != "connection_url" and value != ""}
 
@@ -611,7 +611,7 @@ def find_foreign_recipient(table: PluginTable, plugin: type[Plugin], options: An
     return None
 
 
-def extract_identity(table: PluginTable) -> PluginTable:
+def strip_connection_url(table: PluginTable) -> PluginTable:
     """Return the table without the URL of its connection. A change of the user or of `sslmode` changes no result."""
     if "connection" not in table:
         return table

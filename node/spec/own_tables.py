@@ -10,7 +10,7 @@ from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.addresses import reads_all_schemas
-from node.spec.connections import extract_identity
+from node.spec.connections import strip_connection_url
 from node.spec.effective import drop_operational_options
 from node.spec.model import split_path
 from node.spec.streams import fill_stream_name, get_stream_label
@@ -164,9 +164,9 @@ def _is_same_place(role: str, tables: tuple[PluginTable, PluginTable], stream: s
     are_bound = all("connection_url" in table for table in tables)
     places = []
     for table in tables:
-        identity = extract_identity(table) if are_bound else table
-        options = drop_operational_options(registry.find_plugin(role, table["plugin"]), identity)
-        fingerprint = identity["connection_url"] if are_bound else ""
+        stripped = strip_connection_url(table) if are_bound else table
+        options = drop_operational_options(registry.find_plugin(role, table["plugin"]), stripped)
+        fingerprint = stripped["connection_url"] if are_bound else ""
         places.append((fingerprint, _locate_data(options, stream)))
     return places[0] == places[1]
 

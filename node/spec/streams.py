@@ -24,7 +24,7 @@ from collect_node.plugin.remedies import SET_KEY, SetOption
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, TaskSpec
 from node.spec.addresses import find_url_table, has_schemas, reads_all_schemas
-from node.spec.connections import bind_table, extract_identity, extract_options, list_sample_connections
+from node.spec.connections import bind_table, extract_options, list_sample_connections, strip_connection_url
 from node.spec.effective import deletes_rows, drop_operational_options
 from node.spec.target_templates import build_sample_source
 from plugins.capabilities import BUFFER_SINK, ReadsOffsets
@@ -95,10 +95,10 @@ def list_changed_rules(before: TaskSpec, after: TaskSpec, registry: PluginRegist
     ]
 
 
-def extract_sink_identities(spec: TaskSpec, registry: Registry) -> list[PluginTable]:
+def extract_destinations(spec: TaskSpec, registry: Registry) -> list[PluginTable]:
     """Return the options that decide where and how each sink stores the records."""
     return [
-        drop_operational_options(registry.find_plugin("sink", table["plugin"]), extract_identity(table))
+        drop_operational_options(registry.find_plugin("sink", table["plugin"]), strip_connection_url(table))
         for table in (_drop_default_mode(spec, table, registry) for table in spec.sink)
     ]
 

@@ -30,7 +30,7 @@ from node.execution.pipeline.bookmarks import (
     select_names,
 )
 from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, hash_transforms, read_sink_history
-from node.spec.connections import extract_identity
+from node.spec.connections import strip_connection_url
 from node.spec.effective import compute_lower_bound, drop_operational_options
 from node.spec.schedule import format_run_instant
 from node.spec.streams import REPEATED_ROWS, merge_stream_rules
@@ -88,7 +88,7 @@ class TablePlanner(planning.RunPlanner):
         self._template = hash_source(task)
         self._address = hash_source(plugins.facts, template=task)
         self._spec = task.task_spec
-        self._listing = hash_parts(self._spec.targets and extract_identity(self._spec.targets.source or {}))
+        self._listing = hash_parts(self._spec.targets and strip_connection_url(self._spec.targets.source or {}))
         self._known: dict[str, str] = {}
         self._may_continue = may_continue
         self._accepts_new = ACCEPT_NEW_HINT in task.job.hints
@@ -337,7 +337,7 @@ def _apply_resets(job: Job) -> Job:
 def hash_source(facts: JobFacts, template: JobFacts | None = None) -> str:
     """Hash the options of the source. No edit tells of the other options of a command, so they count too."""
     spec = facts.spec
-    options = drop_operational_options(facts.source_class, extract_identity(spec.source))
+    options = drop_operational_options(facts.source_class, strip_connection_url(spec.source))
     options = {name: value for name, value in options.items() if name not in facts.source_class.stream_filters}
     if not facts.job.is_command:
         return hash_parts(options)

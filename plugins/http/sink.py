@@ -143,8 +143,8 @@ class WebhookSink(AppendSink[WebhookOptions]):
 
     def _sign_request(self, body: str) -> dict[str, str]:
         """Return the headers with the idempotency key and the signature of a request."""
-        identity = [self.shard.task, self.shard.run, self.shard.shard, self._start, body]
-        message_id = hashlib.blake2b(msgspec.json.encode(identity), digest_size=16).hexdigest()
+        id_parts = [self.shard.task, self.shard.run, self.shard.shard, self._start, body]
+        message_id = hashlib.blake2b(msgspec.json.encode(id_parts), digest_size=16).hexdigest()
         now = str(int(self.context.clock()))
         headers = {"Idempotency-Key": message_id, "webhook-id": message_id, "webhook-timestamp": now}
         if self.options.secret is not None:

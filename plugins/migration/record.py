@@ -87,7 +87,7 @@ class SuspendedRule(msgspec.Struct, frozen=True, kw_only=True):
     index: str = ""
 
     @property
-    def identity(self) -> tuple[str, str, str]:
+    def key(self) -> tuple[str, str, str]:
         return self.kind, self.table, self.name
 
 

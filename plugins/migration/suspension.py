@@ -82,8 +82,8 @@ async def suspend_rules(records: RecordTable, record: MigrationRecord) -> None:
     async with db.combine_statements():
         await _rename_tables(db, record.plan.tables, for_load=False)
         active = await _list_active_rules(db, record.plan)
-        known = {rule.identity for rule in record.suspended}
-        record.suspended += [rule for rule in active if rule.identity not in known]
+        known = {rule.key for rule in record.suspended}
+        record.suspended += [rule for rule in active if rule.key not in known]
         await records.write_record(record)
         for rule in active:
             await db.execute(rule.suspend)
@@ -94,9 +94,9 @@ async def restore_rules(db: Database, record: MigrationRecord) -> None:
     """Undo `suspend_rules`. New writes must then obey the foreign keys; `validate_rules` checks the loaded rows."""
     async with db.combine_statements():
         await _rename_tables(db, record.plan.tables, for_load=False)
-        active = {rule.identity for rule in await _list_active_rules(db, record.plan)}
+        active = {rule.key for rule in await _list_active_rules(db, record.plan)}
         for rule in record.suspended:
-            if rule.identity in active:
+            if rule.key in active:
                 continue
             if isinstance(db, Mysql):
                 await _restore_mysql_rule(db, rule)
@@ -112,7 +112,7 @@ async def validate_rules(db: Database, record: MigrationRecord) -> list[Finding]
     waived = {(entry.kind, entry.table, entry.name) for entry in record.plan.expected if not entry.is_in_force}
     problems = []
     for rule in record.suspended:
-        if not rule.validate or rule.identity in waived:
+        if not rule.validate or rule.key in waived:
             continue
         try:
             reason = "some rows have no parent" if await db.fetch_rows(rule.validate) else ""

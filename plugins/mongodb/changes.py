@@ -178,7 +178,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
                 )
                 position.warnings = await server.list_warnings(database, entries, context.changes)
             await server.require_same_history(database, self._server, position, self.context.refresh)
-            position.origin = position.origin | self._server.identity
+            position.origin = position.origin | self._server.replica_set
             self._log = position.log
             self._id_types = position.origin.setdefault("id_types", {})
             self._decoder = EventDecoder(database, context, self.context)

@@ -19,12 +19,12 @@ WIRE_VERSION_6 = 17
 
 
 class ServerInfo(NamedTuple):
-    """The identity and the version of a MongoDB server.
+    """The replica set and the version of a MongoDB server.
 
-    `identity`: the name of the replica set, and its id if the user may read that. Empty for a sharded cluster.
+    `replica_set`: the name of the replica set, and its id if the user may read that. Empty for a sharded cluster.
     """
 
-    identity: dict[str, str]
+    replica_set: dict[str, str]
     wire_version: int
 
     @property
@@ -44,19 +44,19 @@ def _skip_if_refused() -> Iterator[None]:
 async def describe_server(database: Database) -> ServerInfo:
     """Raise Permanent if the server has no change streams."""
     hello = await database.command("hello")
-    identity = {}
+    replica_set = {}
     if "setName" in hello:
-        identity["replica_set"] = hello["setName"]
+        replica_set["replica_set"] = hello["setName"]
         with _skip_if_refused():
             config = (await database.client.admin.command("replSetGetConfig"))["config"]
-            identity["replica_set_id"] = str(config["settings"]["replicaSetId"])
+            replica_set["replica_set_id"] = str(config["settings"]["replicaSetId"])
     elif hello.get("msg") != "isdbgrid":
         raise Permanent(
             "this is a single server, which has no change streams; make it a replica set of one: start mongod with "
             "`--replSet rs0`, and run `rs.initiate()` in mongosh",
             code="server",
         )
-    return ServerInfo(identity, hello["maxWireVersion"])
+    return ServerInfo(replica_set, hello["maxWireVersion"])
 
 
 async def read_cluster_time(database: Database) -> int:
@@ -67,10 +67,10 @@ async def read_cluster_time(database: Database) -> int:
 
 async def require_same_history(database: Database, info: ServerInfo, position: ChangePosition, refresh: Rerun) -> None:
     """Raise Permanent for another replica set, or one that has lost changes. It would accept the resume token."""
-    if any(position.origin.get(name, value) != value for name, value in info.identity.items()):
+    if any(position.origin.get(name, value) != value for name, value in info.replica_set.items()):
         raise build_gap_error("this is another replica set than the task has followed", refresh, "collection")
 
-    if not (position.log["event"] and info.identity):  # nothing was read yet, or it is a sharded cluster
+    if not (position.log["event"] and info.replica_set):  # nothing was read yet, or it is a sharded cluster
         return
     oplog = database.client.local["oplog.rs"]
     timestamp = Timestamp(*divmod(position.log["event"], 1 << 32))
@@ -133,9 +133,9 @@ async def list_warnings(
     info = await describe_server(database)
     warnings = []
     options = {name: entry.get("options", {}) for name, entry in entries.items()}
-    if not info.identity and changes.whole_transactions:
+    if not info.replica_set and changes.whole_transactions:
         warnings.append("this is a sharded cluster, so the mirror may briefly show a part of a transaction")
-    if info.identity and not await _can_read_oplog(database):
+    if info.replica_set and not await _can_read_oplog(database):
         warnings.append(
             "the user may not read the oplog, so the task cannot notice that the server was restored from a backup; "
             "give the user the role `clusterMonitor`, and `read` on the database `local`"

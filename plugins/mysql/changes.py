@@ -191,13 +191,13 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             self._catalog = LogCatalog(server, self._database, position, pauses=self.options.idle_timeout == "never")
 
             # The offsets of another server mean nothing here, so the log is continued by GTIDs.
-            if position.origin.get("server", server.identity) != server.identity or start.seeks:
+            if position.origin.get("server", server.unique_id) != server.unique_id or start.seeks:
                 if not await server.has_executed(db, start.gtids):
                     raise self._explain_loss("it is another server, and GTIDs do not show that it has the same history")
-                if position.origin["server"] != server.identity:
+                if position.origin["server"] != server.unique_id:
                     self._catalog.forget_offsets()
                 start = position.log = BinlogPosition("", 0, gtids=start.gtids, seeks=True)
-            position.origin["server"] = server.identity
+            position.origin["server"] = server.unique_id
             self._position = position
 
         self._reader = TransactionReader(start, self._wants_rows, self._explain_loss)

@@ -43,7 +43,7 @@ class MysqlServer(NamedTuple):
         return "MariaDB" in self.variables["version"]
 
     @property
-    def identity(self) -> str:
+    def unique_id(self) -> str:
         return self.variables.get("server_uuid") or self.variables["server_id"]
 
     @property

@@ -308,7 +308,7 @@ async def describe_table(db: Database, table: CatalogTable, known: Any) -> Table
     numbers = {column.name: column.number for column in table.columns}
     key = [numbers[name] for name in table.key]
 
-    # The version is stored. `_find_reload`, `parse_form` and `parse_identity` read its parts by their index.
+    # The version is stored. `_find_reload`, `parse_form` and `parse_oid_and_key` read its parts by their index.
     rewrite = [
         _hash_value([partition.file for partition in table.partitions]),
         _hash_value([column.changed_by for column in table.columns]),
@@ -335,7 +335,7 @@ async def describe_table(db: Database, table: CatalogTable, known: Any) -> Table
     )
 
 
-def parse_identity(version: list[Any]) -> tuple[int, list[str]]:
+def parse_oid_and_key(version: list[Any]) -> tuple[int, list[str]]:
     """Return the id and the key that a table had in this version."""
     return version[-1][0], version[-1][1]
 

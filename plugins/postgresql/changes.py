@@ -490,7 +490,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         ahead = {name for name, lsn in origin.get("fetched", {}).items() if lsn > fork}
         altered = {int(oid) for oid, (lsn, _) in origin.get("earlier", {}).items() if lsn > fork}
         for name, state in position.tables.items():
-            if state.version and postgresql_catalog.parse_identity(state.version)[0] in altered:
+            if state.version and postgresql_catalog.parse_oid_and_key(state.version)[0] in altered:
                 self._reloads[name] = Reload(name, "the server has failed over just after its definition was read")
         loading = {name for name, state in position.tables.items() if state.load}
         for name in (ahead | loading) - self._reloads.keys():
@@ -727,9 +727,9 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
             if self._changes.explain_unmasking(self.options.stream or name, renames):
                 return None  # a history would get the unmasked values at once
 
-        has_old_rows = len(logged.identity) == len(columns)
-        if not has_old_rows and set(key) != set(logged.identity):
-            key = list(logged.identity)
+        has_old_rows = len(logged.replica_identity) == len(columns)
+        if not has_old_rows and set(key) != set(logged.replica_identity):
+            key = list(logged.replica_identity)
         has_key_columns = set(key) <= {column.name for column in columns}
         schema = Schema(tuple(column.field for column in columns), tuple(key) if has_key_columns else ())
         return RowDecoder(name, schema, self._choose_decoders(oid, columns), has_old_rows=has_old_rows)
@@ -782,9 +782,11 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         if names is None:
             return None
 
-        identity = {name for name, column in zip(names, logged.columns, strict=True) if column.name in logged.identity}
-        has_old_rows = len(logged.identity) == len(names)
-        has_same_key = identity >= set(table.key) if has_old_rows else identity == set(table.key)
+        logged_key = {
+            name for name, column in zip(names, logged.columns, strict=True) if column.name in logged.replica_identity
+        }
+        has_old_rows = len(logged.replica_identity) == len(names)
+        has_same_key = logged_key >= set(table.key) if has_old_rows else logged_key == set(table.key)
         if not has_same_key:
             return None
 
@@ -934,7 +936,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         }
 
         followed = {*infos, *(info.alter.table for info in infos.values() if info.alter)}
-        gone = {name: postgresql_catalog.parse_identity(known[name]) for name in known.keys() - followed}
+        gone = {name: postgresql_catalog.parse_oid_and_key(known[name]) for name in known.keys() - followed}
         self._dropped = {(oid, name): key for name, (oid, key) in gone.items()}
 
     def _add_reload(self, table: CatalogTable, before: CatalogTable, info: TableInfo) -> TableInfo:
@@ -1005,7 +1007,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
     def _find_old_names(self, tables: Sequence[CatalogTable], known: Mapping[str, Any]) -> dict[int, str]:
         """Map the id of each renamed table whose copy may follow it to its old name, which must be free."""
         gone = known.keys() - {table.name for table in tables}
-        names = {postgresql_catalog.parse_identity(known[name])[0]: name for name in gone if self._may_alter(name)}
+        names = {postgresql_catalog.parse_oid_and_key(known[name])[0]: name for name in gone if self._may_alter(name)}
         renamed = [table for table in tables if table.oid in names and table.name not in known]
         return {
             table.oid: names[table.oid] for table in renamed if self._changes.may_rename(names[table.oid], table.name)
@@ -1140,13 +1142,13 @@ def _add_renames(table: CatalogTable, info: TableInfo, known: Mapping[str, Any])
     version = known.get(table.name)
     if version in (None, info.version):
         return info
-    if postgresql_catalog.parse_identity(version)[0] == table.oid:
+    if postgresql_catalog.parse_oid_and_key(version)[0] == table.oid:
         change = compare_forms(postgresql_catalog.parse_form(version), table.form)
         return info._replace(renames=Renames(columns=tuple(change.renamed.items())))
 
     # Another table had this name.
     names = (
-        name for name, other in known.items() if other and postgresql_catalog.parse_identity(other)[0] == table.oid
+        name for name, other in known.items() if other and postgresql_catalog.parse_oid_and_key(other)[0] == table.oid
     )
     return info._replace(renames=Renames(is_replaced=True, former_name=next(names, "")))
 
@@ -1162,8 +1164,8 @@ def _build_schema(table: CatalogTable, columns: Sequence[Column]) -> Schema:
 
 
 def _has_key(logged: LogRelation, key: Sequence[str]) -> bool:
-    has_old_rows = len(logged.identity) == len(logged.columns)
-    return set(key) <= set(logged.identity) if has_old_rows else set(key) == set(logged.identity)
+    has_old_rows = len(logged.replica_identity) == len(logged.columns)
+    return set(key) <= set(logged.replica_identity) if has_old_rows else set(key) == set(logged.replica_identity)
 
 
 _FREE_SENDERS = "SELECT current_setting('max_wal_senders')::int - count(*) FROM pg_stat_replication"

@@ -31,11 +31,11 @@ class LogColumn(NamedTuple):
 
 
 class LogRelation(NamedTuple):
-    """The columns that the next changes of a table have. `identity`: those by which the log names a row."""
+    """The columns that the next changes of a table have. `replica_identity`: those by which the log names a row."""
 
     name: str
     columns: Sequence[LogColumn]
-    identity: Sequence[str]
+    replica_identity: Sequence[str]
 
 
 def parse_begin(data: bytes) -> tuple[int, datetime, int]:
@@ -70,16 +70,16 @@ def parse_relation(data: bytes, name_table: Callable[[str, str], str]) -> LogRel
     end = data.index(0, begin)
     name = name_table(data[START + 5 : begin - 1].decode(), data[begin:end].decode())
 
-    offset = end + 4  # after the identity and a count
+    offset = end + 4  # after the kind of replica identity and a count
     columns = []
-    identity = []
+    replica_identity = []
     while offset < len(data):
         end = data.index(0, offset + 1)
         columns.append(LogColumn(data[offset + 1 : end].decode(), *_COLUMN.unpack_from(data, end + 1)))
         if data[offset] & 1:
-            identity.append(columns[-1].name)
+            replica_identity.append(columns[-1].name)
         offset = end + 1 + _COLUMN.size
-    return LogRelation(name, columns, identity)
+    return LogRelation(name, columns, replica_identity)
 
 
 class RowDecoder:

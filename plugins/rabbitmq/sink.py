@@ -57,8 +57,8 @@ class RabbitSink(AppendSink[RabbitSinkOptions]):
         from pamqp.commands import Basic
 
         keys = [self._build_routing_key(record) for record in batch.records]
-        batch_identity = (self.shard.task, self.shard.run, self.shard.shard, batch.end)
-        id_prefix = hashlib.blake2b(encode_position(batch_identity).encode(), digest_size=12).hexdigest()
+        id_parts = (self.shard.task, self.shard.run, self.shard.shard, batch.end)
+        id_prefix = hashlib.blake2b(encode_position(id_parts).encode(), digest_size=12).hexdigest()
         with translate_amqp_errors(self.options):
             channel = await self._rabbit.get_channel()
             for start in range(0, len(keys), MAX_UNCONFIRMED):

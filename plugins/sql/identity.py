@@ -32,8 +32,8 @@ async def is_same_table(source: PluginContext, sink: PluginContext, names: tuple
         return False
 
     with blame_endpoint("source"):
-        identity = await _identify_table(source, schema, names[0])
-    return bool(identity) and identity == await _identify_table(sink, sink_schema, names[1])
+        source_table_id = await _identify_table(source, schema, names[0])
+    return bool(source_table_id) and source_table_id == await _identify_table(sink, sink_schema, names[1])
 
 
 def _find_file_schema(schema: str | None, name: str) -> str:
@@ -53,7 +53,7 @@ async def is_other_place(source: PluginContext, sink: PluginContext) -> bool:
     if not (read and written):
         return False
 
-    # The last part of an identity is the schema. It only tells the two apart if both options name one.
+    # The last part of a `ServerIdentity` is the schema. It only tells the two apart if both options name one.
     names_schemas = {source.options.schema, sink.options.schema}.isdisjoint({None, ALL_SCHEMAS})
     return read != written if names_schemas else read[:-1] != written[:-1]
 

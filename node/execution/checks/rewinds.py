@@ -85,7 +85,7 @@ def format_gap(facts: JobFacts, gap: str, remedy: str = "") -> str:
 
     The id does not depend on the `remedy`, so it stays when a copy becomes a task.
     """
-    name = _name_identity(gap)
+    name = _build_dismissal_id(gap)
     warning = f"{gap}{remedy}; to dismiss this, {SetOption('expect.dismiss', name)}"
     return "" if name in _list_dismissed(facts) else warning
 
@@ -112,10 +112,10 @@ def _is_below(value: Any, limit: Any) -> bool:
 
 
 def _name_warning(rewind: Rewind, stream: str) -> str:
-    return _name_identity([stream, rewind.cursor, rewind.has_missed])
+    return _build_dismissal_id([stream, rewind.cursor, rewind.has_missed])
 
 
-def _name_identity(identity: Any) -> str:
+def _build_dismissal_id(finding: Any) -> str:
     return f"{KIND}-{hashlib.blake2b(msgspec.json.encode(identity), digest_size=3).hexdigest()}"
 
 

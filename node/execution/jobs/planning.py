@@ -425,14 +425,18 @@ async def choose_stream(facts: JobFacts, source: Source, name: str, label: str, 
     has_cursor |= source.compares_runs or isinstance(source, ReadsOffsets)
 
     reset = streams.find_last_reset(job.stream_resets, name)
-    identity = streams.hash_stream_rules(spec, name, facts.registry)
-    if state and state.plan.identity == identity and (job.is_command or state.plan.task_generation == job.generation):
+    rules_hash = streams.hash_stream_rules(spec, name, facts.registry)
+    if (
+        state
+        and state.plan.rules_hash == rules_hash
+        and (job.is_command or state.plan.task_generation == job.generation)
+    ):
         was_replaced = streams.replaces_copy(state.plan)  # a command with other options has another state
 
     stream = streams.choose_stream_settings(
         spec, name, described, facts.registry, has_cursor=has_cursor, was_replaced=was_replaced
     )
-    stream = replace(stream, label=label, task_generation=job.generation, identity=identity, reset=reset)
+    stream = replace(stream, label=label, task_generation=job.generation, rules_hash=rules_hash, reset=reset)
     stream = replace(stream, reload=max(job.reload, state.plan.reload if state else 0))
     stream = choose_generation(facts, replace(stream, serial=source.resumes_last_run), state)
 
@@ -459,7 +463,7 @@ def choose_generation(facts: JobFacts, stream: StreamPlan, state: StreamState | 
         return replace(stream, generation=job.generation, refreshes=refreshes or bool(stream.reset))
 
     before = state.plan
-    unchanged = (before.task_generation, before.identity) == (stream.task_generation, stream.identity)
+    unchanged = (before.task_generation, before.rules_hash) == (stream.task_generation, stream.rules_hash)
     pending = before.refreshes and not state.published
     if unchanged and stream.reset <= before.reset:
         keeps_history = before.mode != "full" or any(sink.mode in ("append", "upsert") for sink in before.sinks)

@@ -71,14 +71,14 @@ from node.source_slots import SourceReleases
 from node.spec import credentials
 from node.spec.check import limit_effort
 from node.spec.companions import is_companion
-from node.spec.connections import extract_identity, rebind_spec
+from node.spec.connections import rebind_spec, strip_connection_url
 from node.spec.effective import decode_spec, drop_operational_options
 from node.spec.functions import list_function_offers
 from node.spec.leftovers import list_leftover_warnings
 from node.spec.masks import hides_cursor, hides_values
 from node.spec.model import RequestBody
 from node.spec.streams import (
-    extract_sink_identities,
+    extract_destinations,
     get_stream_label,
     has_placeholder,
     is_stream_pattern,
@@ -122,7 +122,7 @@ RELOAD_WARNING = (
     "the next run reads all rows again and updates them by key, or appends them; rows that it does not read stay as "
     "they are, even if a transform now masks or drops a field"
 )
-OTHER_IDENTITY = "a task keeps its name and tenant; submit another task instead"
+FIXED_NAME_AND_TENANT = "a task keeps its name and tenant; submit another task instead"
 MAX_CURSOR_BYTES = 256 << 10
 _COMMAND_KINDS = {
     "state": ("replace",),
@@ -803,8 +803,8 @@ def explain_start_over(before: TaskSpec, after: TaskSpec, registry: Registry) ->
     """Say which part of an edit makes the task start over, and what happens to the sinks."""
     if should_keep_rows(before, after, registry):
         return RELOAD_WARNING
-    old = extract_spec_identity(before, registry)
-    new = extract_spec_identity(after, registry)
+    old = extract_result_settings(before, registry)
+    new = extract_result_settings(after, registry)
     changed = " and ".join(part for part in old if old[part] != new[part])
     return (HISTORY_WARNING if _keeps_history(after, registry) else STARTS_OVER_WARNING).format(changed)
 
@@ -1098,7 +1098,7 @@ def _replace_spec(
     spec = decode_spec(canonical)
     before = reader.effective.spec
     if spec.name != reader.group.name or spec.tenant != reader.group.tenant:
-        raise build_refusal(409, "identity", OTHER_IDENTITY)
+        raise build_refusal(409, "identity", FIXED_NAME_AND_TENANT)
     require_same_kind(before, spec)
     if spec == reader.effective.current:  # an edit without a change still dismisses the conflicts
         return [ReplaceSpec(canonical, edited=True)] if reader.effective.lost or reader.desired.duplicates else []
@@ -1151,16 +1151,16 @@ def _mark_run_verdict(reader: TaskReader, verdict: str, run: str | None) -> Comm
 
 def should_start_over(before: TaskSpec, after: TaskSpec, registry: Registry) -> bool:
     """Check whether a change of the spec starts a new generation. Changes in `[streams]` affect only their streams."""
-    return extract_spec_identity(before, registry) != extract_spec_identity(after, registry)
+    return extract_result_settings(before, registry) != extract_result_settings(after, registry)
 
 
-def extract_spec_identity(spec: TaskSpec, registry: Registry) -> dict[str, Any]:
+def extract_result_settings(spec: TaskSpec, registry: Registry) -> dict[str, Any]:
     """Return the parts of a spec that determine its result, by their names in a message.
 
     Changing any of them starts a new generation.
     """
     plugin = registry.find_source(spec.source["plugin"])
-    source = drop_operational_options(plugin, extract_identity(spec.source))
+    source = drop_operational_options(plugin, strip_connection_url(spec.source))
 
     # If each stream has its own place in the sinks, selecting other streams leaves the remaining copies valid.
     has_own_places = plugin is not None and (
@@ -1177,7 +1177,7 @@ def extract_spec_identity(spec: TaskSpec, registry: Registry) -> dict[str, Any]:
         incremental = msgspec.structs.replace(incremental, start=ordering.to_canonical(incremental.start))
     return {
         "the source": None if all(table.get("replace_by") for table in spec.sink) else source,  # as for another day
-        "the sink": extract_sink_identities(spec, registry),
+        "the sink": extract_destinations(spec, registry),
         "the transforms": transforms,
         "the mode": spec.mode,
         "the cursor settings": incremental,

@@ -16,7 +16,7 @@ from node.api.response import JSON, TOML
 from node.api.route import post
 from node.problems import build_refusal
 from node.services.tasks.control import (
-    OTHER_IDENTITY,
+    FIXED_NAME_AND_TENANT,
     RELOAD_WARNING,
     LossQueries,
     Reload,
@@ -59,7 +59,7 @@ class TaskEdits:
         before = msgspec.convert(current.spec, TaskSpec)
         after = decode_spec(checked.data)
         if (after.name, after.tenant) != (current.name, current.tenant):
-            raise build_refusal(409, "identity", OTHER_IDENTITY)
+            raise build_refusal(409, "identity", FIXED_NAME_AND_TENANT)
         require_same_kind(before, after)
 
         async with self.submits.upstream.check_dependencies([checked]) as upstream_warnings:

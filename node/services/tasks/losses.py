@@ -241,8 +241,8 @@ class TaskLosses:
         if has_scopes or not has_tables or states_replace:
             return None
 
-        identities = [streams.extract_sink_identities(spec, self._registry) for spec in (self._spec, after)]
-        has_same_sink = identities[0] == identities[1]
+        destinations = [streams.extract_destinations(spec, self._registry) for spec in (self._spec, after)]
+        has_same_sink = destinations[0] == destinations[1]
         counts = collect_mirror_counts(self._reader.live_task) if has_same_sink else {}
         knows_rows = not self._source.captures_changes or all(sink and sink.has(RoutesChanges) for sink in sinks)
         restarted = self._list_restarted_streams(self._list_streams(), commands, after)
@@ -642,6 +642,6 @@ def _extract_layout(spec: TaskSpec, registry: Registry) -> object:
     label = streams.get_stream_label(spec.source, source)
     rules = {name: msgspec.structs.replace(rule, skip=None) for name, rule in spec.streams.items()}
     field = spec.incremental and spec.incremental.field
-    sinks = streams.extract_sink_identities(spec, registry)
+    sinks = streams.extract_destinations(spec, registry)
     place = label if any(map(streams.has_placeholder, spec.sink)) else bool(label or spec.source.get("query"))
     return spec.source["plugin"], place, sinks, spec.mode, field, rules, spec.combine_streams

@@ -393,7 +393,7 @@ def _mark_outdated(reader: TaskReader, streams: list[StreamDetail], registry: Re
     changed = set()
     for planned in plan.streams:
         with contextlib.suppress(Permanent):  # this node may lack the plugin of a transform
-            if planned.name and planned.identity != hash_stream_rules(spec, planned.name, registry):
+            if planned.name and planned.rules_hash != hash_stream_rules(spec, planned.name, registry):
                 changed.add(planned.name)
 
     for stream in streams:

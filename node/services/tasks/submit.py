@@ -35,7 +35,7 @@ from node.services.tasks.replicas import ReadTask, Replicas
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run, require_disks
 from node.spec.check import CheckedSpec, CheckQueue, SpecCache, SpecChecker
-from node.spec.connections import extract_identity
+from node.spec.connections import strip_connection_url
 from node.spec.effective import cache_checked_spec, decode_spec
 from node.spec.endpoints import describe_endpoint
 from node.spec.masks import may_hide_values
@@ -603,7 +603,7 @@ def strip_range(spec: TaskSpec) -> dict[str, Any]:
         fields["range"] = spec.range.field
     for table in (fields["source"], *fields["sink"]):
         if "connection" in table:  # a full task follows its connection to another database
-            table.update(extract_identity(table) | ({"connection_url": ""} if spec.mode == "full" else {}))
+            table.update(strip_connection_url(table) | ({"connection_url": ""} if spec.mode == "full" else {}))
     return fields
 
 

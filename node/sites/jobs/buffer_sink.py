@@ -60,7 +60,7 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
             generation=job.generation,
             run=job.sink_run,
             shard="",
-            definition=(table.get("generation", 0), job.stream.identity if job.stream else ""),
+            definition=(table.get("generation", 0), job.stream.rules_hash if job.stream else ""),
             keeps_rows=plugins.facts.keeps_deleted_rows(0),
         )
         self._stored = calls.ShardState()

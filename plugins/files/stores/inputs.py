@@ -396,8 +396,8 @@ def list_members(file: StoredFile, codec: Compression) -> tuple[list[Member], by
             head = stream.read(4096)
             size = stream.seek(0, os.SEEK_END)
             stream.seek(max(size - 64, 0))
-            identity = repr((file.name, size, file.version, file.modified_at, file.inode, head, stream.read(64)))
-        key = hashlib.blake2b(identity.encode()).digest()
+            signature = repr((file.name, size, file.version, file.modified_at, file.inode, head, stream.read(64)))
+        key = hashlib.blake2b(signature.encode()).digest()
         members = list_tar_members(key, functools.partial(_open_tar, file))
         archive_id = None if head[257:262] == b"ustar" else key
     return [member for member in members if not _HIDDEN_MEMBER.search(member.name)], archive_id

@@ -13,7 +13,7 @@ from gossip.versions import PROTOCOL
 from node.clock import read_boottime
 from node.membership.clone_guard import CloneGuard
 from node.membership.membership import Membership
-from node.membership.swim_driver import MembershipConfig, NodeIdentity
+from node.membership.swim_driver import MembershipConfig, NodeCredentials
 from node.security.join_tokens import JOIN_TOKENS_FILE, JoinTokens
 from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey, generate_cluster_key, increment_boot, load_cluster_key, load_node_keys
@@ -40,7 +40,7 @@ class MembershipNode:
         context = self._stack.enter_context(open_gated_context(self.roster))
         self.membership = Membership(
             context,
-            NodeIdentity(
+            NodeCredentials(
                 keys=self.keys,
                 boot=self.boot,
                 ring=self.ring,
