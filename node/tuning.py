@@ -87,7 +87,7 @@ def allow_forking() -> None:
     _may_fork = True
 
 
-def claim_fork() -> bool:
+def reserve_fork() -> bool:
     """Check whether workers may be forked now. That is so at most once, since a child inherits all that ran before."""
     global _may_fork  # noqa: PLW0603 -- a fact about the process
     is_allowed = _may_fork

@@ -29,7 +29,7 @@ from state.replication.messages import Send
 
 CHECK_INTERVAL = 3.0
 """Seconds between two searches for names that another region has not answered about yet."""
-MAX_CLAIMS = 1000
+MAX_RECORDED_USES = 1000
 """Claims in one message. The others follow in the next rounds."""
 
 Name = tuple[str, str]
@@ -79,7 +79,7 @@ class NameConflicts:
                 claims.append(claim)
         other_slot = make_slot(region, get_slot_in_region(slot))
         if claims and (steward := self._find_steward(other_slot)) is not None:
-            self._effects.append(Send(steward, NameQuery(slot, region, claims[:MAX_CLAIMS])))
+            self._effects.append(Send(steward, NameQuery(slot, region, claims[:MAX_RECORDED_USES])))
 
     def handle_message(self, sender: NodeId, message: NameQuery | NameReply) -> None:
         if isinstance(message, NameQuery):

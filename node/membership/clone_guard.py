@@ -23,7 +23,7 @@ MAX_SUSPECTS = 8
 SUSPECT_ROUNDS = 3
 
 
-class ProcessClaim(msgspec.Struct, frozen=True, array_like=True):
+class ProcessReport(msgspec.Struct, frozen=True, array_like=True):
     """A challenge, or its answer, between two holders of one node key.
 
     `nonce`: random for each boot. `uptime`: seconds. `address`: of the sender's join socket.
@@ -107,27 +107,27 @@ class CloneGuard:
                 self.restart_above = self.conflicting_boot
         self.conflicting_boot = 0
 
-    def build_claim(self, now: float) -> ProcessClaim:
+    def build_report(self, now: float) -> ProcessReport:
         shared_boot = self.boot if self.has_peers else 0
-        return ProcessClaim(self.nonce, self._get_uptime(now), self.address, shared_boot, self.must_stop)
+        return ProcessReport(self.nonce, self._get_uptime(now), self.address, shared_boot, self.must_stop)
 
-    def answer_challenge(self, claim: ProcessClaim, now: float) -> ProcessClaim:
-        self._settle_claim(claim, other_wins=claim.uptime > self._get_uptime(now))
-        return self.build_claim(now)
+    def answer_challenge(self, report: ProcessReport, now: float) -> ProcessReport:
+        self._settle_conflict(report, other_wins=report.uptime > self._get_uptime(now))
+        return self.build_report(now)
 
-    def handle_answer(self, claim: ProcessClaim) -> None:
+    def handle_answer(self, report: ProcessReport) -> None:
         """Accept the other's decision. If two challenges crossed and each told the other to stop, the nonces decide."""
-        self._settle_claim(claim, other_wins=claim.nonce not in self._clone_nonces or claim.nonce < self.nonce)
+        self._settle_conflict(report, other_wins=report.nonce not in self._clone_nonces or report.nonce < self.nonce)
 
-    def _settle_claim(self, claim: ProcessClaim, *, other_wins: bool) -> None:
-        if claim.nonce == self.nonce:
+    def _settle_conflict(self, report: ProcessReport, *, other_wins: bool) -> None:
+        if report.nonce == self.nonce:
             return
-        if other_wins and not claim.yields:
-            self.original = claim.address
+        if other_wins and not report.yields:
+            self.original = report.address
             return
-        self._clone_nonces.add(claim.nonce)
-        if claim.shared_boot >= self.boot:
-            self.restart_above = max(self.restart_above, claim.shared_boot)
+        self._clone_nonces.add(report.nonce)
+        if report.shared_boot >= self.boot:
+            self.restart_above = max(self.restart_above, report.shared_boot)
 
     def _get_uptime(self, now: float) -> float:
         return 0.0 if self.online_since is None else now - self.online_since

@@ -76,12 +76,12 @@ class CloneSearch:
                 pair=self.keys.pair,
                 me=RosterEntry(public_key=self.keys.pair.public),  # without a boot, so that it replaces no entry
                 within=HELLO_TIMEOUT,
-                challenge=self.guard.build_claim(read_boottime()) if self.guard else None,
+                challenge=self.guard.build_report(read_boottime()) if self.guard else None,
             )
         except (JoinFailed, zmq.ZMQError):  # ZMQError: too many open files
             return None
-        if self.guard and answer.claim:
-            self.guard.handle_answer(answer.claim)
+        if self.guard and answer.report:
+            self.guard.handle_answer(answer.report)
         return answer
 
 

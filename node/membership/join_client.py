@@ -21,7 +21,7 @@ from zmq.utils.monitor import parse_monitor_message
 from node.address import BadAddress, find_source_address, join_address, split_address
 from node.clock import read_boottime
 from node.logs import get_logger
-from node.membership.clone_guard import ProcessClaim
+from node.membership.clone_guard import ProcessReport
 from node.membership.join_server import (
     DECODE_ERRORS,
     VERSION,
@@ -71,12 +71,12 @@ class JoinResult:
     """What a node learns when it joins a mesh.
 
     `server`: the member that answered. `roster`: all members, including the server and this node.
-    `claim`: the answer to a challenge, if this node's own key has signed it.
+    `report`: the answer to a challenge, if this node's own key has signed it.
     """
 
     server: RosterEntry
     roster: list[RosterEntry]
-    claim: ProcessClaim | None = None
+    report: ProcessReport | None = None
 
 
 async def join_with_key(
@@ -87,7 +87,7 @@ async def join_with_key(
     pair: KeyPair,
     me: RosterEntry,
     within: float = JOIN_TIMEOUT,
-    challenge: ProcessClaim | None = None,
+    challenge: ProcessReport | None = None,
 ) -> JoinResult:
     """Say hello at the join socket at `address` (`host:port`, with a name or an IP address). Raises JoinFailed.
 
@@ -96,8 +96,8 @@ async def join_with_key(
     """
     hello = Hello(VERSION, me, cluster.compute_proof(pair.public), challenge=challenge)
     answer = await _send_hello(context, address, (pair, cluster.join_server.public), hello, within)
-    is_signed = hmac.compare_digest(answer.signature, sign_answer(pair, challenge, answer.claim))
-    return JoinResult(answer.entry, answer.roster, answer.claim if is_signed else None)
+    is_signed = hmac.compare_digest(answer.signature, sign_answer(pair, challenge, answer.report))
+    return JoinResult(answer.entry, answer.roster, answer.report if is_signed else None)
 
 
 async def join_with_token(

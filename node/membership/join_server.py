@@ -31,7 +31,7 @@ import msgspec
 import zmq
 
 from node.logs import get_logger
-from node.membership.clone_guard import ProcessClaim
+from node.membership.clone_guard import ProcessReport
 from node.security.join_tokens import JoinTokenRecord, JoinTokenRefused, JoinTokens
 from node.security.keyring import KeyRing
 from node.security.keys import KeyPair
@@ -51,20 +51,20 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     entry: RosterEntry
     proof: bytes = b""
     join_token: bytes = b""
-    challenge: ProcessClaim | None = None
+    challenge: ProcessReport | None = None
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Accepts a hello. `entry`: the sender. `roster`: all members. `key`: the cluster key, for a one-time token.
 
-    `claim`: the answer to a challenge, with its `signature`.
+    `report`: the answer to a challenge, with its `signature`.
     """
 
     version: int
     entry: RosterEntry
     roster: list[RosterEntry]
     key: bytes = b""
-    claim: ProcessClaim | None = None
+    report: ProcessReport | None = None
     signature: bytes = b""
 
 
@@ -83,7 +83,7 @@ DECODE_ERRORS = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """All errors that decoding can raise. Only the first is msgspec's own."""
 
 
-def sign_answer(pair: KeyPair, challenge: ProcessClaim | None, answer: ProcessClaim | None) -> bytes:
+def sign_answer(pair: KeyPair, challenge: ProcessReport | None, answer: ProcessReport | None) -> bytes:
     """Return a proof that a holder of this node key gave this answer to this challenge."""
     return hmac.digest(pair.secret, encode(("clone-answer", challenge, answer)), "sha256")
 
@@ -136,7 +136,7 @@ class JoinHooks:
     on_joined: Callable[[RosterEntry], None]
     on_redeemed: Callable[[JoinTokenRecord], None]
     save: Callable[[], None]
-    answer_challenge: Callable[[ProcessClaim], tuple[ProcessClaim | None, bytes]] = lambda _: (None, b"")
+    answer_challenge: Callable[[ProcessReport], tuple[ProcessReport | None, bytes]] = lambda _: (None, b"")
 
 
 class JoinServer:
@@ -245,9 +245,9 @@ class JoinServer:
             )
         return hello
 
-    def _answer_own_key(self, challenge: ProcessClaim | None) -> Welcome:
-        claim, signature = self._hooks.answer_challenge(challenge) if challenge else (None, b"")
-        return Welcome(VERSION, self._hooks.me(), [], claim=claim, signature=signature)
+    def _answer_own_key(self, challenge: ProcessReport | None) -> Welcome:
+        report, signature = self._hooks.answer_challenge(challenge) if challenge else (None, b"")
+        return Welcome(VERSION, self._hooks.me(), [], report=report, signature=signature)
 
     def _admit_node(self, entry: RosterEntry) -> Welcome | JoinRefusal:
         try:

@@ -25,7 +25,7 @@ from gossip.swim import Swim
 from node.address import choose_advertised_address, get_host, join_address, shift_port, split_address
 from node.clock import read_boottime
 from node.logs import get_logger
-from node.membership.clone_guard import CloneGuard, ProcessClaim
+from node.membership.clone_guard import CloneGuard, ProcessReport
 from node.membership.clones import challenge_forever, list_join_addresses
 from node.membership.enrollment import Enrollment
 from node.membership.join_client import JoinAttempts, JoinResult
@@ -255,7 +255,7 @@ class SwimDriver:
                 list_members=lambda: self._list_peer_addresses() or list_join_addresses(self._roster),
             )
 
-    def _answer_challenge(self, challenge: ProcessClaim) -> tuple[ProcessClaim | None, bytes]:
+    def _answer_challenge(self, challenge: ProcessReport) -> tuple[ProcessReport | None, bytes]:
         answer = self._guard.answer_challenge(challenge, read_boottime()) if self._guard else None
         return answer, sign_answer(self._credentials.keys.pair, challenge, answer)
 

@@ -49,7 +49,7 @@ MAX_TOKEN_TTL = 30 * 86_400
 """Seconds from now to the latest expiry."""
 EXPIRED_RETENTION = 7 * 86_400
 """Seconds for which a record is kept after its expiry. A partition longer than this hides a double use."""
-MAX_CLAIMS = 2 * MAX_USES
+MAX_RECORDED_USES = 2 * MAX_USES
 MAX_ID_LENGTH = 64
 VERIFIER_LENGTH = 32
 
@@ -207,7 +207,7 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True
             len(self.verifier) == VERIFIER_LENGTH
             and 1 <= self.uses <= MAX_USES
             and _is_valid_node_id(self.issuer)
-            and len(self.used) <= MAX_CLAIMS
+            and len(self.used) <= MAX_RECORDED_USES
             and 0 <= self.expires <= now + 2 * MAX_TOKEN_TTL
             and all(0 <= used_at < 1 << 53 and _is_valid_node_id(node) for node, used_at in self.used)
         )

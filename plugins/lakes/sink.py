@@ -176,16 +176,16 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         if context.changes:
             with contextlib.suppress(Permanent):  # a full refresh gets past a commit that fails
                 await self._release_changes(context.task)
-            await self._update_state(context.task, self._claim_log)
+            await self._update_state(context.task, self._take_over_log)
 
         read_state = self._publisher.finish_commits if context.changes else self._publisher.folder.state.read
         self._state = await self._run(read_state)
         folder = self._publisher.folder
         self._file = folder.open_shard(folder.locate_run(context.generation, context.run), context.shard)
-        self._stored = self._claim_log(self._state).log if context.changes else await self._run(self._file.read)
+        self._stored = self._take_over_log(self._state).log if context.changes else await self._run(self._file.read)
         return Checkpoint(self._stored.position, self._stored.records, self._stored.max_cursor)
 
-    def _claim_log(self, state: TaskState) -> TaskState:
+    def _take_over_log(self, state: TaskState) -> TaskState:
         """Give the checkpoint to this run, which shuts out older ones. It continues their loads."""
         log = state.log
         generation = self._shard.generation
@@ -423,7 +423,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         def add_changes(old: TaskState) -> TaskState:
             if old.pending and is_same_position(old.log.position, expected):  # a reader has released waiting changes
                 return add_changes(self._publisher.finish_commits())
-            return self._add_changes(replace(old, log=advance_shard(self._claim_log(old).log)), staged, actions)
+            return self._add_changes(replace(old, log=advance_shard(self._take_over_log(old).log)), staged, actions)
 
         if not shard.changes:
             self._stored = self._file.update(add_files)

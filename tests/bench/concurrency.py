@@ -103,8 +103,8 @@ def simulate_limit(target: ModelServer, setting: Concurrency) -> ModelServer:
     running: list[tuple[float, float, bool, str]] = []
     while now < len(PHASES) * PHASE:
         while len(permits.waiting) + len(running) <= permits.compute_limit(setting) + 1:
-            permits.claim_permit(next(names), now + PHASE)
-        permits.grant_waiting_claims(setting, now)
+            permits.acquire_permit(next(names), now + PHASE)
+        permits.grant_waiting_requests(setting, now)
         for request in list(permits.open)[len(running) :]:
             took = target.draw_latency(now)
             heapq.heappush(running, (now + (took or 0.01) + target.draw_read_lag(now + took), now, not took, request))

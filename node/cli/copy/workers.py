@@ -12,7 +12,7 @@ from collect_node.platform.loops import preload_loop
 from node.cli.copy.job import CopyJob
 from node.execution.workers.spawning import start_spare_worker, stop_spare_workers
 from node.spec.addresses import get_scheme
-from node.tuning import claim_fork, freeze_loaded_objects
+from node.tuning import freeze_loaded_objects, reserve_fork
 from plugins.registry import Registry
 from plugins.traits import get_traits
 
@@ -29,7 +29,7 @@ def start_workers(job: CopyJob, registry: Registry) -> Iterator[None]:
     A plugin of another package may have opened files or connections on import, which a fork would lose.
     """
     try:
-        if claim_fork() and registry.has_loaded_only_own_plugins():
+        if reserve_fork() and registry.has_loaded_only_own_plugins():
             _fork_workers(
                 min(job.task.spec.limits.shards or MAX_FORKED_WORKERS, os.cpu_count() or 1), _list_modules(job)
             )

@@ -81,7 +81,7 @@ class ReadTargetLimits(Call[tuple[bool, bool]], name="permit.limits"):
 
 
 class RequestPermit(Call[bool], name="permit.ask"):
-    """Claim, renew or release the permit with the id `request`. Answer: False if the caller must claim again.
+    """Acquire, renew or release the permit with the id `request`. Answer: False if the caller must acquire it again.
 
     `outcome`: for a release, the request's duration in seconds and whether the target was overloaded.
     """

@@ -468,7 +468,11 @@ async def _read_sink_facts(
     spec = facts.spec
     history = await sink.read_history(task)
     identity = decode_identity(history.identity)
-    if identity and _is_unused_claim(job, past, history, identity) and not (await sink.read_content(task)).has_records:
+    if (
+        identity
+        and _is_unused_identity(job, past, history, identity)
+        and not (await sink.read_content(task)).has_records
+    ):
         identity = None
 
     missing = ""
@@ -502,7 +506,7 @@ def _continues_published_rows(job: Job, past: TaskPast, history: SinkHistory, id
     return bool(past.accept_sink or history.bookmarks or job.bookmarks)
 
 
-def _is_unused_claim(job: Job, past: TaskPast, history: SinkHistory, identity: TaskIdentity) -> bool:
+def _is_unused_identity(job: Job, past: TaskPast, history: SinkHistory, identity: TaskIdentity) -> bool:
     """Check whether an earlier task with this id has stored its identity, but has never published.
 
     A `collect copy` leaves that behind for a table that fails. Its generation must be lower too: the sink then cannot

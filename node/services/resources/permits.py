@@ -45,10 +45,10 @@ class GivePermit(RequestPermit, name="permit.give"):
 
 
 @dataclasses.dataclass
-class _Claim:
-    """A claim on a concurrency permit.
+class _PermitLease:
+    """A concurrency permit that one request holds or waits for.
 
-    `until`: when the claim expires unless renewed. `round`: the adaptive limit's round when the permit was given.
+    `until`: when the lease expires unless renewed. `round`: the adaptive limit's round when the permit was given.
     """
 
     until: float = 0.0
@@ -61,8 +61,8 @@ class PermitQueue:
 
     def __init__(self, opens: float = 0.0) -> None:
         self._opens = opens
-        self.open: dict[str, _Claim] = {}
-        self.waiting: dict[str, _Claim] = {}
+        self.open: dict[str, _PermitLease] = {}
+        self.waiting: dict[str, _PermitLease] = {}
         self._adaptive = AdaptiveLimit()
 
     @property
@@ -77,42 +77,42 @@ class PermitQueue:
         """
         return min(self._adaptive.allowed + len(self.holders), setting.max) if setting.adaptive else setting.max
 
-    def claim_permit(self, request: str, now: float) -> asyncio.Event:
+    def acquire_permit(self, request: str, now: float) -> asyncio.Event:
         """Queue the request, or keep its place. The event is set when it has a permit."""
-        claim = self.open.get(request) or self.waiting.setdefault(request, _Claim())
-        claim.until = now + LOCK_TTL
-        return claim.granted
+        lease = self.open.get(request) or self.waiting.setdefault(request, _PermitLease())
+        lease.until = now + LOCK_TTL
+        return lease.granted
 
     def renew_permit(self, request: str, now: float) -> None:
-        self.open.setdefault(request, _Claim()).until = now + LOCK_TTL
+        self.open.setdefault(request, _PermitLease()).until = now + LOCK_TTL
 
     def release(self, request: str, setting: Concurrency, outcome: tuple[float, bool] | None, now: float) -> None:
         """End a request. `outcome`: its duration in seconds, and whether the target was overloaded."""
         self.waiting.pop(request, None)
-        claim = self.open.pop(request, None)
-        if setting.adaptive and outcome and claim:
+        lease = self.open.pop(request, None)
+        if setting.adaptive and outcome and lease:
             # An unused limit must not grow.
             self._adaptive.record_response(
                 outcome[0],
                 overloaded=outcome[1],
-                began=claim.round,
+                began=lease.round,
                 ceiling=setting.max if self.waiting else min(self._adaptive.value, setting.max),
                 now=now,
             )
 
-    def drop_expired_claims(self, now: float) -> None:
-        for claims in (self.open, self.waiting):
-            for request in [request for request, claim in claims.items() if claim.until <= now]:
-                del claims[request]
+    def drop_expired_leases(self, now: float) -> None:
+        for leases in (self.open, self.waiting):
+            for request in [request for request, lease in leases.items() if lease.until <= now]:
+                del leases[request]
 
-    def grant_waiting_claims(self, setting: Concurrency, now: float) -> None:
-        self.open = {request: claim for request, claim in self.open.items() if claim.until > now}
+    def grant_waiting_requests(self, setting: Concurrency, now: float) -> None:
+        self.open = {request: lease for request, lease in self.open.items() if lease.until > now}
         while self.waiting and now >= self._opens and len(self.open) < self.compute_limit(setting):
             request = next(iter(self.waiting))
-            if (claim := self.waiting.pop(request)).until > now:
-                self.open[request] = claim
-                claim.round = self._adaptive.round
-                claim.granted.set()
+            if (lease := self.waiting.pop(request)).until > now:
+                self.open[request] = lease
+                lease.round = self._adaptive.round
+                lease.granted.set()
 
 
 class SharedPermits:
@@ -123,7 +123,7 @@ class SharedPermits:
 
     def drop_unused_queues(self, now: float) -> None:
         for key, permits in list(self.permits.items()):
-            permits.drop_expired_claims(now)
+            permits.drop_expired_leases(now)
             if not (permits.open or permits.waiting or (self.get_setting(key) and self._rates.is_coordinator(key))):
                 del self.permits[key]
 
@@ -137,12 +137,12 @@ class SharedPermits:
 
     @handles
     async def request_permit(self, call: RequestPermit) -> bool:
-        """Claim, renew or release a permit for a shard or a client of this node."""
+        """Acquire, renew or release a permit for a shard or a client of this node."""
         return await self._rates.call_coordinator(call.key, GivePermit(*msgspec.structs.astuple(call)))
 
     @handles
     async def give_permit(self, call: GivePermit) -> bool:
-        """Return False if the caller must claim again. Raises Refused 503 without the lock."""
+        """Return False if the caller must acquire it again. Raises Refused 503 without the lock."""
         key = call.key
         now = read_boottime()
         if (setting := self.get_setting(key)) is None:
@@ -157,7 +157,7 @@ class SharedPermits:
         given = None
         match call.action:
             case "claim":
-                given = permits.claim_permit(call.request, now)
+                given = permits.acquire_permit(call.request, now)
             case "renew":
                 permits.renew_permit(call.request, now)
             case _:
@@ -165,7 +165,7 @@ class SharedPermits:
 
         if lock.until <= now:
             raise build_refusal(503, "no-turn", lock.trouble)
-        permits.grant_waiting_claims(setting, now)
+        permits.grant_waiting_requests(setting, now)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(GRANT_AHEAD / 2):
                 return given is None or await given.wait()

@@ -252,7 +252,7 @@ class SqlSink(
         """Claim the target, decide whether the run is staged, and create its writer. Returns the stored checkpoint."""
         await self._verifier.restart_emptied_upsert(context, deletes=self._sweeps_rows)
         async with db.transaction():
-            published = await self._state.claim_target(context)
+            published = await self._state.fence_older_runs(context)
             # Even an append replaces the rows if it is the first run of a new generation.
             as_append = RunSummary(task=context.task, run=context.run, generation=context.generation)
             starts_over = decide_publication(as_append, published) is Publication.REPLACE

@@ -113,8 +113,8 @@ class StateTables:
             except CollectError as error:
                 refusal = error
 
-    async def claim_target(self, context: SinkContext) -> tuple[int, str] | None:
-        """Claim the target for this run. Returns the run published last. Raises Permanent if a newer run has it."""
+    async def fence_older_runs(self, context: SinkContext) -> tuple[int, str] | None:
+        """Open the target for this run. Returns the run published last. Raises Permanent if a newer run has it."""
         await self.upsert_row(TARGETS, {})  # so that there is a row to lock
         [row] = await self.select_rows(TARGETS, "generation, run, published_generation, published", self._db.for_update)
         opened_generation, opened_run, published_generation, published_run = row

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import zmq
 
-from node.membership.clone_guard import CloneGuard, ProcessClaim
+from node.membership.clone_guard import CloneGuard, ProcessReport
 from node.membership.clones import CloneSearch
 from node.membership.join_client import JoinResult
 from node.membership.join_server import VERSION, JoinServer, Welcome, sign_answer
@@ -68,7 +68,7 @@ async def test_a_member_cannot_forge_an_answer(
     node = await mesh.start("a")
     forger = await mesh.start("b")
     node.guard.online_since = None  # so that the forger can predict the challenge
-    claim = ProcessClaim(nonce=1, uptime=1e9, address="b:1", shared_boot=9, yields=False)
+    claim = ProcessReport(nonce=1, uptime=1e9, address="b:1", shared_boot=9, yields=False)
     if replayed:
         signature = sign_answer(node.keys.pair, claim, claim)
     else:

@@ -12,8 +12,8 @@ from gossip.identity import NodeId
 from node.membership.roster_sync import RosterExchange, encode_records
 from node.security.join_tokens import (
     EXPIRED_RETENTION,
-    MAX_CLAIMS,
     MAX_JOIN_TOKENS,
+    MAX_RECORDED_USES,
     JoinTokenRecord,
     JoinTokenRefused,
     JoinTokens,
@@ -263,8 +263,8 @@ def test_a_token_record_that_would_outgrow_its_bounds_is_refused() -> None:
     """It was kept, and could not be read again: the node did not start any more."""
     side = ExchangePeer(NEWCOMERS)
     join_token, _ = side.join_tokens.issue_token(uses=1, ttl=60, issuer=NodeId("i"), now=NOW)
-    for first in (0, MAX_CLAIMS):
-        used = tuple((NodeId(f"n{number}"), 1) for number in range(first, first + MAX_CLAIMS))
+    for first in (0, MAX_RECORDED_USES):
+        used = tuple((NodeId(f"n{number}"), 1) for number in range(first, first + MAX_RECORDED_USES))
         forged = msgspec.structs.replace(join_token, used=used)
         if first:
             with pytest.raises(BadRoster):

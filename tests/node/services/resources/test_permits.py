@@ -90,10 +90,10 @@ def test_one_stall_keeps_the_limit_but_repeated_bursts_lower_it() -> None:
 
 def test_a_node_that_takes_over_waits_for_the_renewals() -> None:
     permits, setting = PermitQueue(opens=2), Concurrency(max=1)
-    permits.claim_permit("new", 0)
-    permits.grant_waiting_claims(setting, 0)
+    permits.acquire_permit("new", 0)
+    permits.grant_waiting_requests(setting, 0)
     permits.renew_permit("old", 1)
-    permits.grant_waiting_claims(setting, 2)
+    permits.grant_waiting_requests(setting, 2)
     assert list(permits.open) == ["old"]
 
 
@@ -101,24 +101,24 @@ def test_permits_are_given_in_order_and_end_unless_they_are_renewed() -> None:
     permits, two = PermitQueue(), Concurrency(max=2)
     permits.renew_permit("of the node before", 0)
     for request in "abcd":
-        permits.claim_permit(request, 0)
-    permits.grant_waiting_claims(two, 0)
+        permits.acquire_permit(request, 0)
+    permits.grant_waiting_requests(two, 0)
     assert list(permits.open) == ["of the node before", "a"]
     permits.renew_permit("a", 1)
     for request in "dc":
-        permits.claim_permit(request, 1)
-    permits.grant_waiting_claims(two, LOCK_TTL)
+        permits.acquire_permit(request, 1)
+    permits.grant_waiting_requests(two, LOCK_TTL)
     assert list(permits.open) == ["a", "c"]
     permits.release("a", two, None, LOCK_TTL)
-    permits.grant_waiting_claims(two, LOCK_TTL)
+    permits.grant_waiting_requests(two, LOCK_TTL)
     assert list(permits.open) == ["c", "d"]
 
 
 def test_an_unused_limit_does_not_grow() -> None:
     permits, setting = PermitQueue(), Concurrency(max=9, adaptive=True)
     for _ in range(100):
-        permits.claim_permit("alone", 0)
-        permits.grant_waiting_claims(setting, 0)
+        permits.acquire_permit("alone", 0)
+        permits.grant_waiting_requests(setting, 0)
         permits.release("alone", setting, (0.1, False), 0)
     assert permits.compute_limit(setting) == 1
 
