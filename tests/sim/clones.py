@@ -92,7 +92,7 @@ class HostNode(SimNode):
     def _challenge(self, address: str) -> "HostNode | None":
         other = self._connect(address)
         if other and other.name == self.name:
-            self.guard.handle_answer(other.guard.answer_challenge(self.guard.build_claim(self.now), other.now))
+            self.guard.handle_answer(other.guard.answer_challenge(self.guard.build_report(self.now), other.now))
         return other
 
     def _discover_member(self) -> None:

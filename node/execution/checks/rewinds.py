@@ -115,8 +115,8 @@ def _name_warning(rewind: Rewind, stream: str) -> str:
     return _build_dismissal_id([stream, rewind.cursor, rewind.has_missed])
 
 
-def _build_dismissal_id(finding: Any) -> str:
-    return f"{KIND}-{hashlib.blake2b(msgspec.json.encode(identity), digest_size=3).hexdigest()}"
+def _build_dismissal_id(subject: Any) -> str:
+    return f"{KIND}-{hashlib.blake2b(msgspec.json.encode(subject), digest_size=3).hexdigest()}"
 
 
 def _format_warning(facts: JobFacts, rewind: Rewind, name: str) -> str:

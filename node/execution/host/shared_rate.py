@@ -67,7 +67,7 @@ class SharedRate:
                 await self._retry_until_granted(lambda: self._request_token(1))
             yield permit
 
-    async def acquire_permit(self, request: str) -> None:
+    async def wait_for_permit(self, request: str) -> None:
         """Wait for a permit. The caller must renew and release it."""
         await self._retry_until_granted(lambda: self._ask(RequestPermit(self._key, request, "claim")))
 
@@ -77,7 +77,7 @@ class SharedRate:
         permit = Permit()
         renewal = None
         try:
-            await self.acquire_permit(request)
+            await self.wait_for_permit(request)
             renewal = asyncio.create_task(self._renew_permit_forever(request))
             yield permit
         finally:

@@ -83,7 +83,7 @@ class Allocations:
         try:
             async with asyncio.timeout(MAX_WAIT):
                 if limited:
-                    await shared.acquire_permit(CLIENT_PREFIX + permit.holder)
+                    await shared.wait_for_permit(CLIENT_PREFIX + permit.holder)
                 if rated and not renews:
                     await shared.take()
         except TimeoutError:

@@ -69,7 +69,8 @@ class NetChanges:
         """Take omitted values from the earlier version of the row, if this commit has one."""
         previous = record.get(PREVIOUS_KEY)
         if previous:  # the key has changed, which is reported as a delete of the old key first
-            earlier = self.gone.get(operator.itemgetter(*self.schema.key)(previous))
+            previous_key = operator.itemgetter(*self.schema.key)(previous)
+            earlier = self.gone.get(previous_key)
         else:
             earlier = self.rows.get(row_key)
         if earlier is None:

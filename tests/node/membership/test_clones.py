@@ -49,7 +49,7 @@ async def test_the_later_process_stops_whichever_finds_the_other(
 async def test_a_challenge_that_is_led_back_has_no_effect(mesh: MembershipMesh) -> None:
     node = await mesh.start("a")
     (answer,) = await challenge_node(node, node)
-    assert answer.claim
+    assert answer.report
     assert not node.guard.has_result
 
 
@@ -57,7 +57,7 @@ async def test_a_challenge_with_another_key_is_not_answered(mesh: MembershipMesh
     older = await mesh.start("a")
     node = await mesh.start("b")
     (answer,) = await challenge_node(older, node)
-    assert answer.claim is None
+    assert answer.report is None
     assert not node.guard.has_result
 
 
@@ -68,12 +68,12 @@ async def test_a_member_cannot_forge_an_answer(
     node = await mesh.start("a")
     forger = await mesh.start("b")
     node.guard.online_since = None  # so that the forger can predict the challenge
-    claim = ProcessReport(nonce=1, uptime=1e9, address="b:1", shared_boot=9, yields=False)
+    report = ProcessReport(nonce=1, uptime=1e9, address="b:1", shared_boot=9, yields=False)
     if replayed:
-        signature = sign_answer(node.keys.pair, claim, claim)
+        signature = sign_answer(node.keys.pair, report, report)
     else:
-        signature = sign_answer(forger.keys.pair, node.guard.build_claim(0.0), claim)
-    monkeypatch.setattr(JoinServer, "_admit_node", lambda _, entry: Welcome(VERSION, entry, [], b"", claim, signature))
+        signature = sign_answer(forger.keys.pair, node.guard.build_report(0.0), report)
+    monkeypatch.setattr(JoinServer, "_admit_node", lambda _, entry: Welcome(VERSION, entry, [], b"", report, signature))
     (answer,) = await challenge_node(node, forger)
     assert answer.server.id == node.id
     assert not node.guard.has_result
@@ -83,7 +83,7 @@ async def test_a_member_cannot_forge_an_answer(
 def test_one_process_stops_if_two_challenges_cross(lead: float) -> None:
     a = CloneGuard(nonce=1, boot=7, online_since=0.0, address="a:1")
     b = CloneGuard(nonce=2, boot=7, online_since=lead, address="b:1")
-    from_a, from_b = a.build_claim(10.0), b.build_claim(10.0)
+    from_a, from_b = a.build_report(10.0), b.build_report(10.0)
     to_a, to_b = b.answer_challenge(from_a, 11.0), a.answer_challenge(from_b, 11.0)
     a.handle_answer(to_a)
     b.handle_answer(to_b)
