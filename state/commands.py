@@ -92,7 +92,7 @@ class ChangeRetryPolicy(Edit, frozen=True):
 class ReplaceSpec(Edit, frozen=True):
     """Replaces the spec of a task.
 
-    `generation`: how much to add to the task's generation; above 0, the task starts over. `edited`: it does so
+    `added_generations`: how much to add to the task's generation; above 0, the task starts over. `edited`: it does so
     because the spec changed. `rescheduled`: the schedule has changed. `cursor`: where the next run continues.
     `checkpoint_key`: set if the edit hides a field of a task that was submitted without a key; see `SubmitPart`.
     `stream_cursors`: stream -> its generation, and the cursor from which its next run continues.
@@ -101,7 +101,7 @@ class ReplaceSpec(Edit, frozen=True):
 
     kind = "replace"
     spec: bytes
-    generation: int = 0
+    added_generations: int = msgspec.field(default=0, name="generation")
     rescheduled: bool = False
     edited: bool = False
     cursor: Any = msgspec.UNSET
@@ -186,7 +186,7 @@ COMMAND_TYPES = {
 def encode_command(command: Command, *, revision: int, at_ms: int, indices: list[int], by: str = "") -> CommandFact:
     """Build the fact that stores a command for the tasks with these indices."""
     arguments = {
-        field.name: value
+        field.encode_name: value
         for field in msgspec.structs.fields(command)
         if (value := getattr(command, field.name)) != field.default
         and (value or field.default_factory is msgspec.NODEFAULT)

@@ -251,7 +251,7 @@ def _record_edit(state: dict[str, Any], edit: Edit, fact: CommandFact) -> None:
         base=edit.base,
         at_ms=fact.at_ms,
         is_concurrent=is_concurrent,
-        starts_over=isinstance(edit, ReplaceSpec) and edit.generation > 0,
+        starts_over=isinstance(edit, ReplaceSpec) and edit.added_generations > 0,
         missed_start_over=edit.base_generation < state["generation"],
     )
     state.setdefault("edits", []).append(record)
@@ -260,12 +260,12 @@ def _record_edit(state: dict[str, Any], edit: Edit, fact: CommandFact) -> None:
 
 def _replace_spec(state: dict[str, Any], command: ReplaceSpec, fact: CommandFact) -> None:
     state.update(spec=command.spec, spec_revision=fact.revision, priority=None, limits=None, retry=None)
-    state["generation"] += command.generation
-    if command.generation and not command.edited:
+    state["generation"] += command.added_generations
+    if command.added_generations and not command.edited:
         state["reset_generation"] = state["generation"]
     if command.cursor is not msgspec.UNSET:
         state.update(cursor=command.cursor, cursor_revision=fact.revision)
-    elif command.generation:
+    elif command.added_generations:
         state.update(cursor=None, cursor_revision=0)
     for name, given in (command.stream_cursors or {}).items():
         state.setdefault("stream_cursors", {})[name] = (fact.revision, *given)

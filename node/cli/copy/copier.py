@@ -531,7 +531,9 @@ class Copier:
         await self._discard_state()
         summary = summarize_streams(self._streams)
         await self._submit_task(
-            summary, AbandonRun(FIRST_RUN), ReplaceSpec(self._job.task.data, generation=summary.collected[0].generation)
+            summary,
+            AbandonRun(FIRST_RUN),
+            ReplaceSpec(self._job.task.data, added_generations=summary.collected[0].generation),
         )
         run = StartRun(self._name_run("run"), accept_sink=self._options.reload)
         await self._node.write_commands([self._accept_new_names(run)])
@@ -764,7 +766,7 @@ class Copier:
 
         current = reader.effective.generation if reader else 0
         generation = max(current, *generations) + replaces
-        spec = ReplaceSpec(job.task.data, generation=generation - current)
+        spec = ReplaceSpec(job.task.data, added_generations=generation - current)
         if (self._options.reload or self._is_incremental) and not replaces:
             spec = msgspec.structs.replace(spec, cursor=None)
         run = StartRun(self._name_run("run"), accept_sink=True, refreshes=generation if replaces else None)

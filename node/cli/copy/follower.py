@@ -329,7 +329,7 @@ class Follower(Copier):
         self._refuse_unknown_columns()
         identity = saved.identity
         await self._node.submit_task()
-        commands: list[Command] = [ReplaceSpec(self._job.task.data, generation=identity.generation)]
+        commands: list[Command] = [ReplaceSpec(self._job.task.data, added_generations=identity.generation)]
         run = self._name_run("run") if identity.run == saved.published else identity.run
         if run != FIRST_RUN:
             commands += [AbandonRun(FIRST_RUN), StartRun(run, refreshes=identity.generation or None)]

@@ -53,7 +53,7 @@ def _list_earlier_ranges(reader: TaskReader) -> Iterator[list[Any]]:
     for fact in sorted(reader.facts.commands, key=lambda fact: (fact.revision, fact.at_ms)):
         if fact.kind == ReplaceSpec.kind and isinstance(command := decode_command(fact), ReplaceSpec):
             section = decode_spec(command.spec).range
-            if command.generation or (command.edited and section != sections[-1]):
+            if command.added_generations or (command.edited and section != sections[-1]):
                 sections.clear()
             sections.append(section)
     return ([section.from_, section.to] for section in sections if section is not None)

@@ -636,7 +636,7 @@ class TaskChanger:
     ) -> list[str]:
         edits = [command for command in commands if isinstance(command, ReplaceSpec)]
         warnings = []
-        if any(edit.generation for edit in edits):
+        if any(edit.added_generations for edit in edits):
             warnings.append(explain_start_over(reader.effective.spec, spec, self._registry))
         elif any(edit.cursor is None for edit in edits):
             warnings.append(RELOAD_WARNING)
@@ -1105,7 +1105,7 @@ def _replace_spec(
 
     starts_over = should_start_over(before, spec, registry)
     rescheduled = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
-    edit = ReplaceSpec(canonical, generation=int(starts_over), rescheduled=rescheduled, edited=True)
+    edit = ReplaceSpec(canonical, added_generations=int(starts_over), rescheduled=rescheduled, edited=True)
     reloads = options.reload and (starts_over or list_stream_warnings(before, spec, registry))
     if reloads:
         _require_reloadable(reader, spec, registry)
@@ -1200,7 +1200,7 @@ def _set_cursor(
 
     canonical = msgspec.json.encode(spec, order="deterministic")
     if options.cursor is None:
-        return ReplaceSpec(canonical, generation=1)
+        return ReplaceSpec(canonical, added_generations=1)
 
     if has_separate_streams(reader.facts) and not options.streams:
         raise build_refusal(409, "no-state", "each table of the task has its own cursor; add --stream NAME")
@@ -1273,7 +1273,7 @@ def _build_next_generation(reader: TaskReader, spec: TaskSpec) -> ReplaceSpec:
     generation = reader.effective.generation
     seen = [fact.sink_generation or 0 for run in reader.facts.runs.values() for fact in run.facts.values()]
     step = max([generation, *seen]) + 1 - generation
-    return ReplaceSpec(msgspec.json.encode(spec, order="deterministic"), generation=step)
+    return ReplaceSpec(msgspec.json.encode(spec, order="deterministic"), added_generations=step)
 
 
 def _require_idle_task(reader: TaskReader) -> None:

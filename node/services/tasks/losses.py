@@ -486,7 +486,7 @@ class TaskLosses:
         patterns = streams.list_changed_rules(self._spec, after, self._registry)
         for command in commands:
             match command:
-                case ReplaceSpec() if command.generation:
+                case ReplaceSpec() if command.added_generations:
                     return ["*"]
                 case CommandSites(action="refresh"):
                     return ["*"]

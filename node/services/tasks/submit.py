@@ -524,7 +524,7 @@ class TaskCreator:
             self._check_name_conflict(submission, call.tenant)
             commands += _build_undelete_commands(reader, submission.specs[0], self._registry)
         elif starts_over or spec.range != submitted.range:
-            commands.append(ReplaceSpec(submission.specs[0], generation=int(starts_over)))
+            commands.append(ReplaceSpec(submission.specs[0], added_generations=int(starts_over)))
         if commands and not call.confirmed:
             require_confirmation(self._list_losses(reader, submitted, commands), confirmed=False)
 
@@ -548,7 +548,7 @@ class TaskCreator:
 def _build_undelete_commands(reader: TaskReader, spec: bytes, registry: Registry) -> list[Command]:
     """Build the commands that restore a deleted task. It reads its source from the beginning."""
     keeps_rows = should_keep_rows(reader.effective.spec, decode_spec(spec), registry)
-    return [Undelete(), ReplaceSpec(spec, cursor=None) if keeps_rows else ReplaceSpec(spec, generation=1)]
+    return [Undelete(), ReplaceSpec(spec, cursor=None) if keeps_rows else ReplaceSpec(spec, added_generations=1)]
 
 
 def _refuse_conflict(submission: Submission) -> Refused:

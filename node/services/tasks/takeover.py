@@ -41,7 +41,7 @@ class CopyTakeovers:
         adopted_ms = call.request.adopted_ms
         if (generation := state.collected[0].generation) or adopted_ms:
             commands.append(
-                ReplaceSpec(reader.effective.raw, generation=generation, edited=True, adopted_ms=adopted_ms)
+                ReplaceSpec(reader.effective.raw, added_generations=generation, edited=True, adopted_ms=adopted_ms)
             )
         facts = self._store.build_facts(reader.id, commands, job.run, state, after=call.request.revision)
         await self._store.write_facts(reader.id.slot, facts)

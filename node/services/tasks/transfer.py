@@ -250,7 +250,7 @@ def _replace_definition(history: TaskGroupHistory, checked: CheckedSpec, *, writ
         raise ValueError("the spec has another name or tenant than the task")
     task = history.build_task()
     request = task.find_next_request()
-    commands: list[Command] = [ReplaceSpec(checked.data, generation=int(start_over), rescheduled=True)]
+    commands: list[Command] = [ReplaceSpec(checked.data, added_generations=int(start_over), rescheduled=True)]
     if request is not None:
         commands.append(AbandonRun(request.run))
     if start_over:
