@@ -26,6 +26,8 @@
 `duplicate_keys` finds JSON objects that repeat a key, and `nesting` limits the depth of values.
 The node and the client share `functions`, which calls a user's function, and `packing`, which encodes values for
 another process.
+
+docs/internals/sink-state.md defines generation, identity, bookmark and scope.
 """
 
 from collect_node.plugin.base import AppendSink, Plugin, RecordSource, Sink, Source, Transform

@@ -12,4 +12,5 @@
     copies    reads a table back and repairs it
 
 `staging`, `merging`, `publishing` and `copies` import pyarrow, so only workers import them.
+docs/internals/sink-state.md defines generation, identity, claim, bookmark and scope.
 """

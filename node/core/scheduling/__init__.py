@@ -37,6 +37,7 @@ Runs
 - A run is partial if it set records aside. A replay of dead letters is partial while any dead letter of the task is
   left.
 - Each of several streams is published as soon as its shards are done. The run is partial if some of them failed.
+- Each run belongs to a generation; see docs/internals/sink-state.md.
 - The positions in the ledger are hints. The end of a shard or run in the ledger is final.
 - If the job that publishes finds that a sink has lost finished shards, the steward runs them again.
 

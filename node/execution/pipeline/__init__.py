@@ -18,5 +18,7 @@
     change_transforms  the transforms of each table of a change stream
     traced_transforms  tells which record each result was made of, and which key a row has after the transforms
 
+docs/internals/sink-state.md defines generation, identity, bookmark and scope.
+
 Within `node.execution`, it may import `host`.
 """

@@ -18,4 +18,5 @@
     export      reads the published result back, for `collect task export`
 
 `collect_node.plugin.runs` decides which runs the manifest lists.
+docs/internals/sink-state.md defines generation, identity, claim, bookmark and scope.
 """

@@ -1,7 +1,8 @@
 """Writes into the tables of SQL databases.
 
 The sink keeps its positions in the same database as the user's tables. So a commit is one transaction, and each record
-is stored exactly once.
+is stored exactly once. docs/internals/sink-state.md shows the state tables, and defines generation, identity, claim,
+bookmark and scope.
 
     sink            the plugin `sql`
     writer          writes the records of a shard
