@@ -47,9 +47,7 @@ def read_state_tables(runs: list[str]) -> dict[str, Rows]:
         db.row_factory = sqlite3.Row
         for (name,) in db.execute("SELECT name FROM sqlite_master WHERE type = 'table' AND name <> 'orders'"):
             rows = sorted(db.execute(f"SELECT * FROM {name}"), key=lambda row: tuple(row)[:4])
-            tables[name] = [
-                {column: format_value(value, runs) for column, value in dict(row).items()} for row in rows
-            ]
+            tables[name] = [{column: format_value(value, runs) for column, value in dict(row).items()} for row in rows]
     return tables
 
 
