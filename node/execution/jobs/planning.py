@@ -426,11 +426,8 @@ async def choose_stream(facts: JobFacts, source: Source, name: str, label: str, 
 
     reset = streams.find_last_reset(job.stream_resets, name)
     rules_hash = streams.hash_stream_rules(spec, name, facts.registry)
-    if (
-        state
-        and state.plan.rules_hash == rules_hash
-        and (job.is_command or state.plan.task_generation == job.generation)
-    ):
+    has_same_rules = state is not None and state.plan.rules_hash == rules_hash
+    if state and has_same_rules and (job.is_command or state.plan.task_generation == job.generation):
         was_replaced = streams.replaces_copy(state.plan)  # a command with other options has another state
 
     stream = streams.choose_stream_settings(
