@@ -870,7 +870,7 @@ def _start_run(
     elif options.full_refresh:
         refresh = _build_reset_command(reader, registry, connections)
         commands.append(refresh)
-        start = StartRun(run, accept_sink=True, refreshes=reader.effective.generation + refresh.generation)
+        start = StartRun(run, accept_sink=True, refreshes=reader.effective.generation + refresh.added_generations)
     else:
         start = StartRun(run, accept_sink=options.accept_sink)
     if options.accept_new:
@@ -931,7 +931,8 @@ def _restart_task(
         rescheduled=(spec.schedule, spec.timezone) != (before.schedule, before.timezone),
         edited=bool(options.spec),
     )
-    return [refresh, *ends, StartRun(run, accept_sink=True, refreshes=reader.effective.generation + refresh.generation)]
+    start = StartRun(run, accept_sink=True, refreshes=reader.effective.generation + refresh.added_generations)
+    return [refresh, *ends, start]
 
 
 def _check_refreshed_streams(reader: TaskReader, options: ControlOptions) -> None:
