@@ -92,7 +92,7 @@ class ChangeRetryPolicy(Edit, frozen=True):
 class ReplaceSpec(Edit, frozen=True):
     """Replaces the spec of a task.
 
-    `generation`: how much to add to the task's generation; above 0, the task starts over. `edited`: it does so
+    `added_generations`: how much to add to the task's generation; above 0, the task starts over. `edited`: it does so
     because the spec changed. `rescheduled`: the schedule has changed. `cursor`: where the next run continues.
     `checkpoint_key`: set if the edit hides a field of a task that was submitted without a key; see `SubmitPart`.
     `stream_cursors`: stream -> its generation, and the cursor from which its next run continues.
@@ -101,7 +101,7 @@ class ReplaceSpec(Edit, frozen=True):
 
     kind = "replace"
     spec: bytes
-    generation: int = 0
+    added_generations: int = msgspec.field(default=0, name="generation")
     rescheduled: bool = False
     edited: bool = False
     cursor: Any = msgspec.UNSET
@@ -190,7 +190,7 @@ def encode_command(command: Command, *, revision: int, at_ms: int, indices: list
         value = getattr(command, field.name)
         is_default = value == field.default or (not value and field.default_factory is not msgspec.NODEFAULT)
         if not is_default:
-            arguments[field.name] = value
+            arguments[field.encode_name] = value
     run = arguments.pop("run", "")
     return CommandFact(revision, command.kind, at_ms, indices, by, arguments, run)
 
