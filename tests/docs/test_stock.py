@@ -26,7 +26,7 @@ BLOCKS = {
     ("developing.md", "python"): 3,  # test_service.py
     ("fields.md", "sql"): 1,  # test_readers.py
     ("files.md", "python"): 1,  # test_readers.py
-    ("http.md", "toml part"): 6,  # test_tasks.py
+    ("http.md", "toml part"): 7,  # test_tasks.py
     ("move-an-application.md", "sql"): 2,  # tests/interop/check_applications.py
     ("orchestration.md", "toml chain"): 2,  # tests/integration/test_orchestration.py
     ("parquet.md", "sql"): 1,  # test_readers.py

@@ -291,6 +291,7 @@ async def test_null_and_future_values_do_not_move_the_cursor(task: IncrementalTa
     assert await task.collect() == ([2, 4, 5, 6, 7] if keyed else [4])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("task", ["sqlite", "duckdb"], indirect=True)
 @pytest.mark.parametrize(("key", "lag"), [("PRIMARY KEY", 0), ("PRIMARY KEY", 600), ("", 0)])
 async def test_rows_ahead_of_the_clock_are_appended_once(task: IncrementalTask, key: str, lag: float) -> None:
