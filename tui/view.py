@@ -252,6 +252,7 @@ def _name_problem(cluster: Cluster) -> str:
     health = cluster.health
     if health is None or health.state == "good":
         return ""
+    # The verdict is about the data. "failed": tasks are failing, have stopped, or differ from their sources.
     if cluster.verdict is not None and cluster.verdict.tone == "failed":
         return cluster.verdict.label.lower()
 

@@ -288,6 +288,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
                 raise Retryable("another writer of this task has removed the uncommitted rows", code="sink-lost")
 
             for write in writes:
+                # Rows that add to earlier ones make the transfer check that none of those were lost. That does not
+                # apply to `consumed` rows, which another program removes on purpose.
                 write.continues = self._is_mirror or (had_records and not context.consumed)
             self._sweeps = state.sweeps
             self._offered |= {name for write in writes for name in write.staged}

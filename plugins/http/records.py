@@ -216,6 +216,8 @@ def _is_error_body(document: Any, records: Any, *, first: bool, whole: bool) -> 
         return True
 
     only_message = document.keys() <= _MESSAGE_KEYS | _STATUS_KEYS and any(map(document.get, _MESSAGE_KEYS))
+    # On the first page, `_list_items` reports a missing path, and a whole document may be the wanted record.
+    # If the run replaces rows, `ErrorDocumentStage` still rejects a record that is only an error message.
     return not first and only_message and (whole or records is None)
 
 

@@ -358,6 +358,7 @@ class TablePublisher:
             earlier = state.shards if state.published == (run.generation, run.run) else None
             shards = [shard for shard in run.shards if shard not in (earlier or ())]
             is_published = earlier is not None and not shards
+            # DEFER: the run would replace the published result, so it stays hidden until it is complete.
             if publication in (Publication.LATE, Publication.DEFER) or is_published:
                 return state
 

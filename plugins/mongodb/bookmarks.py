@@ -44,6 +44,8 @@ class BookmarkStore:
             require_current_run((run.generation, run.run), state.get("bookmarked"))
             if not state:
                 await self._tasks.update_one(self._own, {"$setOnInsert": self._fields}, upsert=True)
+            # Publish the pending run before its note is overwritten, unless this run replaces its documents: with the
+            # whole collection (`replaces`), or with the earlier runs of this task (`run.replaces`).
             if state.get("pending") and not (replaces or run.replaces):
                 await self.finish_pending_run()
             change = {"$set": {"bookmarks": bookmarks, "bookmarked": [run.generation, run.run], "pending": pending}}

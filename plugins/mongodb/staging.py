@@ -135,6 +135,7 @@ async def _publish_staged_records(
     others = match_run(target, run.task, {"$ne": run.run})
     before = await runs.find_one({**others, "state": {"$in": PUBLISHED_STATES}}, sort=[("generation", -1), ("run", -1)])
     publication = decide_publication(run, None if before is None else (before["generation"], before["run"]))
+    # DEFER: the run would replace the published result, so it stays hidden until it is complete.
     if publication is Publication.DEFER or (publication is Publication.LATE and run.replaces):
         return  # a late run that only appends can still be added
 

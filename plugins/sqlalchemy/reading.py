@@ -165,10 +165,13 @@ class TableReader:
                     checksum.update(b"".join(to_json(to_json_value(record)) for record in rows))
                     position = {"rows": count, "checksum": checksum.hexdigest()}
 
+                # Unless all transforms and sinks take typed values, the rows become plain JSON. That parses their JSON
+                # columns, where an object keeps only one value of a repeated name.
                 if not context.accepts_columns:
                     report_duplicate_keys(rows, self.schema.fields, self._context.count_changed_values)
                 values = rows if context.accepts_columns else list(map(to_json_value, rows))
                 batch = Batch(self._name, values, start, position, size, schema=self.schema)
+                # The cursor adds its value at the end of the shard, and may reject rows that have no usable value.
                 yield cursor.complete_batch(batch, context.shard.end) if cursor else batch
 
         if position is None:  # no row: a sink can still create an empty copy

@@ -246,8 +246,10 @@ def _find_run_to_resume(scheduler: SchedulerState, task: LiveTask, run: LiveRun)
         return ""
     if fact.error_code == "source-changed" and not may_not_read_again:
         return ""  # its positions mean nothing any more
-    if fact.sink_generation is not None and not (fact.origin or fact.totals.written):
-        return ""  # it was stopped before it stored anything; the sink may have another run under its id
+
+    was_stopped_by_sink = fact.sink_generation is not None  # the sink contradicted the task's past
+    if was_stopped_by_sink and not (fact.origin or fact.totals.written):
+        return ""  # it stored nothing, and the sink may have the positions of another task's run under the same id
     return last
 
 

@@ -75,15 +75,17 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
     """Tell the source what the task wants of it."""
     sinks = [registry.get_sink_traits(table) for table in spec.sink]
     mirrors = holds_mirror(spec, registry)
-    flushes = mirrors and all(sink.has(Flushable) for sink in sinks)
+    flushes = mirrors and all(sink.has(Flushable) for sink in sinks)  # they take a large transaction in parts
     publishes = publishes_changes(spec, registry)
 
     file_sinks = [table for table, sink in zip(spec.sink, sinks, strict=True) if sink.has(WritesFiles)]
     files = [locate_change_sink(spec, table, registry) for table in file_sinks]
-    sends_files = any(table["plugin"] == BUFFER_SINK for table in file_sinks)  # they are written in the main mesh
-    keeps_files = bool(files) and not spec.expect.consumed
+    # The files of a site are written in the main mesh, so their paths are not in `files`.
+    sends_files = any(table["plugin"] == BUFFER_SINK for table in file_sinks)
+    keeps_files = bool(files) and not spec.expect.consumed  # consumed: another program takes the files away
     separates_tables = publishes or any(map(streams.has_placeholder, files))
 
+    # Only a job that plans or publishes has `past`. A job for one shard of a larger run does not.
     created_ms = job.past.created_ms[0] if job.past else None
     named_tables = frozenset(name for name in spec.streams if not streams.is_stream_pattern(name))
     commit_seconds = FILE_COMMIT_SECONDS if keeps_files else ChangeContext().commit_seconds

@@ -27,6 +27,7 @@ async def find_stale_copies(
     `stored`: the tables of the sink, if they are known. The sink is then not asked unless one of them may be stale.
     """
     table = streams.add_subfolder(plugins.facts.spec.sink[index], plugins.facts.registry)
+    # A stream whose name differs from another only in case may be stored with a hash; see `assign_stream_labels`.
     known = {*present, *(f"{name}_{streams.hash_stream_name(name)}" for name in present)}
 
     if issubclass(plugins.read_sink_options(index)[0], ListsCopies):
@@ -37,8 +38,8 @@ async def find_stale_copies(
     elif str(table.get("path")).rstrip("/").endswith(f"/{STREAM_PLACEHOLDER}"):
         folders = await _list_folders(plugins, index, str(table["path"]).rstrip("/").rpartition("/")[0])
         expected = {streams.name_stream_folder(table, name) for name in known}
-        mark = streams.name_stream_folder(table, "/")[0]
-        names = {unquote(folder.replace(mark, "%")) for folder in folders if folder not in expected}
+        escape = streams.name_stream_folder(table, "/")[0]  # "/" becomes "%2F", or "~2F" in Delta Lake
+        names = {unquote(folder.replace(escape, "%")) for folder in folders if folder not in expected}
     else:
         return []
 

@@ -145,7 +145,7 @@ class TokenManager:
 
         try:
             await run_enrollment(self._host.membership, add_and_share)
-        except BadRoster as error:
+        except BadRoster as error:  # the store holds as many tokens as a mesh may have
             raise build_refusal(409, "too-many-tokens", str(error)) from None
         log.info("an access token was created", name=name, id=record.id, role=record.role)
         return CreatedAccessToken(**msgspec.structs.asdict(self._describe_token(record)), token=text)

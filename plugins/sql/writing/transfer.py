@@ -315,8 +315,10 @@ class RowTransfer:
             return await self._plan_move(name, shards, key)
 
         is_new = first or not self._ownership.has_claim(name, TableClaim.PUBLISHED)
+        # With a scope, such as a site, the task can tell its own rows from the others, and replaces only those.
         is_shared = not self._schemas.scope and await self._ownership.state.find_other_writer(name)
-        if is_new and is_shared:  # none of the rows are its own
+        if is_new and is_shared:
+            # Every full run replaces the task's earlier rows. It has none here yet, so it joins the other writers.
             return await self._plan_move(name, shards, ())
         if is_new or is_shared:
             with self._names.blame(name):
