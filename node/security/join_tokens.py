@@ -49,7 +49,7 @@ MAX_TOKEN_TTL = 30 * 86_400
 """Seconds from now to the latest expiry."""
 EXPIRED_RETENTION = 7 * 86_400
 """Seconds for which a record is kept after its expiry. A partition longer than this hides a double use."""
-MAX_CLAIMS = 2 * MAX_USES
+MAX_RECORDED_USES = 2 * MAX_USES
 MAX_ID_LENGTH = 64
 VERIFIER_LENGTH = 32
 
@@ -206,7 +206,7 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True
         has_valid_limits = 1 <= self.uses <= MAX_USES and 0 <= self.expires <= now + 2 * MAX_TOKEN_TTL
         has_valid_ids = len(self.verifier) == VERIFIER_LENGTH and _is_valid_node_id(self.issuer)
         are_uses_valid = (0 <= used_at < 1 << 53 and _is_valid_node_id(node) for node, used_at in self.used)
-        has_valid_uses = len(self.used) <= MAX_CLAIMS and all(are_uses_valid)
+        has_valid_uses = len(self.used) <= MAX_RECORDED_USES and all(are_uses_valid)
         if not (has_valid_limits and has_valid_ids and has_valid_uses):
             raise BadRoster("the record of a join token has a value out of bounds")
 

@@ -26,7 +26,7 @@ BLOCKS = {
     ("developing.md", "python"): 3,  # test_service.py
     ("fields.md", "sql"): 1,  # test_readers.py
     ("files.md", "python"): 1,  # test_readers.py
-    ("http.md", "toml part"): 6,  # test_tasks.py
+    ("http.md", "toml part"): 7,  # test_tasks.py
     ("move-an-application.md", "sql"): 2,  # tests/interop/check_applications.py
     ("orchestration.md", "toml chain"): 2,  # tests/integration/test_orchestration.py
     ("parquet.md", "sql"): 1,  # test_readers.py
@@ -36,6 +36,8 @@ BLOCKS = {
     ("python-and-notebooks.md", "python"): 8,  # test_notebook.py
     ("python-source.md", "python"): 1,  # test_tutorials.py
     ("resources.md", "python"): 1,  # test_service.py
+    ("sink-state.md", "sh state"): 3,  # test_sink_state.py
+    ("sink-state.md", "sql"): 3,  # test_sink_state.py
     ("stores.md", "sql"): 1,  # test_tasks.py
     ("warehouses.md", "sql untested"): 3,  # the page says that nothing runs them
     ("warehouses.md", "toml dlt"): 2,  # tests/interop/check_dlt.py
