@@ -22,6 +22,8 @@ MAX_REPORT_DEPTH = 384
 MAX_MESSAGE_DEPTH = 512
 """The levels of a fact or a message between nodes. Every supported version of Python can decode that many."""
 
+Encoded = bytes | bytearray | memoryview | msgspec.Raw
+
 _CONTAINERS = frozenset({dict, list, tuple})
 _PACKED_CONTAINERS = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0)])
 """The first bytes of MessagePack's maps and arrays."""
@@ -53,11 +55,11 @@ def check_value_depth(value: object, limit: int = MAX_DOCUMENT_DEPTH) -> None:
     raise NestedTooDeeply(limit)
 
 
-def check_json_depth(text: bytes | str, limit: int = MAX_DOCUMENT_DEPTH) -> None:
+def check_json_depth(text: Encoded | str, limit: int = MAX_DOCUMENT_DEPTH) -> None:
     """Raise NestedTooDeeply if JSON has more than `limit` levels. It does not check the syntax."""
     if len(text) <= limit:
         return
-    data = text.encode(errors="replace") if isinstance(text, str) else text
+    data = text.encode(errors="replace") if isinstance(text, str) else bytes(text)
     steps = data.translate(_STEPS, _NOT_BRACKETS_OR_QUOTES)
     if steps.count(1) <= limit:
         return
@@ -79,12 +81,12 @@ def may_have_deep_line(lines: bytes) -> bool:
     return b"\x01" * (MAX_DOCUMENT_DEPTH + 1) in openers
 
 
-def check_packed_depth(data: bytes | bytearray, limit: int = MAX_MESSAGE_DEPTH) -> None:
+def check_packed_depth(data: Encoded, limit: int = MAX_MESSAGE_DEPTH) -> None:
     """Raise NestedTooDeeply if MessagePack has more than `limit` levels. May raise ValueError if it is malformed.
 
     It also covers the unknown fields that a typed decoder skips.
     """
-    if len(data) <= limit or len(data.translate(None, _NOT_PACKED_CONTAINERS)) <= limit:
+    if len(data) <= limit or len(bytes(data).translate(None, _NOT_PACKED_CONTAINERS)) <= limit:
         return
     try:
         value = msgspec.msgpack.decode(data)

@@ -82,7 +82,7 @@ class Revision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         try:
             for edit in self.edits.values():
                 for text in (edit.value, edit.before):
-                    check_json_depth(bytes(text))
+                    check_json_depth(text)
                     msgspec.json.decode(text)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             raise BadRoster("the value of a setting is not JSON") from None

@@ -147,3 +147,11 @@ def test_exchanges_with_older_and_newer_versions_are_compatible() -> None:
     assert local.exchange.handle_message(news, None, NOW) == ([], frozenset())
     with pytest.raises(BadRoster, match="not access tokens"):
         local.exchange.handle_message(msgspec.msgpack.encode([5, "access", [[1, 2]]]), None, NOW)
+
+
+def test_many_records_are_read_back_from_their_file(tmp_path: Path) -> None:
+    """The depth of a file is checked only if it is large enough to be nested too deeply."""
+    tokens = AccessTokens(tmp_path / "tokens")
+    tokens.merge_records([make_record(str(number)) for number in range(200)], NOW)
+    tokens.save()
+    assert AccessTokens.load(tmp_path / "tokens", NOW).encode() == tokens.encode()
