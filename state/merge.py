@@ -298,7 +298,10 @@ def _add_request(requests: dict[str, RunRequest], command: RunCommand, fact: Com
 
     A takeover has the hash of the run whose place it takes, so that a client which waits for that run finds it.
     """
-    key_hash = command.run.rpartition("-")[2] + TAKEOVER * (TAKEOVER in command.run)
+    key_hash = command.run.rpartition("-")[2]
+    if TAKEOVER in command.run:
+        key_hash += TAKEOVER
+
     known = requests.get(key_hash)
     if known is None or (fact.revision, command.run) < (known.revision, known.run):
         fields = msgspec.structs.asdict(command)

@@ -151,7 +151,10 @@ class NestedEndpoints:
             if (count + 1).bit_count() == 1:  # Brent's algorithm: replace the earlier state at doubling intervals
                 earlier = address
 
-            page = await (self._read_page(depth, state, values) if first is None else first)
+            if first is None:
+                page = await self._read_page(depth, state, values)
+            else:
+                page = await first
             first = None
             yield page, state
             state = page.next

@@ -147,7 +147,8 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         await self.check_connection()
         with translate_mongo_errors(self.options):
             database = await self._mongo.get_database()
-            async with await (database[self.only_table] if self.only_table else database).watch():
+            watched = database[self.only_table] if self.only_table else database
+            async with await watched.watch():
                 entries = await self._list_entries(self.selects_table)
             followed = {name: entry for name, entry in entries.items() if not changes.get_rules(name).skip}
             problems = {name: server.explain_unfollowed(entry) for name, entry in followed.items()}

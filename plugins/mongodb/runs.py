@@ -183,8 +183,12 @@ class SeenKeys:
 
         is_atomic = await has_transactions(database)
         async with database.client.start_session() as session:
-            while await (session.with_transaction(sweep_chunk) if is_atomic else sweep_chunk(None)):
-                pass
+            has_more = True
+            while has_more:
+                if is_atomic:
+                    has_more = await session.with_transaction(sweep_chunk)
+                else:
+                    has_more = await sweep_chunk(None)
 
 
 async def erase_keys(target: Collection, field: str, conditions: Sequence[dict[str, Any]], task: str) -> None:

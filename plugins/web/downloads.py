@@ -192,7 +192,10 @@ class Downloader:
             url, {"Accept-Encoding": "identity", **conditions}, referrer=self._site, is_raw=is_archive
         )
         fetch = functools.partial(self._client.follow_redirects, request, read, is_large=True)
-        response = await (self._session.fetch_logged_in(url, fetch, is_page=False) if self._session else fetch())
+        if self._session:
+            response = await self._session.fetch_logged_in(url, fetch, is_page=False)
+        else:
+            response = await fetch()
 
         if response.status != 200 and not (conditions and response.status == 304):
             return Permanent(f"{url} answers {response.status}", code="download")

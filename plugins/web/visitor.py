@@ -89,7 +89,10 @@ class PageFetcher:
 
         try:
             async with self._tabs if browser else contextlib.nullcontext():
-                response = await (self._session.fetch_logged_in(url, fetch) if self._session else fetch())
+                if self._session:
+                    response = await self._session.fetch_logged_in(url, fetch)
+                else:
+                    response = await fetch()
             if cached_page is not None and response.status == 304:
                 self._context.metrics.count("unchanged")
                 return self._note_files(cached_page)

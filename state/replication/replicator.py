@@ -481,8 +481,9 @@ class Replicator:
                 if self.sync_schedule.should_request_slot(sender, slot, self.synced, self._now):
                     wanted[slot] = _copy_heads(local_heads)
 
-        if answer and not behind:  # a far peer that writes all the time is never quite equal
-            self.synced |= {sender} & self.sync_schedule.far
+        is_far = sender in self.sync_schedule.far
+        if is_far and answer and not behind:  # a far peer that writes all the time is never quite equal
+            self.synced |= {sender}
         if ranges:
             self._effects.append(Resend(sender, ranges))
         if wanted:

@@ -97,7 +97,10 @@ class CacheService(Service):
 
     async def run(self) -> None:
         try:
-            await (self._redis.monitor_connection() if self._redis else asyncio.Event().wait())
+            if self._redis:
+                await self._redis.monitor_connection()
+            else:
+                await asyncio.Event().wait()
         finally:
             self._mesh.disk.close()
             self._durable.disk.close()
