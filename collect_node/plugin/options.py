@@ -48,12 +48,16 @@ Idle = Annotated[
     about("End the run after this many seconds without a new row. `never`: run until the task is stopped.", 60),
 ]
 """For sources that have no end, such as queues."""
+ADD_OPTION = "add {name}"
+"""The remedy for a missing option that has no examples."""
+NEEDS_SECRET = "needs-secret"
+"""The code of an error whose remedy is to name a secret in the task file."""
 
 
 class OptionProblem(msgspec.Struct, frozen=True, kw_only=True):
     """One error. `pointer`: JSON pointer below the plugin's options. `value`: what was given, "***" for a secret.
 
-    `code`: "missing" or "unknown" for such an option.
+    `code`: "missing" or "unknown" for such an option, or `NEEDS_SECRET`.
     """
 
     pointer: str
@@ -102,10 +106,20 @@ class PluginOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class InvalidOption(ValueError):
-    """An `Options.__post_init__` raises this to refuse the value of one field, or of one `key` of a table."""
+    """An `Options.__post_init__` raises this to refuse the value of one field, or of one `key` of a table.
+
+    `code`: see `OptionProblem`.
+    """
 
     def __init__(
-        self, field: str, message: str, *, allowed: Any = None, remedy: str | None = None, key: str | None = None
+        self,
+        field: str,
+        message: str,
+        *,
+        allowed: Any = None,
+        remedy: str | None = None,
+        key: str | None = None,
+        code: str = "",
     ) -> None:
         super().__init__(f"{field}: {message}")
         self.field = field
@@ -113,6 +127,7 @@ class InvalidOption(ValueError):
         self.message = message
         self.allowed = allowed
         self.remedy = remedy
+        self.code = code
 
 
 @functools.cache
@@ -166,7 +181,9 @@ def check_url(field: str, url: str, schemes: Iterable[str], example: str) -> Spl
             field, f"must be a URL like {example}", remedy="percent-encode special characters"
         ) from None
     if ":" in parts.netloc.rpartition("@")[0]:
-        raise InvalidOption(field, "contains a password", remedy='remove it, and set password = { secret = "NAME" }')
+        raise InvalidOption(
+            field, "contains a password", remedy='remove it, and set password = { secret = "NAME" }', code=NEEDS_SECRET
+        )
     return parts
 
 
@@ -193,6 +210,7 @@ def check_driver_url(
                 allowed=sorted(allowed),
                 remedy='remove it. Give a password as password = { secret = "NAME" }, and add the certificate of your '
                 "own authority to those that the system of the node trusts",
+                code=NEEDS_SECRET,
             )
     return parts
 

@@ -20,7 +20,7 @@ from msgspec.structs import asdict, replace
 
 from collect_node.plugin import InvalidOption, Permanent, Plugin, System
 from collect_node.plugin.hosts import InvalidHost, has_parent_segment, parse_hosts
-from collect_node.plugin.options import check_hosts
+from collect_node.plugin.options import NEEDS_SECRET, check_hosts
 from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo, ConnectionPatch, ConnectionSpec
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec import addresses
@@ -277,7 +277,7 @@ def _check_options(connection: Connection, registry: PluginRegistry) -> None:
                 remedy=f"give it a default in the plugin {table['plugin']}, or add it to probe_options of its System",
             ) from None
         field = "url" if problem.pointer in ("/url", "/path") else f"options{problem.pointer}"
-        remedy = None if "secret" in (problem.remedy or "").lower() else problem.remedy
+        remedy = None if problem.code == NEEDS_SECRET else problem.remedy  # a connection holds its own credentials
         raise InvalidOption(field, problem.message, allowed=problem.allowed, remedy=remedy) from None
 
     if (spec.ssh or spec.tls) and not connection.info.plugin:

@@ -15,6 +15,7 @@ from yarl import URL
 from collect_node.plugin import Permanent, PluginContext
 from collect_node.plugin.context import Cache
 from collect_node.plugin.options import (
+    NEEDS_SECRET,
     AnySecret,
     InvalidOption,
     MaybeSecret,
@@ -79,15 +80,15 @@ class Auth(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         if (field := _REQUIRED_FIELDS.get(self.type)) and not getattr(self, field):
-            raise InvalidOption(
-                field,
-                "is missing",
-                remedy="token = {secret = NAME}" if field == "token" else f"add {field}",
-            )
+            if field == "token":
+                raise InvalidOption(field, "is missing", remedy="token = {secret = NAME}", code=NEEDS_SECRET)
+            raise InvalidOption(field, "is missing", remedy=f"add {field}")
         if self.type == "basic" and not (self.user or self.password):
-            raise InvalidOption("password", "is missing", remedy="password = {secret = NAME}")
+            raise InvalidOption("password", "is missing", remedy="password = {secret = NAME}", code=NEEDS_SECRET)
         if self.type == "oauth2" and self.client_secret is None and self.refresh_token is None:
-            raise InvalidOption("client_secret", "is missing", remedy="client_secret = {secret = NAME}")
+            raise InvalidOption(
+                "client_secret", "is missing", remedy="client_secret = {secret = NAME}", code=NEEDS_SECRET
+            )
         for field in ("url", "token_url"):
             if getattr(self, field):
                 check_hosts(field, getattr(self, field))

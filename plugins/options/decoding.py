@@ -20,7 +20,7 @@ import msgspec
 
 from collect_node.plugin import CollectError, InvalidOption, Plugin, Retryable
 from collect_node.plugin.hosts import InvalidHost, is_allowed_host, parse_hosts, walk_options
-from collect_node.plugin.options import OptionProblem
+from collect_node.plugin.options import ADD_OPTION, NEEDS_SECRET, OptionProblem
 from collect_node.plugin.remedies import Phrase
 
 OptionsT = TypeVar("OptionsT", bound=msgspec.Struct)
@@ -223,6 +223,7 @@ def _substitute_secret(
             value=MASK,
             allowed="{secret = NAME}",
             remedy="store the value as a secret on the nodes and write its name here",
+            code=NEEDS_SECRET,
         )
     )
     return MASK
@@ -253,7 +254,7 @@ def _find_field_problems(kind: type[msgspec.Struct], data: Mapping[str, Any], lo
             yield OptionProblem(
                 pointer=_extend_pointer(location, name),
                 message="is missing",
-                remedy=f"add {name}{_format_examples(field.type)}",
+                remedy=ADD_OPTION.format(name=name) + _format_examples(field.type),
                 code="missing",
             )
 
@@ -281,6 +282,7 @@ def _report_refused_option(location: str, data: Mapping[str, Any], error: msgspe
         value=_PASSWORD_OPTION.sub(MASK, value) if isinstance(value, str) else value,
         allowed=cause.allowed,
         remedy=cause.remedy,
+        code=cause.code,
     )
 
 

@@ -11,6 +11,7 @@ from msgspec.structs import force_setattr, replace
 from collect_node.plugin import Permanent, PluginContext, PluginOptions, Retryable
 from collect_node.plugin.context import Network
 from collect_node.plugin.options import (
+    NEEDS_SECRET,
     InvalidOption,
     OptionProblem,
     PluginUsage,
@@ -94,7 +95,10 @@ class SqlOptions(PluginOptions, kw_only=True):
                 parse_database_url(self.url)
         except PasswordInUrl:
             raise InvalidOption(
-                "password", "is part of the URL", remedy='remove it there, and set password = { secret = "NAME" }'
+                "password",
+                "is part of the URL",
+                remedy='remove it there, and set password = { secret = "NAME" }',
+                code=NEEDS_SECRET,
             ) from None
         except ValueError as error:
             raise InvalidOption(

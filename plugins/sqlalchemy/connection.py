@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 from urllib.parse import SplitResult, unquote, unquote_plus, urlsplit
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
-from collect_node.plugin.options import InvalidOption, Secret, about, check_hosts, require_package
+from collect_node.plugin.options import NEEDS_SECRET, InvalidOption, Secret, about, check_hosts, require_package
 from collect_node.plugin.remedies import THE_URL
 from plugins.network.net import get_route, is_command
 from plugins.options.credential_names import is_credential
@@ -69,12 +69,15 @@ class SqlAlchemyOptions(PluginOptions, kw_only=True):
 
         login = self.url.partition("://")[2].rpartition("@")[0]
         if ":" in login or re.search(r"(password|pwd)(=|%3d)", self.url, re.IGNORECASE):
-            raise InvalidOption("url", "contains a password", remedy='remove it; set password = { secret = "NAME" }')
+            raise InvalidOption(
+                "url", "contains a password", remedy='remove it; set password = { secret = "NAME" }', code=NEEDS_SECRET
+            )
         if name := _find_credential(self.url):
             raise InvalidOption(
                 "url",
                 f"has the credential {name} in clear text",
                 remedy='remove it; give it as password = { secret = "NAME" }, or in the settings of the driver',
+                code=NEEDS_SECRET,
             )
         if self.parts.netloc.rpartition("@")[2] and len(check_hosts("url", self.url)) > 1:
             raise InvalidOption("url", "must name a single host", remedy=f"write it like {_EXAMPLE_URL}")

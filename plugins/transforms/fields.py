@@ -35,6 +35,7 @@ from collect_node.plugin import (
 from collect_node.plugin.data import TransformNames, list_batch_fields
 from collect_node.plugin.duplicate_keys import report_duplicate_keys
 from collect_node.plugin.options import (
+    NEEDS_SECRET,
     InvalidOption,
     OptionProblem,
     PluginUsage,
@@ -167,7 +168,9 @@ class FieldsOptions(PluginOptions, kw_only=True):
 
         if ("hash" in self.mask.values()) != bool(self.mask_key):
             problem = "has no meaning without hash" if self.mask_key else "is missing, and hash needs it"
-            raise InvalidOption("mask_key", problem, remedy='use both hash and mask_key = { secret = "NAME" }')
+            raise InvalidOption(
+                "mask_key", problem, remedy='use both hash and mask_key = { secret = "NAME" }', code=NEEDS_SECRET
+            )
         self._check_computed_names()
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's

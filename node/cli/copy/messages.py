@@ -4,6 +4,7 @@ import re
 from collections.abc import Sequence
 
 from collect_node.plugin.faults import Fault
+from collect_node.plugin.options import ADD_OPTION
 from collect_node.schema.tasks import ProblemItem
 from node.cli.copy.files import shorten_paths
 from node.cli.failures import FAILED, CommandError, format_json, sanitize_text
@@ -98,7 +99,8 @@ def format_problems(items: Sequence[ProblemItem], file: str) -> str:
             label = f"--{expression[1]} {expression[2]}".strip()
 
         shown = item.value if isinstance(item.value, str) else format_json(item.value)
-        if item.code == "missing" and label == f"--set {key}" and item.remedy == f"add {key.rpartition('.')[2]}":
+        has_plain_remedy = item.remedy == ADD_OPTION.format(name=key.rpartition(".")[2])
+        if item.code == "missing" and label == f"--set {key}" and has_plain_remedy:
             lines.append(f"{key} is missing; add --set {key}=VALUE")
             continue
 
