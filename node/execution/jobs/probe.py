@@ -129,7 +129,8 @@ async def list_streams(plugins: JobPlugins, *, in_detail: bool) -> tuple[Connect
         try:
             discovered = await source.discover()
         except Permanent as error:
-            if not traits.needs_queue or source.options.queue not in str(error):
+            server_message = str(error.__cause__ or "")
+            if not traits.needs_queue or source.options.queue not in server_message:
                 raise
             return ConnectionTest(), {}  # the server has let us look for the queue
 
