@@ -419,6 +419,7 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     and `cursor` is the one after the run.
     together: it is published with the streams that run after it, because of a cycle of foreign keys, or because
     its triggers write their tables. has_triggers: its table in a sink has triggers.
+    missing_field: the cursor field that the stream lacks, if it is copied in full for that reason.
     """
 
     name: str
@@ -446,6 +447,7 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     together: bool = False
     has_triggers: bool = False
     fault: Fault | None = None
+    missing_field: str = ""
 
 
 class StreamState(Fact, frozen=True, array_like=True):

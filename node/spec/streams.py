@@ -134,7 +134,7 @@ def _reads_inbox(spec: TaskSpec, rule: StreamSpec, source: type[Source]) -> bool
     return has_many_files and spec.mode == "incremental" and rule.mode not in ("full", "replace")
 
 
-def describe_missing_field(field: str) -> str:
+def _describe_missing_field(field: str) -> str:
     if field == _POSITION:
         return 'copied in full, because the source declares no cursor; if it has one, set mode = "incremental" for it'
     return f"copied in full, because it has no field {field!r}"
@@ -202,6 +202,7 @@ class _StreamPlanner:
         self._source = registry.get_source(spec.source["plugin"])
 
         self._warnings: list[str] = []
+        self._missing_field = ""
         self._field = self._choose_field(registry)
         """The cursor field, or `_POSITION`; "" if the stream is read in full."""
 
@@ -240,6 +241,7 @@ class _StreamPlanner:
             cursor_field=self._field.strip(_POSITION),
             sinks=sinks,
             warnings=self._warnings,
+            missing_field=self._missing_field,
         )
 
     def _choose_field(self, registry: PluginRegistry) -> str:
@@ -262,13 +264,13 @@ class _StreamPlanner:
                 code="field",
                 fault=Fault(column=field),
             )
-        self._warnings.append(describe_missing_field(field))
+        self._missing_field = field
+        self._warnings.append(_describe_missing_field(field))
         return ""
 
     def _choose_inbox_cursor(self) -> None:
         """Let a stream of files that may be moved away add rows, unless its copy is replaced already."""
-        lacks_cursor = bool(self._warnings)  # only `_choose_field` can have warned so far
-        if self._was_replaced or lacks_cursor:
+        if self._was_replaced or self._missing_field:
             self._warnings.append(REPLACED_INBOX)
             self._field = ""
         elif not self._field:

@@ -509,7 +509,9 @@ def _recall_stream(name: str, state: StreamState | None) -> StreamPlan:
     """Return the last plan of a stream, for a run that does not collect it."""
     if state is None:
         return StreamPlan(name, generation=-1, task_generation=-1)
-    return replace(state.plan, cursor=state.cursor, error="", fault=None, warnings=[], source_state={}, schema="")
+    return replace(
+        state.plan, cursor=state.cursor, error="", fault=None, warnings=[], missing_field="", source_state={}, schema=""
+    )
 
 
 def assign_stream_labels(plugins: JobPlugins, names: Sequence[str]) -> dict[str, str]:
@@ -553,9 +555,9 @@ async def check_cursor_field(facts: JobFacts, source: Source, chosen: Sequence[S
 
     rules = [(stream, streams.merge_stream_rules(spec, stream.name)) for stream in chosen]
     wanting = [stream for stream, rule in rules if streams.choose_cursor_field(spec, rule) and not rule.skip]
-    warning = streams.describe_missing_field(section.field)
     all_lack_field = all(
-        warning in stream.warnings or (stream.fault and stream.fault.column == section.field) for stream in wanting
+        stream.missing_field == section.field or (stream.fault and stream.fault.column == section.field)
+        for stream in wanting
     )
     if wanting and all_lack_field:
         described = [await source.describe_stream(stream.name) for stream in wanting[:MAX_LISTED_NAMES]]
