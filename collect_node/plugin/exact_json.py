@@ -22,6 +22,10 @@ _LONG = b"0" * (FLOAT_DIGITS + 2)
 _WITH_EXPONENT = (b"0e000", b"0e-000", b"0" * (FLOAT_DIGITS + 1) + b"e")
 
 
+class OutOfRange(ValueError):
+    """A value is too large or too small for its type."""
+
+
 class JsonText(str):
     """The unparsed text of a JSON value. `JsonText("null")` is JSON's null, whereas None is SQL's NULL."""
 
@@ -67,7 +71,7 @@ def parse_exact_number(text: str) -> float | Decimal:
             return value
         if abs(written.adjusted()) <= MAX_EXPONENT:
             return written
-    raise ValueError(f"the number {text[:40]} is out of range")
+    raise OutOfRange(f"the number {text[:40]} is out of range")
 
 
 _decode_exactly = msgspec.json.Decoder(float_hook=parse_exact_number).decode

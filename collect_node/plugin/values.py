@@ -20,7 +20,7 @@ from decimal import MAX_PREC, Context, Decimal
 from typing import Any
 
 from collect_node.plugin import times, types
-from collect_node.plugin.exact_json import MAX_EXPONENT, JsonText, from_json, parse_exact_number, to_json
+from collect_node.plugin.exact_json import MAX_EXPONENT, JsonText, OutOfRange, from_json, parse_exact_number, to_json
 from collect_node.plugin.types import INTEGER_RANGES, NANOSECONDS, Type
 
 Converter = Callable[[Any], Any]
@@ -52,6 +52,10 @@ _TYPE_BY_CLASS: dict[type, Type] = {
     uuid.UUID: Type("uuid"),
     **dict.fromkeys((list, tuple, dict, JsonText), types.JSON),
 }
+
+
+class WouldBeRounded(ValueError):
+    """A value is more precise than its type."""
 
 
 def to_json_value(value: Any) -> Any:  # noqa: C901 -- one flat case for each type
@@ -129,7 +133,7 @@ def build_converter(target: Type, on_special: SpecialHandler = _keep_special_val
         try:
             result = convert(target, value)
         except (ArithmeticError, TypeError, RecursionError):
-            raise ValueError("it is out of range") from None
+            raise OutOfRange("it is out of range") from None
 
         # A date or a time is special if it has stayed text, and a number if it is not finite.
         if has_special_values and (type(result) is str if is_temporal else is_special_number(result)):
@@ -198,9 +202,9 @@ def _convert_integer(target: Type, value: Any) -> int:
 
     number = _to_number(value)
     if is_special_number(number) or not low <= number <= high:
-        raise ValueError("it is out of range")
+        raise OutOfRange("it is out of range")
     if number != int(value if isinstance(value, float) else number):  # above 2**53, a float is printed rounded
-        raise ValueError("it would be rounded")
+        raise WouldBeRounded("it would be rounded")
     return int(number)
 
 
@@ -210,13 +214,13 @@ def _convert_float(target: Type, value: Any) -> float:
     if is_special_number(number):
         return result
     if not (result == number or Decimal(repr(result)) == number or _is_printed_float(value, result)):
-        raise ValueError("it would be rounded")
+        raise WouldBeRounded("it would be rounded")
 
     if target.kind == "float32":
         single: float = struct.unpack("f", struct.pack("f", result))[0]
         # The value may also be a short decimal form of the float32, as 0.1 is. Nine digits identify any float32.
         if single != result and all(float(f"{single:.{digits}g}") != result for digits in range(1, 10)):
-            raise ValueError("it would be rounded")
+            raise WouldBeRounded("it would be rounded")
         return single
     return result
 
@@ -238,7 +242,7 @@ def _convert_decimal(target: Type, value: Any) -> Decimal:
     if target.precision is None:
         return number
     if (scaled := number.quantize(Decimal((0, (1,), -target.scale)), context=EXACT_CONTEXT)) != number:
-        raise ValueError("it would be rounded")
+        raise WouldBeRounded("it would be rounded")
     return scaled
 
 
@@ -280,7 +284,7 @@ def _convert_instant(target: Type, value: Any) -> dt.date | str:
 
     nanoseconds = times.parse_instant(value.strip()) if isinstance(value, str) else times.count_nanoseconds(value)
     if nanoseconds % (times.DAY if target.kind == "date" else NANOSECONDS[target.unit]):
-        raise ValueError("it would be rounded")
+        raise WouldBeRounded("it would be rounded")
     return build_instant(target.kind, nanoseconds)
 
 
@@ -303,7 +307,7 @@ def _convert_clock(target: Type, value: Any) -> dt.time | dt.timedelta | str:
         raise ValueError("it is not a time without a zone")
     nanoseconds = times.parse_duration(value.strip()) if isinstance(value, str) else times.count_nanoseconds(value)
     if nanoseconds % NANOSECONDS[target.unit]:
-        raise ValueError("it would be rounded")
+        raise WouldBeRounded("it would be rounded")
 
     # The value stays text if Python cannot hold it: it has nanoseconds, or is a time of day such as 24:00.
     if nanoseconds % 1000 or (target.kind == "time" and not 0 <= nanoseconds < times.DAY):

@@ -9,8 +9,8 @@ from typing import Any, Literal, NamedTuple
 
 from collect_node.plugin import Field, ordering, parse_type, types
 from collect_node.plugin.duplicate_keys import DuplicateKey, parse_unique_json
-from collect_node.plugin.exact_json import FLOAT_DIGITS, to_text
-from collect_node.plugin.values import BOOLEAN_WORDS, build_converter, to_json_value
+from collect_node.plugin.exact_json import FLOAT_DIGITS, OutOfRange, to_text
+from collect_node.plugin.values import BOOLEAN_WORDS, WouldBeRounded, build_converter, to_json_value
 from plugins.records import formats
 
 ColumnType = Literal["text", "integer", "number", "boolean", "date", "timestamp", "json"]
@@ -69,9 +69,10 @@ class Cast(NamedTuple):
             return (parse or self.parse)(value)
         except ValueError as error:
             shown = repr(to_text(value)[:100])
-            if self.kind == "date" and "rounded" in str(error):
+            is_too_precise = isinstance(error, WouldBeRounded)
+            if self.kind == "date" and is_too_precise:
                 return ValueError(f"{shown} has a time of day; use the type datetime or timestamp")
-            exceeds_type = "out of range" in str(error) or ("rounded" in str(error) and self.kind != "integer")
+            exceeds_type = isinstance(error, OutOfRange) or (is_too_precise and self.kind != "integer")
             if self.kind in _TYPE_DESCRIPTIONS and not (exceeds_type or isinstance(error, DuplicateKey)):
                 return ValueError(f"{shown} is not {_TYPE_DESCRIPTIONS[self.kind]}")
             return ValueError(f"{shown} does not fit into {self.kind}: {error}")
