@@ -50,7 +50,7 @@ Idle = Annotated[
 """For sources that have no end, such as queues."""
 ADD_OPTION = "add {name}"
 """The remedy for a missing option that has no examples."""
-NEEDS_SECRET = "needs-secret"
+NEEDS_SECRET = "needs-secret"  # noqa: S105 -- a code, not a password
 """The code of an error whose remedy is to name a secret in the task file."""
 
 

@@ -72,7 +72,8 @@ class Cast(NamedTuple):
             is_too_precise = isinstance(error, WouldBeRounded)
             if self.kind == "date" and is_too_precise:
                 return ValueError(f"{shown} has a time of day; use the type datetime or timestamp")
-            exceeds_type = isinstance(error, OutOfRange) or (is_too_precise and self.kind != "integer")
+            is_out_of_range = isinstance(error, OutOfRange) or "out of range" in str(error)  # as `datetime` says it
+            exceeds_type = is_out_of_range or (is_too_precise and self.kind != "integer")
             if self.kind in _TYPE_DESCRIPTIONS and not (exceeds_type or isinstance(error, DuplicateKey)):
                 return ValueError(f"{shown} is not {_TYPE_DESCRIPTIONS[self.kind]}")
             return ValueError(f"{shown} does not fit into {self.kind}: {error}")
