@@ -21,6 +21,9 @@ ROWS_DIFFER = "rows-differ"
 ROWS_REPAIRED = "rows-repaired"
 ROWS_NOT_COMPARED = "rows-not-compared"
 """These three are the findings of a comparison."""
+ARRAY_BOUNDS = "array-bounds"
+LOST_BOUNDS = "an array that does not start at index 1 lost its bounds"
+"""The kind of notice, and the reason for `PluginContext.count_changed_values` that gives it."""
 
 
 class Notice(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -76,6 +79,7 @@ def read_schema_change(text: str) -> Notice:
 _OLD_ADDED_COLUMN = r"(?:^|: )column (.+?) was added as "
 _OLD_CHANGED_TABLE = r"\btable (\S+)"
 _OLD_REWIND = r"(?P<summary>the source went back(?: in (?P<table>.*))?: [^;]*; to dismiss [^;]*);"
+_OLD_LOST_BOUNDS = "an array that does not start at index 1 lost its bounds"
 _OLD_FINDINGS = {
     "rows differ from the source": ROWS_DIFFER,
     "rows were repaired": ROWS_REPAIRED,
@@ -93,6 +97,9 @@ def convert_old_notices(warnings: Iterable[str], schema_changes: Iterable[str], 
         table, _, finding = text.rpartition(": ")
         if finding in _OLD_FINDINGS:
             notices[text] = Notice(_OLD_FINDINGS[finding], table)
+        elif finding == _OLD_LOST_BOUNDS:
+            table, _, column = table.rpartition(".")
+            notices[text] = Notice(ARRAY_BOUNDS, table, column)
     return notices
 
 

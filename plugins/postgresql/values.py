@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Permanent
 from collect_node.plugin.exact_json import JsonText
+from collect_node.plugin.notices import LOST_BOUNDS
 from collect_node.plugin.types import FLOAT_KINDS, INTEGER_RANGES, Type
 from plugins.sql.database import ChangeCounter, Column
 from plugins.sql.declarations import strip_arguments
 from plugins.sql.values import choose_decimal_decoder, encode_float, format_datetime, to_base64
-from plugins.tables.definitions import LOST_BOUNDS
 
 _ARRAY_TOKEN = re.compile(r'[{}]|"(?:[^"\\]|\\.)*"|[^{},]+', re.DOTALL)
 _ESCAPE = re.compile(r"\\(.)", re.DOTALL)

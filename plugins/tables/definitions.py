@@ -35,7 +35,6 @@ _SPECIAL_NUMBERS = ("money", "year", "bit")
 _ARGUMENTS = re.compile(r"\(.*\)| COLLATE .*", re.DOTALL)
 _FIELD_NAMES = re.compile(r" <(.*)>", re.DOTALL)
 """In the declaration of a composite type of PostgreSQL."""
-LOST_BOUNDS = "an array that does not start at index 1 lost its bounds"
 
 
 class DatabaseObject(NamedTuple):

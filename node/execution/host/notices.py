@@ -7,7 +7,7 @@ from typing import Any
 from collect_node.plugin.context import WriteReport
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.faults import NO_FAULT, TABLE_STOPPED, Fault
-from collect_node.plugin.notices import NoticeText, read_schema_change
+from collect_node.plugin.notices import ARRAY_BOUNDS, LOST_BOUNDS, Notice, NoticeText, read_schema_change
 from node.core.protocol.empty_fields import EMPTY, FILLED
 from node.core.protocol.jobs import JobCounts
 from node.execution.host.facts import JobFacts
@@ -49,10 +49,10 @@ class JobNotices:
 
     def count_changed_values(self, field: str, reason: str, count: int) -> None:
         self.has_duplicate_keys |= reason == DUPLICATE_KEY
-        if self._facts.stream_name:
-            field = f"{self._facts.stream_name}.{field}"
-        changed = {self._mask_notice(f"{field}: {reason}"): (count, "", False)}
-        self.pending.add_notices(JobCounts(changed=changed, notices={}))
+        table = self._facts.stream_name
+        masked = self._mask_notice(f"{table}.{field}: {reason}" if table else f"{field}: {reason}")
+        notices = {masked: Notice(ARRAY_BOUNDS, table, field).mask(self.mask_text)} if reason == LOST_BOUNDS else {}
+        self.pending.add_notices(JobCounts(changed={masked: (count, "", False)}, notices=notices))
 
     def report_schema_change(self, text: str) -> None:
         notice = read_schema_change(text).mask(self.mask_text)

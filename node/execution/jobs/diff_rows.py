@@ -21,6 +21,7 @@ from collect_node.plugin import (
     ordering,
 )
 from collect_node.plugin.copies import ALL_ROWS, BATCH_RECORDS, CopyContext, RowSelection, StoredCopy
+from collect_node.plugin.notices import ARRAY_BOUNDS
 from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.plugin.values import to_json_value
 from node.execution.host.dead_letters import DeadLetters
@@ -32,7 +33,7 @@ from node.execution.pipeline.sink_check import decode_identity, read_hashed_hist
 from node.spec import streams
 from node.spec.companions import explain_incomparable_sink
 from plugins.capabilities import ReadsDefinitions, require_capability
-from plugins.tables.definitions import LOST_BOUNDS, explain_other_fields, may_be_composite
+from plugins.tables.definitions import explain_other_fields, may_be_composite
 
 
 class StreamRows:
@@ -169,10 +170,9 @@ class StreamRows:
 
     def _explain_array_columns(self) -> dict[str, str]:
         """Name the columns in which either side has had an array with other bounds."""
-        suffix = f": {LOST_BOUNDS}"
-        names = [text.removesuffix(suffix) for text in self.plugins.notices.pending.changed if text.endswith(suffix)]
+        notices = self.plugins.notices.pending.notices or {}
         reason = "some of its arrays do not start at index 1, and only their elements count"
-        return {name.removeprefix(f"{self.plugins.facts.stream_name}."): reason for name in names}
+        return {notice.column: reason for notice in notices.values() if notice.kind == ARRAY_BOUNDS}
 
     async def _explain_composite_columns(self) -> dict[str, str]:
         """Composite values are compared by position, which proves nothing if the fields differ."""

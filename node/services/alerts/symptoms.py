@@ -201,8 +201,8 @@ def _find_differences(companion: LiveTask) -> Iterator[Symptom]:
 
 def _list_findings(totals: Totals) -> list[tuple[Notice, int]]:
     """List the findings of a comparison, each with its number of rows."""
-    notices = totals.notices or {}
-    return [(notices[text], count) for text, (count, _, _) in totals.changed.items() if text in notices]
+    findings = {text: notice for text, notice in (totals.notices or {}).items() if notice.kind in FINDINGS}
+    return [(findings[text], count) for text, (count, _, _) in totals.changed.items() if text in findings]
 
 
 def refutes_differences(later: LiveTask, earlier: LiveTask) -> bool:
