@@ -25,7 +25,7 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 import xxhash
 
-from collect_node.plugin.faults import Fault
+from collect_node.plugin.faults import Fault, add_old_fault
 from collect_node.plugin.nesting import check_packed_depth
 from collect_node.plugin.notices import Notices, convert_old_notices, merge_notices
 from sharding.ownership import NonNegativeInt, Token
@@ -362,6 +362,10 @@ class RunFact(Fact, frozen=True, array_like=True):
     spec: bytes = b""
     fault: Fault | None = None
 
+    def __post_init__(self) -> None:
+        if self.error and self.fault is None:
+            add_old_fault(self, self.error, self.error_code)
+
 
 class PlannedShard(Fact, frozen=True, array_like=True):
     """See `ShardPlan`. The `affinity` of a pinned shard is the node that made the plan."""
@@ -449,6 +453,10 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     fault: Fault | None = None
     missing_field: str = ""
 
+    def __post_init__(self) -> None:
+        if self.error and self.fault is None:
+            add_old_fault(self, self.error)
+
 
 class StreamState(Fact, frozen=True, array_like=True):
     """What the runs of a stream's newest generation pass on. plan: that of `run`, the last run that had the stream.
@@ -502,6 +510,10 @@ class ShardProgress(Fact, frozen=True, array_like=True):
     spent: StageTimes = ()
     fault: Fault | None = None
 
+    def __post_init__(self) -> None:
+        if self.error and self.fault is None:
+            add_old_fault(self, self.error, self.code)
+
 
 class RunProgress(Fact, frozen=True, array_like=True):
     """The running shards of a run, by shard key."""
@@ -523,6 +535,10 @@ class EndedShard(Fact, frozen=True, array_like=True):
     at_ms: Millis = 0
     spent: StageTimes = ()
     fault: Fault | None = None
+
+    def __post_init__(self) -> None:
+        if self.error and self.fault is None:
+            add_old_fault(self, self.error, self.code)
 
 
 class FinishedShards(Fact, frozen=True, array_like=True):

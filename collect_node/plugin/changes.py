@@ -26,7 +26,7 @@ from typing import Any, Literal, Protocol
 
 import msgspec
 
-from collect_node.plugin.faults import TABLE_STOPPED, Fault
+from collect_node.plugin.faults import TABLE_STOPPED, Fault, add_old_fault
 from collect_node.plugin.types import Schema, Type
 
 CHANGE = "_change"
@@ -360,6 +360,10 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
     min_rows: int = 0
     writes: int = 0
     altering: Literal["", "compatible", "incompatible"] = ""
+
+    def __post_init__(self) -> None:
+        if self.status == "stopped" and self.fault is None:
+            add_old_fault(self, self.reason, self.code)
 
     @property
     def phase(self) -> Literal["pending", "loading", "live", "stopped", "dropped"]:

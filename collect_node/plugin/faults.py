@@ -100,3 +100,10 @@ def convert_old_error(text: str | None) -> Fault:
     cause = next((cause for phrase, cause in _OLD_CAUSES.items() if phrase in text), "")
     remedies = tuple(remedy for phrase, remedy in _OLD_REMEDIES.items() if phrase in text)
     return Fault(side=side, plugin=plugin, cause=cause, remedies=remedies)
+
+
+def add_old_fault(form: msgspec.Struct, error: str, code: str = "") -> None:
+    """Fill in the `fault` of a stored or received form whose error has only a text. Call it from `__post_init__`."""
+    fault = convert_old_error(error)
+    if fault != NO_FAULT:
+        msgspec.structs.force_setattr(form, "fault", msgspec.structs.replace(fault, code=code))

@@ -12,7 +12,7 @@ import msgspec
 
 from collect_node.plugin import Range, ShardPlan, Since
 from collect_node.plugin.data import Token
-from collect_node.plugin.faults import Fault
+from collect_node.plugin.faults import Fault, add_old_fault
 from collect_node.plugin.notices import Notices, convert_old_notices, merge_notices
 from collect_node.plugin.remedies import SetOption
 from collect_node.plurals import format_count
@@ -408,6 +408,10 @@ class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     published: bool = False
     result: Any = None
     fault: Fault | None = None
+
+    def __post_init__(self) -> None:
+        if self.error and self.fault is None:
+            add_old_fault(self, self.error, self.code)
 
 
 class BundleReport(msgspec.Struct, frozen=True):

@@ -15,7 +15,7 @@ The times are kept in memory, so they start again when a task moves to another s
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from collect_node.plugin.faults import Fault, convert_old_error
+from collect_node.plugin.faults import Fault
 from collect_node.schema.alerts import AlertExample
 from node.calls import Call, handles
 from node.clock import read_boottime, read_wall_ms
@@ -184,7 +184,8 @@ def _find_outage(task: LiveTask, name: str) -> Symptom | None:
         return None
     for shard in task.run.shards.list_begun_shards():
         is_retried = read_wall_ms() < shard.retry_ms + RECOVERY_SECONDS * 1000
-        if is_retried and is_outage(shard.code) and (fault := shard.fault or convert_old_error(shard.error)).side:
+        fault = shard.fault
+        if is_retried and is_outage(shard.code) and fault and fault.side:
             example = AlertExample(name, shard.error[:MAX_TEXT_LENGTH], str(task.id), fault=fault)
             return Symptom(
                 task.tenant, "stalled", f"the {fault.side} {fault.plugin} is unavailable", example, "critical"

@@ -21,7 +21,7 @@ import msgspec
 
 from collect_node.plugin import RoutesChanges, Source
 from collect_node.plugin.changes import RowCount
-from collect_node.plugin.faults import OTHER_WRITER, REPLACE_SINK, convert_old_error
+from collect_node.plugin.faults import NO_FAULT, OTHER_WRITER, REPLACE_SINK
 from collect_node.plugin.tables import choose_on_delete
 from collect_node.plurals import abbreviate_names
 from collect_node.schema.losses import Loss
@@ -558,13 +558,13 @@ class TaskLosses:
 
     def _is_taken_over(self, stream: StreamDetail, *, restarts: bool) -> bool:
         """Check whether a run that accepts the sink as it is may replace rows that the task has not written."""
-        fault = stream.fault or convert_old_error(stream.error)
+        fault = stream.fault or NO_FAULT
         if not restarts:
             is_new = stream.mode == "full" and self._reader.describe_task().run is None
             return is_new or REPLACE_SINK in fault.remedies
         if stream.mode == "changes":
             task = self._reader.describe_task()
-            return (task.last_fault or convert_old_error(task.last_error)).cause == OTHER_WRITER
+            return (task.last_fault or NO_FAULT).cause == OTHER_WRITER
         return fault.cause == OTHER_WRITER or not self._has_rows(stream)
 
     def _count_rows(self, kept: Sequence[StreamDetail]) -> int | None:

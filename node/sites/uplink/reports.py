@@ -16,10 +16,10 @@ from collect_node.plugin.faults import (
     CHANGED_LATER,
     CHANGES_LOST,
     FULL_REFRESH,
+    NO_FAULT,
     OUTSIDE_RANGE,
     UNFINISHED_LINE,
     Fault,
-    convert_old_error,
 )
 from collect_node.plugin.notices import REWIND, Notice
 from collect_node.plugin.remedies import Rerun
@@ -73,7 +73,7 @@ def redact_error(task: Task, code: str, text: str, fault: Fault | None, *, place
     if code in _SETUP_CODES or (code == "server" and get_traits(task.spec["source"]).has_safe_errors):
         return _redact_setup_error(task, code, text, spec)
 
-    fault = fault or convert_old_error(text)
+    fault = fault or NO_FAULT
     details = list(dict.fromkeys(filter(None, [fault.cause, *_DATABASE_PHRASES.findall(text)])))
     column = fault.column or next(iter(_DATABASE_COLUMN.findall(text)), "")
     if column and re.search(rf"\b{re.escape(column)}\b", spec):  # the main mesh knows the names in the spec

@@ -11,11 +11,15 @@ import pytest
 from collect_node import AsyncClient
 from collect_node.client.errors import CopyFailed
 from collect_node.plugin import Permanent, TableError
+from collect_node.plugin.changes import TableState
 from collect_node.plugin.faults import FULL_REFRESH, OTHER_WRITER, REPLACE_SINK, Fault, convert_old_error
 from collect_node.plugin.remedies import Rerun
 from collect_node.schema.copy import CopyFailure, CopyResult
+from node.core.protocol.jobs import JobKey, JobReport
 from node.sites.uplink.reports import redact_error
 from plugins.changes.stops import TableStops
+from sharding.ownership import NO_TOKEN
+from state.facts import EndedShard, RunFact, ShardProgress, StreamPlan
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 
 
@@ -80,6 +84,19 @@ def test_an_error_of_version_3_still_makes_a_takeover_ask() -> None:
     )
     expected = Fault(side="sink", plugin="sql", cause=OTHER_WRITER, remedies=(FULL_REFRESH, REPLACE_SINK))
     assert convert_old_error(text) == expected
+
+    old_forms: dict[type, dict[str, object]] = {
+        RunFact: {"token": NO_TOKEN, "state": "failed", "scheduled_ms": 0, "started_ms": 0, "error": text},
+        ShardProgress: {"token": NO_TOKEN, "state": "pending", "error": text},
+        EndedShard: {"key": "0", "token": NO_TOKEN, "state": "failed", "error": text},
+        StreamPlan: {"name": "a", "error": text},
+        JobReport: {"key": JobKey("t", "r", "plan"), "token": NO_TOKEN, "state": "failed", "error": text},
+        TableState: {"status": "stopped", "reason": text},
+    }
+    for form, fields in old_forms.items():
+        stored = form(**fields)
+        msgspec.structs.force_setattr(stored, "fault", None)
+        assert msgspec.msgpack.decode(msgspec.msgpack.encode(stored), type=form).fault == expected
 
 
 @pytest.mark.costly
