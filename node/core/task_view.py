@@ -342,6 +342,8 @@ class TaskReader:
         if fact:
             run.error_code = fact.error_code or None
             run.fault = fact.fault
+        if live and error and run.fault is None:  # the run has failed, but has not ended yet
+            run.fault = live.find_fault()
         if totals.writes:
             run.sink_bytes_per_day = totals.writes.day_bytes
         if state == "running":

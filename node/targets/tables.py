@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Checkpoint, Permanent, SinkHistory, Source, WritesFiles
 from collect_node.plugin.bookmarks import decode_bookmarks
 from collect_node.plugin.data import Bookmark
+from collect_node.plugin.faults import OTHER_WRITER, Fault
 from collect_node.plugin.runs import build_superseded_error
 from node.core.protocol.jobs import ACCEPT_NEW_HINT, FixedPlan, Job
 from node.core.protocol.streams import narrow_job
@@ -165,6 +166,7 @@ class TablePlanner(planning.RunPlanner):
                 "it was written by a later version of this task, or by another task with the same name",
                 remedy=("to replace its rows, ", self._facts.suggest_rerun()),
                 code="sink-ahead",
+                fault=Fault(cause=OTHER_WRITER),
             )
         return replace(stream, plan=plan)
 

@@ -333,13 +333,14 @@ class LiveRun:
             error_code=self._find_error_code() if error else "",
             fingerprint=self.fingerprint,
             spec=spec,
-            fault=self._find_fault() if error else None,
+            fault=self.find_fault() if error else None,
         )
 
     def _find_error_code(self) -> str:
         return next((job.code for job in (self.step, *self.list_failed_shards()) if job.code), "")
 
-    def _find_fault(self) -> Fault | None:
+    def find_fault(self) -> Fault | None:
+        """Return the fault that belongs to `error`."""
         plans = self.stream_runs.plans.values() if self.stream_runs else ()
         faults = [job.fault for job in (self.step, *self.list_failed_shards())] + [plan.fault for plan in plans]
         return next(filter(None, faults), None)
