@@ -25,7 +25,7 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 import xxhash
 
-from collect_node.plugin.faults import Fault
+from collect_node.plugin.faults import Fault, add_old_fault
 from collect_node.plugin.nesting import check_packed_depth
 from collect_node.plugin.notices import Notices, convert_old_notices, merge_notices
 from sharding.ownership import NonNegativeInt, Token
@@ -362,6 +362,10 @@ class RunFact(Fact, frozen=True, array_like=True):
     spec: bytes = b""
     fault: Fault | None = None
 
+    def __post_init__(self) -> None:
+        if self.error and self.fault is None:
+            add_old_fault(self, self.error, self.error_code)
+
 
 class PlannedShard(Fact, frozen=True, array_like=True):
     """See `ShardPlan`. The `affinity` of a pinned shard is the node that made the plan."""
@@ -422,6 +426,7 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     and `cursor` is the one after the run.
     together: it is published with the streams that run after it, because of a cycle of foreign keys, or because
     its triggers write their tables. has_triggers: its table in a sink has triggers.
+    missing_field: the cursor field that the stream lacks, if it is copied in full for that reason.
     """
 
     name: str
@@ -449,6 +454,11 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     together: bool = False
     has_triggers: bool = False
     fault: Fault | None = None
+    missing_field: str = ""
+
+    def __post_init__(self) -> None:
+        if self.error and self.fault is None:
+            add_old_fault(self, self.error)
 
 
 class StreamState(Fact, frozen=True, array_like=True):
@@ -503,6 +513,10 @@ class ShardProgress(Fact, frozen=True, array_like=True):
     spent: StageTimes = ()
     fault: Fault | None = None
 
+    def __post_init__(self) -> None:
+        if self.error and self.fault is None:
+            add_old_fault(self, self.error, self.code)
+
 
 class RunProgress(Fact, frozen=True, array_like=True):
     """The running shards of a run, by shard key."""
@@ -524,6 +538,10 @@ class EndedShard(Fact, frozen=True, array_like=True):
     at_ms: Millis = 0
     spent: StageTimes = ()
     fault: Fault | None = None
+
+    def __post_init__(self) -> None:
+        if self.error and self.fault is None:
+            add_old_fault(self, self.error, self.code)
 
 
 class FinishedShards(Fact, frozen=True, array_like=True):
