@@ -126,9 +126,11 @@ class AirbyteSource(CatalogSource[AirbyteOptions]):
                 return RecordMessage("", Rejected(str(message), "a RECORD message without a stream or data"))
             case {"type": "STATE", "state": dict(state)}:
                 name = (state.get("stream") or {}).get("stream_descriptor", {}).get("name", "")
+                # `request.stream` is set if the program is started once for each stream.
                 if self.request.stream and state.get("type") == "GLOBAL":
                     raise self.build_shared_state_error("has one state for all streams")
                 if (name or self.request.stream) not in self._full_refresh:
+                    # `sourceStats` counts the records of this run, so it would make an unchanged state look new.
                     self._states[name] = {key: value for key, value in state.items() if key != "sourceStats"}
                     return StateMessage(self._states)
             case {"type": "TRACE", "trace": {"stream_status": {"status": "INCOMPLETE"} as status}}:

@@ -88,6 +88,7 @@ def _parse_property(part: Record) -> Type | None:
     if len(variants) < 2:
         return next(iter(variants), None)
 
+    # Several kinds of numbers share the one that holds them all. Strings of several formats are text.
     if all(option and option.kind in ("int64", "float64", "decimal") for option in variants):
         return FLOAT64 if variants == {INT64, FLOAT64} else DECIMAL
     return TEXT if all(_list_type_names(option) in ([], ["string"]) for option in (part, *options)) else JSON

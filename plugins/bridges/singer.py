@@ -152,6 +152,7 @@ class TapSource(CatalogSource[TapOptions]):
             case {"type": "STATE", "value": value}:
                 return StateMessage(value)
             case {"type": "SCHEMA", "stream": str(stream), "schema": dict(schema)} if self._accepts_stream(stream):
+                # The key of the catalog has priority over the one in the message.
                 name = self.request.stream or stream
                 key = self.schemas[name].key if name in self.schemas else message.get("key_properties")
                 self.schemas[name] = parse_json_schema(schema, key)
@@ -224,6 +225,7 @@ class TargetSink(ProgramSink[TargetOptions]):
 
     async def write(self, batch: Batch) -> None:
         stream = self.options.stream or batch.stream or "records"
+        # With a scope, the records come from another site or target, so their stream name is not trusted.
         if self.context.scope and not (self.options.stream or re.fullmatch(r"\w[\w .$-]*", stream)):
             raise Permanent(
                 f"a target may take the stream name {stream!r} for a path or for SQL; set the sink's option stream",

@@ -187,6 +187,7 @@ class ProgramSource(Source[OptionsT]):
                     batch.schema = schema if batch.records else Schema()
                     yield batch
 
+            # The program has repeated fewer rows than were stored, or other ones. Start it again, and skip none.
             if not (batcher.skip or batcher.differs):
                 return
             self.context.log("the program gives other rows now, so some may come twice", records=checkpoint.rows)
@@ -307,6 +308,7 @@ class CatalogSource(ProgramSource[CatalogOptionsT]):
         """Return the catalog, and the entries that this start of the program must collect."""
         request = self.request
         key = self._build_run_key(self.request)
+        # If the program is started once for each stream, all starts use the catalog that the plan has cached.
         shared = await self.context.cache.get("catalog", [key]) if request.stream else {}
         run, catalog = from_json(shared[key]) if shared else (None, [])
         if run != request.run:

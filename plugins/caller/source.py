@@ -110,6 +110,7 @@ class CallerSource(Source[CallerSourceOptions]):
         self, manifest: SentData, context: CollectContext, position: int | None
     ) -> AsyncIterator[Batch]:
         """Yield the rows of the shard after a position, from the parts that the caller has sent so far."""
+        # `accepts_columns`: all transforms and sinks take typed values. Otherwise they need JSON forms.
         schema = manifest.schema if context.accepts_columns else _declare_floats(manifest.schema)
         selection = build_record_filter(context)
         if not manifest.parts and schema.fields:  # data without rows still has columns

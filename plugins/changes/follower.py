@@ -189,6 +189,9 @@ class LogFollower:
                     await self._check_written_copies()
                 is_idle = self._is_idle()
                 finished = await self._loads.list_finished_tables(self._position.log)
+
+                # Read the catalogue ahead of time before the run ends or a load is swapped in, because a table may have
+                # changed meanwhile. After a failed read, it tells a fault from a table that was dropped or redefined.
                 needs_catalog = is_idle or finished or self._loads.failures
                 if needs_catalog or time.monotonic() >= self._poll_at:
                     await self._poll_catalog()
@@ -233,9 +236,12 @@ class LogFollower:
         self._has_copy = self._is_first and (known is not None or self._task.starts_over)
         for name, state in self._position.tables.items():
             if state.altering:
+                # The task was interrupted at the mark of an alteration; see the module. During the new load, the
+                # visible copy keeps getting changes only if they fit it whether it was altered or not.
                 state.live = state.live and state.altering == "compatible"
                 self._interrupted.add(name)
 
+        # `is_reload`: the task starts over without a requested full refresh. Such a run always loads its tables.
         if self._has_copy and not (self._source.options.initial_snapshot or self._task.is_reload):
             await self._source.context.alert(
                 "the copy has started over at the end of the log, because initial_snapshot is false, so it lacks any "
@@ -318,6 +324,9 @@ class LogFollower:
             fullness = max(len(events) / WINDOW_EVENTS, size / WINDOW_BYTES)
             is_open = type(events[-1]) is not Commit if events else self._in_transaction
             is_due = not read or fullness >= 1 or time.monotonic() - began >= WINDOW_SECONDS
+
+            # An `Alter`, usually followed by its `Commit`, ends the window, so that the copy is altered before it gets
+            # changes with the new columns.
             is_due = is_due or Alter in map(type, read[-2:])
             if fullness >= 2 or (is_due and not is_open):
                 self._in_transaction = is_open
@@ -387,6 +396,8 @@ class LogFollower:
         load = self._loads.by_table.get(table) if self._task.publishes and state.ranges is None else None
         if load is not None and load.keyless:
             return ()
+
+        # `state.live`: the visible copy gets the changes. Only a mirror has a hidden table for `state.load`.
         if not (state.load and self._task.mirrors):
             return ("",) if state.live or state.load else ()
 
@@ -450,6 +461,9 @@ class LogFollower:
         step = batch.change
         assert step is not None
         needs_all = self._needs_full_rows(table, step)
+
+        # A live mirror or a plain history takes a row with omitted values as it is. A load may lack the earlier row,
+        # and an event (`publishes`) cannot mark every omitted value.
         if not (needs_all or step.load or self._task.publishes):
             return
 
@@ -606,6 +620,7 @@ class LogFollower:
         state = self._position.tables.setdefault(name, TableState(refreshed=rules.refreshed))
         is_requested = rules.refreshed > state.refreshed or rules.digest != state.digest  # by the user
 
+        # A table that comes back after it was dropped may be a different one, for which the masks were not written.
         renames = replace(info.renames, is_replaced=True) if state.status == "dropped" else info.renames
         if not is_requested and await self._stop_unmasked_table(name, state, renames):
             state.version = info.version
@@ -712,6 +727,7 @@ class LogFollower:
         if rules.refreshed > state.refreshed:
             return Reload(name, "a full refresh was requested", compatible=True)
 
+        # All rows have been sent as events, so a changed definition alone does not restart the load.
         if self._has_published_rows(name) and state.version != info.version:
             return None
         has_begun_reading = state.load and state.ranges is not None
@@ -746,6 +762,8 @@ class LogFollower:
 
         # The changes during a load blur the count, so a copy that keeps getting them is checked before as well.
         is_counted = state.live and reload.compatible and state.count is not None and not state.count.is_estimate
+
+        # `reload.refreshes`: the copy has no rows that must be kept.
         if is_counted and not reload.refreshes and (problem := await self._explain_added_rows(name)):
             await self._stop_table(name, "stopped", problem)
             return
@@ -759,8 +777,11 @@ class LogFollower:
         self._loads.add_load(name, state, keyless=info.keyless)
         self._stops.record_load(name)
 
+        # In a history, "begin" becomes a "reload" record, which is needed only if earlier rows may have been sent.
         if self._task.mirrors or has_rows:
             self._add_action(name, "begin", load)
+
+        # A first load has no reason. For a table that had a fault (`state.code`), `_swap_tables` reports the load.
         if reload.reason and not state.code:
             self._report_change(name, f"table {name} is loaded again, because {reload.reason}")
             context.log("a table is loaded again", table=name, reason=reload.reason)
@@ -866,6 +887,7 @@ class LogFollower:
         elif not (alteration.changes_rows or (alteration.widened and self._task.mirrors)):  # stored rows stay valid
             self._announce_alteration(alter)
         elif state.load or name in self._interrupted:
+            # The rows of a load, or a copy that was altered in part, cannot be brought up to date by altering them.
             await self._reload_altered_table(alter, "")
         elif self._task.may_alter(name):
             state.altering = "compatible" if alteration.is_compatible else "incompatible"
@@ -914,10 +936,13 @@ class LogFollower:
         for name, (old_name, alteration) in pending.items():
             assert self._task.editor is not None
             state = tables.get(name, TableState())
+
+            # The table may have been stopped or removed since it was marked, or its copy may no longer get changes.
             is_due = bool(state.altering) and state.live
 
             obstacle = ""
             if is_due and (alteration.dropped or alteration.filled) and await self._has_added_rows(name):
+                # Dropping or filling a column would also change the rows that somebody else has added.
                 obstacle = "its copy also has rows from elsewhere"
             elif is_due:
                 stored = replace(alteration, schema=build_record_schema(alteration.schema, mirrors=True))
@@ -948,6 +973,8 @@ class LogFollower:
         self._open.pop((table, load), None)
 
         step = ChangeStep(action=action, load=load, refreshes=bool(load) and self._position.tables[table].refreshes)
+
+        # A transform, a key of the task's own or an event needs the old rows, and the key that the source uses.
         if self._task.needs_old_rows:
             remedy = self._catalog[table].old_rows_remedy if table in self._catalog else ""
             step = replace(step, key=schema.key, old_rows_remedy=remedy)
@@ -996,6 +1023,8 @@ class LogFollower:
         while batches:
             self._parts += 1
             yield self._chain_batch(batches.pop(0), {"part": self._parts, "after": self._position.step})
+
+        # `whole_transactions`: the sink can `flush`, so the checkpoint waits for the end of the transaction.
         if self._in_transaction and self._task.whole_transactions:
             return
 

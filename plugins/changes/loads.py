@@ -117,6 +117,7 @@ class TableLoads:
         """
         pages = []
         for table, load in self.by_table.items():
+            # The part None is the preparation of the load. It has no rows, so the changes need not wait for it.
             waiting = [read for part, read in load.reads.items() if part is not None]
             if waiting and table in changed:
                 await asyncio.wait(waiting)
@@ -144,6 +145,8 @@ class TableLoads:
         and are visible.
         """
         for table, load in self.by_table.items():
+            # `planned` holds the ranges, and the position of the log from which they may be read (rule 2 of the
+            # module).
             if load.state.ranges is None and load.planned and self._has_reached(table, log, load.planned[1]):
                 if load.keyless and self._reads_keyless_table:  # each holds a connection until its last page
                     continue
@@ -188,6 +191,7 @@ class TableLoads:
 
         finished = list[str]()
         for group in groups.values():
+            # Once all rows are read, the log must still pass the time of the last page: the `horizon`.
             if all(load.state.ranges == [] for load in group.values()):
                 if lacking := [load for load in group.values() if load.horizon is None]:
                     end = await self._source.find_log_end()

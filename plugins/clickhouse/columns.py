@@ -131,6 +131,8 @@ def parse_native_type(native: str) -> Type | None:
         return Type(_KINDS[native])
     if match := re.fullmatch(r"Decimal\((\d+), (\d+)\)", native):
         return Type("decimal", int(match[1]), int(match[2]))
+
+    # The digit is the precision of DateTime64. A plain DateTime, with or without a time zone, has whole seconds.
     if match := re.fullmatch(r"DateTime(?:64\((\d).*|\(.*)?", native):
         unit = next(unit for unit, digits in _DIGITS.items() if digits >= int(match[1] or 0))
         return parse_type(f"timestamp({unit})")

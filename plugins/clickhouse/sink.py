@@ -135,6 +135,9 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         self._swaps = {}
         self._loads = {}
         self._is_mirror = context.changes and context.mode == "upsert"
+
+        # Refuse a table of the user early. A name with a placeholder is not known yet, and a table that scopes (such as
+        # sites) share is checked when it is claimed.
         if context.mode == "upsert" and STREAM_PLACEHOLDER not in self.options.table and not self.context.scope:
             refuse_user_table(self.options.table, await find_storage(self._db, self.options.table))
 
@@ -144,6 +147,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
             self._run = state.open_run(context, self.options.on_delete)
             if context.changes:  # such a run may never be published, so the tables of its predecessors are dropped now
                 await self._store.sweep_tables(state)
+
+            # `opened` names the newest run that upserts or follows a log. Storing it fences the older runs.
             is_unchanged = state.opened == opened and not context.changes
             if is_unchanged or await self._store.commit_state(state):
                 break
@@ -173,10 +178,14 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         elif step.action == "truncate":
             await self._truncate_table(write)
         elif batch.removes and not self.context.scope and await self._has_foreign_rows(write.name):
+            # `removes`: the records are the keys of rows to delete. Rows that others have written are never deleted.
             if await may_have_removed_rows(batch, self._shard.task, self.read_copy):
                 self.context.warn(explain_kept_rows(f"table {write.name!r}"))
         else:
             stager = await self._get_stager(write)
+
+            # `version_field` is set when dead letters are replayed. They must not overwrite newer versions of their
+            # rows.
             if self._shard.version_field and write.layout == VERSIONS and not self._run.is_staged:
                 await self._refuse_outdated_records(batch, write)
             await stager.stage_batch(batch, self._records)
@@ -294,6 +303,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
             self._sweeps = state.sweeps
             self._offered |= {name for write in writes for name in write.staged}
 
+            # `is_staged`: the rows stay hidden until the run is published, so nothing is transferred now.
             if run.is_staged:
                 self._record_staged_rows(state)
                 return []
@@ -310,6 +320,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
                 stager.end_table()
                 write.replaces = False
                 write.starts_over = False
+
+            # After a swap, the table has the columns of its load, so the stagers of both are outdated.
             if name in self._swaps or any(name == load.name for load in self._swaps.values()):
                 del self._stagers[name]
 
@@ -406,6 +418,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
             for transfer, rows in prepared:
                 state.transfers.append(transfer)
                 state.min_rows[transfer.name] = rows
+
+                # `alterations` counts the commits that invalidate the tables which other writers have prepared.
                 if transfer.replaces or transfer.added:
                     state.alterations += 1
             for name, columns in written:
@@ -476,6 +490,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
             tables = {
                 table: await find_storage(self._db, table)
                 for table in state.min_rows
+                # The hidden tables of loads are not published.
                 if not table.startswith(store.prefix)
             }
             losses = {name: loss for name, table in tables.items() if (loss := describe_loss(name, table, state))}

@@ -123,6 +123,8 @@ class ClickHouseSource(Source[ClickHouseSourceOptions]):
 
         if count < stored[0]:
             raise _build_change_error(table)
+
+        # An empty batch announces the columns, so that the sink creates or empties its table.
         if not count:
             yield Batch(table.name, [], position, position, schema=table.schema)
 

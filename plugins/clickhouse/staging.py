@@ -55,7 +55,11 @@ class TableStager:
     def adopt_columns(self, stored: Table | None, staged: list[Field]) -> None:
         """Start from the columns of the destination, and those that other shards have staged."""
         context = self._preparer.context
+
+        # Only an upsert has a `layout`. Otherwise the key merely sorts the rows.
         key = self.write.key if self.write.layout else ()
+
+        # The columns keep their types in a table that the user has created, or that scopes (such as sites) share.
         self._fixed = stored if stored and (context.scope or not stored.is_made) else None
         known = {field.name: field for field in (*(stored.schema.fields if stored else ()), *staged)}
         fields = tuple(replace(field, nullable=True) if field.name in key else field for field in known.values())
@@ -78,6 +82,7 @@ class TableStager:
             field for field in self._evolution.schema.fields if field.name in self._seen and field.type != types.NULL
         ]
         if self._fixed:
+            # `_fixed`: a table whose types cannot change. Its computed columns take no values.
             columns = [replace(field, nullable=True) for field in columns if field.name not in self._fixed.computed]
         if not columns:
             if batch.records:
@@ -164,6 +169,8 @@ class TableStager:
             )
 
         table = table.select([field.name for field in table.schema if field.type != pa.null()])
+
+        # `removes`: the records are only the keys of rows that must be deleted.
         if batch.removes and table.num_columns:
             table = table.append_column(DELETED, pa.repeat(True, len(table)))
         elif self._is_mirror and table.num_columns:

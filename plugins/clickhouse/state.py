@@ -250,12 +250,15 @@ class StateStore:
 
         prepared = quote_name(transfer.prepared)
         target = quote_name(transfer.layout + transfer.name)
+
+        # An upsert stores its rows in the table `layout + name`, behind a view. The view must follow changed columns.
         has_view = transfer.layout and not transfer.is_load
         view = []
         if has_view and (transfer.replaces or transfer.added):
             view.append(build_view(transfer.name, transfer.layout))
 
         if transfer.replaces:
+            # The table may have had another layout before, for example because it has gained or lost its key.
             others = [quote_name(prefix + transfer.name) for prefix in (VERSIONS, COUNTS) if prefix != transfer.layout]
             drops = [f"DROP TABLE IF EXISTS {name}" for name in others]
             return [f"CREATE OR REPLACE TABLE {target} CLONE AS {prepared}", *view, *drops]

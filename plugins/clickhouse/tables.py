@@ -179,6 +179,8 @@ class TablePreparer:
 
         owners = StateStore(self.db, "", write.name)
         owner = await owners.read_state()
+
+        # `unfenced`: earlier owners that may still commit. `is_shared`: the table has rows of other writers.
         has_turn = owner.identity == self.store.task and not owner.unfenced
         if has_turn and not owner.is_shared:
             return False
@@ -290,6 +292,7 @@ class TablePreparer:
         if self.context.scope and not write.is_load:
             return await self.prepare_partition(write, list(staged.values()), state)
 
+        # An upsert (`layout`) never writes into a table of the user, so its columns are the sink's too.
         has_own_columns = stored is not None and (stored.is_made or write.layout)
         if write.starts_over and staged and has_own_columns:
             stored = None  # the table is made anew
@@ -358,6 +361,8 @@ class TablePreparer:
         self, write: StagedWrite, stored: Table | None, staged: Sequence[Table], state: State
     ) -> list[str]:
         """Return the user's columns whose values replaced rows keep by key. Warn of the values that are lost."""
+        # `state.written` lacks the table before the task's first write, when the user's columns cannot be told from its
+        # own.
         if stored is None or not (write.replaces and staged and write.name in state.written):
             return []
         own = {*state.written[write.name], *stored.computed, *(name for table in staged for name in table.native)}
@@ -365,6 +370,7 @@ class TablePreparer:
         if others and await self._can_match_rows(write, stored, staged):
             return [field.name for field in others]
 
+        # A column with a DEFAULT is filled by the server, so its values need not be anybody's work.
         manual = [field for field in others if field.name not in stored.defaulted]
         if filled := await self._list_filled_columns(stored, manual):
             self.context.warn(explain_lost_values(f"table {write.name!r}", filled))
@@ -455,6 +461,7 @@ class TablePreparer:
                 ]
 
         if stored is not None and not stored.is_made:
+            # `is_made`: the sink has created the table. In that of the user, the key keeps its definition too.
             return fields
         return [
             replace(field, nullable=False) if write.layout and field.name in write.key else field for field in fields
@@ -526,6 +533,8 @@ class TablePreparer:
             if field.name in precise and field.type.unit != "ns":
                 remedy = "name a type with microseconds, or text, in the sink's `types`, and load the table again"
                 await require_nanosecond_range(self.db, source, field.name, remedy)
+
+            # A float holds large integers only approximately. `accurateCast` fails instead of rounding them.
             may_round = field.name in floats and field.type.kind in ("int64", "uint64")
             if field.name not in source.computed:
                 values[name] = f"accurateCast({name}, 'Nullable(Float64)')" if may_round else name

@@ -58,6 +58,9 @@ class LogGuard:
         """Raise Permanent if a checkpoint that a load may use has a foreign sidecar. `names`: the files of the log."""
         checkpoints = [match for match in map(_CHECKPOINT.fullmatch, names) if match]
         usable = [match for match in checkpoints if version is None or int(match[1]) <= version]
+
+        # `match[1]` is the version. A load never goes back beyond the newest checkpoint that consists of one file, but
+        # may skip a later one whose parts are incomplete.
         oldest = max((match[1] for match in usable if match[0].endswith(".checkpoint.parquet")), default="")
         for name in {match[0] for match in usable if match[1] >= oldest} - self._checked:  # `oldest` is complete
             for path in self._list_sidecars(f"{LOG_FOLDER}/{name}"):

@@ -180,6 +180,8 @@ class DeltaLakeTable(LakeTable[Any]):
         from deltalake import DeltaTable
 
         log_files = self.store.list_files(LOG_FOLDER)
+
+        # Only the files of commits and checkpoints begin with a digit, so without one the table does not exist yet.
         if not any(name[0].isdigit() for name in log_files):
             return None
 
@@ -191,6 +193,9 @@ class DeltaLakeTable(LakeTable[Any]):
             self._require_readable(table, fields)
             columns = table.metadata().partition_columns
             partition = [fields[name]["metadata"].get(DERIVED, name) for name in columns]
+
+            # A sink (`writer`) hides the derived partition columns, because each commit adds them again. A source reads
+            # them.
             own = (field for field in fields.values() if not (self.writer and DERIVED in field["metadata"]))
             schema = Schema(tuple(Field(field["name"], _parse_type(field["type"]), field["nullable"]) for field in own))
             actions = pa.table(table.get_add_actions())
@@ -245,6 +250,8 @@ class DeltaLakeTable(LakeTable[Any]):
         for index, (path, size, counted, deleted) in enumerate(zip(*columns, strict=True)):
             name = self._locate_file(path)
             log.paths[name] = path
+
+            # `deleted` counts the rows in the file's deletion vector. `counted` is None if the log has no statistics.
             if deleted is not None:
                 log.masked.add(name)
             rows = sum(map(len, read_parquet(self.store, name, []))) if counted is None else counted
@@ -467,9 +474,12 @@ def _find_obstacle(log: _Log) -> str:
         return "it uses column mapping"
     if any(name.startswith("delta.constraints.") for name in settings):
         return "it has constraints"
+
+    # The log stores these rules as metadata of a column, such as `delta.generationExpression`.
     if any(name.startswith("delta.") for field in log.fields.values() for name in field["metadata"]):
         return "it has generated columns, identity columns or invariants"
     for name, field in log.fields.items():
+        # Only the length of a whole column is checked on writing, not that of a text within a nested type.
         if _DECLARED_TEXT in to_text(field) and not _read_max_length(field):
             return f"its column {name} has a char or varchar inside"
     return "it has deletion vectors" if log.masked else ""

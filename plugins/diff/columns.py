@@ -119,9 +119,13 @@ class FieldComparer:
             typed = typed.storage
         if self.is_padded:
             typed = pc.utf8_rtrim(typed, " ")
+
+        # Such a copy cannot tell JSON's null from a missing value. `null_text` is set for formats that have only text.
         if self._is_json and (self.is_dynamic or self.copy.null_text is not None):
             nulls = ["null", *(spell_json(text) for text in self.null_texts)]
             typed = arrow.replace_with_nulls(typed, nulls)
+
+        # A format that writes null as an empty text, such as CSV, cannot tell the two apart.
         if self.type.kind in ("binary", "text") and self.copy.null_text == "":
             typed = pc.if_else(pc.equal(pc.binary_length(typed), 0), None, typed)
         if is_source and pa.types.is_timestamp(typed.type):
@@ -140,6 +144,8 @@ class FieldComparer:
         if own.kind == self.type.kind == "decimal":
             with contextlib.suppress(pa.ArrowException):
                 return column.cast(arrow.to_arrow_type(self.type))  # it checks each value
+
+        # A database without booleans stores 0 and 1. For any other number `take` fails, so the cast is not exact.
         if self.type == types.BOOLEAN and own.kind in types.INTEGER_RANGES:
             with contextlib.suppress(pa.ArrowException):
                 return pc.take(pa.array([False, True]), column)
@@ -152,6 +158,7 @@ class FieldComparer:
         return arrow.cast_column(column, self.type)
 
     def _convert_values(self, values: list[Any], *, is_source: bool) -> ColumnPair:
+        """Convert values one by one. Returns those that fit the type, and the others as JSON."""
         if self.null_texts:
             values = [None if type(value) is str and value in self.null_texts else value for value in values]
         others: list[str | None] = [None] * len(values)
@@ -185,6 +192,7 @@ class FieldComparer:
             self.substitutes[Substitute("null", self.name, message)] += 1
             return None, None
         if is_zero_date:
+            # MySQL's zero date has several spellings, which must compare as equal.
             value = re.sub(r"(T00:00:00)?(\.0*)?Z?$", "", value.replace(" ", "T"))
         return None, spell_json(_unwrap_text(value) if self.is_spelled else value)
 

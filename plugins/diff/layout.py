@@ -35,11 +35,15 @@ class RowLayout:
     def __init__(self, first: Batch, copy: StoredCopy, key: Sequence[str], ignored: Collection[str]) -> None:
         self._copy = copy
         self._fold = str.lower if copy.ignores_case else str
+
+        # The copy has neither columns nor only text, so each value has its own type, as in JSON or MongoDB.
         self._is_dynamic = not copy.has_columns and copy.null_text is None
         self.substitutes = Counter[Substitute]()
 
         given = self._index_fields([*(Field(name, types.NULL) for name in _list_names(first)), *first.schema.fields])
         stored = self._index_fields(copy.schema.fields)
+
+        # Fields that the sink adds by itself are not compared, unless the source has them too.
         self._ignored = set(map(self._fold, ignored)) | (
             set(map(self._fold, (*copy.added_fields, *CHANGE_FIELDS))) - given.keys()
         )
@@ -65,8 +69,11 @@ class RowLayout:
             present = stored.keys() | self._ignored
             self.missing_columns = [field.name for field in declared if self._fold(field.name) not in present]
 
+        # `_is_open`: any record may have fields that the first batch lacks, so all columns of the copy count.
         self._is_open = not first.schema.fields or any(map(_is_from_documents, first.schema.fields))
         is_bson = any(field.native == _BSON for field in first.schema.fields)
+
+        # Values from MongoDB keep their BSON types in another MongoDB. Files without types hold their JSON forms.
         self._keeps_classes = is_bson and copy.system == _BSON[0]
         self._holds_bson_text = is_bson and not copy.system and (copy.null_text is not None or not copy.has_columns)
         self._given = {*given, *map(self._fold, key)}
@@ -78,6 +85,8 @@ class RowLayout:
         """Choose how a field is compared, from its declarations in the source and in the copy."""
         copy = self._copy
         given = given or Field(name, types.NULL)
+
+        # `null_text` is set if the copy has only text, as CSV does. Its column types then say nothing.
         column = stored.type if stored and copy.null_text is None else types.NULL
         compared = _choose_type(given, column)
 
@@ -87,6 +96,8 @@ class RowLayout:
         is_spelled = copy.null_text is not None or (is_text and not (holds_json_text or is_parsed))
 
         null_texts: tuple[str, ...] = () if copy.null_text is None else (copy.null_text,)
+
+        # The source's texts for null, such as an empty CSV field, stay as they are in a column of text.
         if compared != types.TEXT:
             null_texts += given.null_texts
         is_padded = compared == types.TEXT and bool(stored and stored.is_padded)
@@ -195,6 +206,7 @@ class RowLayout:
 
         def is_selected(value: Any) -> bool:
             if type(value) is not int:
+                # As `RowSelection` defines it, a key that is no integer belongs to the last range.
                 return up_to is None
             return (above is None or value > above) and (up_to is None or value <= up_to)
 

@@ -49,6 +49,8 @@ async def repair_rows(
     rows = await _select_records(read_source(selection), copy, context.key, keys)
     sides = _yield_batches([rows]), _yield_batches(stored)
     result = await compare_batches(*sides, copy, context.key, selection=selection, ignored=ignored, limit=sys.maxsize)
+
+    # In a copy that also has rows from elsewhere (`is_shared`), an extra row may be somebody else's, so it stays.
     differences = [row for row in result.differences if not (copy.is_shared and row.kind == "extra")]
     if not differences:
         return []

@@ -259,6 +259,7 @@ class Session:
             return Retryable(f"{text}; free some space", code="disk-full")
         if kind == "InterruptException":
             return Permanent(f"{text} after {self._settings.timeout:g} s; raise timeout", code="timeout")
+        # "exists in the": DuckDB names the extension that has a missing function or type.
         if kind == "PermissionException" or (kind == "CatalogException" and "exists in the" in text):
             return Permanent(f"{text}; SQL cannot use other files, the network or extensions", code="permission")
         if kind == "CatalogException" and re.search(r"(Table|Schema) with name .* does not exist", text):

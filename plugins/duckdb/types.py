@@ -92,7 +92,7 @@ def to_native_type(source: Type) -> str:
 def _choose_type(source: Type, *, nested: bool = False) -> tuple[Type, str]:
     """Return the type that a column for `source` has, and its declaration."""
     names = [child.name for child in source.children]
-    if source.kind == "struct" and not (names and _are_member_names(names)):
+    if source.kind == "struct" and not (names and _are_member_names(names)):  # DuckDB has no such struct
         return types.JSON, "JSON"
     if source.children:
         stored, parts = zip(*(_choose_type(child.type, nested=True) for child in source.children), strict=True)

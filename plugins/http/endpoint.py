@@ -119,7 +119,7 @@ class EndpointReader:
             cache=endpoint.cache,
         )
 
-        if "url" in state:
+        if "url" in state:  # the previous page has named the URL of this one
             url = url.join(URL(state["url"]))
         if self._home is not None and not is_same_origin(self._home, url):  # credentials stay at their origin
             return msgspec.structs.replace(bare, url=url)

@@ -214,6 +214,7 @@ def _find_continuation(holder: dict[str, Any], name: str, *, is_entry: bool) -> 
     for place in _walk_envelope(holder, content, None):
         if place.distance:
             continue
+        # The `total` or `next` of an order itself is its price or the next order, and says nothing about its lines.
         is_own_field = place.fields is holder and (is_entry or place.is_business)
         for hint in _read_object(place, name, len(items)):
             if hint.kind is Kind.TOTAL:
@@ -300,6 +301,7 @@ def _read_object(place: _Place, list_name: str, count: int) -> Iterator[Hint]:
             hint = _read_value(Hint(kind, path, value, certain and is_near))
             if hint is None or _means_something_else(hint, name, place, count):
                 continue
+            # Outside a paging object, a `total` may be a sum of money if it is nested, or is written as text.
             may_be_amount = name == "total" and not place.is_paging and (place.distance or isinstance(value, str))
             if may_be_amount:  # such as `summary.total`
                 hint = hint._replace(certain=False)

@@ -79,4 +79,5 @@ def _has_graphql_shape(result: dict[str, Any]) -> bool:
     # Some gateways add keys of their own. Then the errors must point into the query or into the data.
     paths = [error["path"] for error in errors if error.get("path") and isinstance(error["path"], list)]
     points_into_data = isinstance(data, dict) and any(str(path[0]) in data for path in paths)
+    # An object with an `id` is a record that happens to have the fields `data` and `errors`.
     return "id" not in result and (points_into_data or any("locations" in error for error in errors))

@@ -61,6 +61,7 @@ class NestedEndpoints:
         """The placeholders that each level takes from its parent."""
         inner = {name for name in extra_names if name.startswith("parent")}
         for depth in range(len(levels) - 1, 0, -1):
+            # From the inside out: what a level needs as `parent.parent.id`, the level above must take as `parent.id`.
             own = {name for name in levels[depth].placeholders if name.startswith("parent")}
             self._needs[depth] = own | inner
             inner = {name.removeprefix("parent.") for name in self._needs[depth] if _is_of_grandparent(name)}
@@ -109,7 +110,7 @@ class NestedEndpoints:
 
         If a parent's request is not idempotent, its position must be stored first, so nothing is prefetched.
         """
-        ahead = self._prefetched_parents if self._levels[depth - 1].repeatable else 0
+        ahead = self._prefetched_parents if self._levels[depth - 1].repeatable else 0  # `repeatable`: it is a GET
         waiting: deque[tuple[Parent, asyncio.Task[ApiPage] | None]] = deque()
         fault: CollectError | None = None
         try:
@@ -174,6 +175,8 @@ class NestedEndpoints:
 
         Without values there is no parent at this position, but others may follow.
         """
+        # `then` is the position of the next parent: its page, the number of parents to `skip` there, and the values of
+        # the `last` one that was read.
         above = position.get("then", {})
         if "parent" in position:  # the run resumes within the pages of this parent
             yield position["parent"], above, omit_keys(position, "parent", "then", "skip", "last")

@@ -272,7 +272,7 @@ def parse_origin(template: str) -> URL | None:
 
 def check_url_template(template: str, *, is_sink: bool = False) -> None:
     """Raise InvalidOption unless the template is a valid HTTP URL. The node fills in `{stream}` only for a sink."""
-    if not template.startswith("{parent"):
+    if not template.startswith("{parent"):  # otherwise a response of the parent request supplies the whole URL
         check_hosts("url", template)  # first, because `URL` takes minutes to encode a very long host
     try:
         url = parse_origin(template)

@@ -114,7 +114,7 @@ class Paginator:
 
     def advance_page(self, state: PageState, response: HttpResponse, content: PageContent) -> Advance:
         """Decide what follows the page that was read. Raises Permanent if the pages end although there is more."""
-        if state.get("unit") == "records":
+        if state.get("unit") == "records":  # the API counts the nested records, not the entries that hold them
             content = dataclasses.replace(content, entries=content.items)
         page = _Page(state, response, content, Envelope(response, content, self._find_cursor_holder(response)))
         if flag := page.envelope.find_flag(Kind.INCOMPLETE):
@@ -226,6 +226,7 @@ class Paginator:
                 f"{shortfall}; ask for less at once, for example with window. If the total is wrong, say with the "
                 "option has_more when the pages end"
             )
+        # An expression in `has_more` is only a guess. A plain flag of the API is trusted more than its total.
         elif not self._more.is_plain and taken:  # for example, it expects larger pages than the server sends
             page.warnings.append(f"{shortfall}; correct has_more, or let it be true until a page is empty")
 
@@ -354,6 +355,7 @@ class Paginator:
             if page.content.entries:
                 self._check_no_more_pages(page, repeats=True)
             return None
+        # Some APIs name a next page on the last page too. Their flag decides then, unless the task sets `has_more`.
         if self._more is None and envelope.is_last_page:
             return None
 
@@ -408,6 +410,7 @@ class Paginator:
         hints = [envelope.find_flag(Kind.MORE), self._read_more_flag(page.response)]
         if first:
             hints += [token, envelope.find_total(above=page.content.count), envelope.find_page_count(above=1)]
+        # A later page may continue in another field than `next` names. That is only a guess, so it gives a warning.
         elif token is not None and token.certain and not repeats and self._is_other_token(page, token):
             hints.append(token._replace(certain=False))
 

@@ -69,6 +69,8 @@ def extract_content(
     items = _list_items(response, path, selected, first=first)
 
     header = []
+    # In a table of lists, the first row names the columns. With the option `columns`, only a CSV header that repeats
+    # those names is skipped.
     has_header = not columns or (response.format == "csv" and items[:1] == [columns])
     if has_header and items and all(isinstance(item, list) for item in items):
         header = items[:1]

@@ -108,6 +108,7 @@ class TimeFilter:
         if not any(recent):
             return
 
+        # `keyed`: every sink has a key, so the next run may collect the recent records again without duplicates.
         if not since.keyed:
             self._postpone_records(batch, values, recent, now)
             return
@@ -121,6 +122,7 @@ class TimeFilter:
             is_unix_time = not self.layout and any(future.is_unix_time_ahead(value, now) for value in values)
             fallback = future.EARLIEST_UNIX_TIME if is_unix_time else (began or format_timestamp(now))
             highest = spell_like(fallback, values[0])
+        # None would let the node take the cursor from the records, including the recent ones.
         batch.max_cursor = highest or ""
 
     def _postpone_records(self, batch: Batch, values: Sequence[Any], recent: list[bool], now: float) -> None:

@@ -96,6 +96,7 @@ class Selector:
             else:
                 value = value[key] if isinstance(value, list) and -len(value) <= key < len(value) else None
 
+        # The path iterates over the values of an object, as `*` and `values()` do, or over the items of a list.
         if isinstance(value, dict) and operation in ("value_projection", "values"):
             return Origin(value, keys, ancestors, list(value.values()))
         if isinstance(value, list) and operation not in ("", "slice"):
@@ -127,6 +128,7 @@ def _split_expression(node: Any) -> tuple[list[str | int], str]:
         case "or_expression":  # the right side is a default, as in items || `[]`
             return _split_expression(node["children"][0])
         case "projection" | "filter_projection" | "value_projection" | "flatten" | "function_expression":
+            # An "expref" is an argument such as `&price` in `sort_by`. It is not the data that the function reads.
             operands = [child for child in node["children"] if child["type"] != "expref"]
             keys, operation = _split_expression(operands[0]) if operands else ([], "")
             return keys, operation or node.get("value", node["type"])

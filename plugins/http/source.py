@@ -153,7 +153,7 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
                 now = self._client.server_time or self.context.clock()
                 if position is None:  # the API's clock may be behind that of the node
                     began = min(began, format_timestamp(now))
-                if selection.is_open_ended:
+                if selection.is_open_ended:  # an incremental run, whose highest value becomes the next cursor
                     selection.cap_cursor(batch, None if is_snapshot else began, now)
 
                 if batch.end is not DONE:  # a run that resumes here needs the same bound and layout
@@ -165,6 +165,7 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
                 position = batch.end
                 yield batch
 
+        # With a list of parents, such as accounts, all of them move the same cursor. The node warns of that.
         self.shares_cursor = self._levels.has_parent_list
         if context.resume is None:  # a resumed run has not seen the earlier pages
             self.highest_cursor = selection.get_highest_value()

@@ -58,6 +58,8 @@ class FolderReader(FolderCatalog):
                 )
             return hinted
 
+        # Without a hint, no file can be preferred if the folder has both layouts, neither, or the files of several
+        # histories.
         if versions or not numbers or not self._has_one_history(numbers):
             raise Permanent(f"{self.label}: several metadata files may be the current one; {_REMEDY}", code="catalog")
         self._warn_of_guess(newest)

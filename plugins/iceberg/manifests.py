@@ -69,6 +69,8 @@ class Manifests:
             if file.content == iceberg.DataFileContent.POSITION_DELETES:
                 positions.add_delete_file(entry, file.partition)
             elif file.content == iceberg.DataFileContent.EQUALITY_DELETES:
+                # Equality deletes that were written without a partitioning apply to all partitions. A "void" field is
+                # one that was removed from the spec.
                 is_global = all(str(field.transform) == "void" for field in metadata.specs()[file.spec_id].fields)
                 equalities[None if is_global else (file.spec_id, file.partition)].append(entry)
 

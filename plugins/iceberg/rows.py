@@ -126,6 +126,8 @@ def _match_fields(
     """Return the field of the table for each name in a file. Fields that were dropped are left out."""
     by_id = {field.field_id: field for field in fields}
     by_name = {field.name: field for field in fields}
+
+    # A file without field ids is matched by name. The table's name mapping adds the names that such files may use.
     by_name |= {name: by_id[field.field_id] for field in mapping if field.field_id in by_id for name in field.names}
     ids = {field.name: (field.metadata or {}).get(FIELD_ID) for field in stored}
     matched = {name: by_id.get(int(number)) if number else by_name.get(name) for name, number in ids.items()}

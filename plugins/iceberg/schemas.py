@@ -91,6 +91,7 @@ def _build_field(field: Field, parent: object, next_id: Callable[[], int]) -> ic
 
 
 def _build_type(own: Type, old: Any, next_id: Callable[[], int]) -> iceberg.IcebergType:
+    """Convert a type to Iceberg. Its parts keep the ids that they have in `old`, the column's previous type, if any."""
     if old is not None and _from_iceberg_type(old) == own:
         return old  # type: ignore[no-any-return]
     match own.kind, [child.type for child in own.children]:
@@ -138,6 +139,8 @@ def describe_spec(spec: PartitionSpec, schema: IcebergSchema) -> list[str]:
 def build_spec(partition: Sequence[str], schema: IcebergSchema, earlier: Sequence[PartitionSpec]) -> PartitionSpec:
     """Build the partition spec that follows the earlier ones of a table, or return an equal one of them."""
     known = {(field.source_id, str(field.transform)): field.field_id for spec in earlier for field in spec.fields}
+
+    # Iceberg numbers partition fields from 1000.
     counter = itertools.count(max(known.values(), default=999) + 1)
     fields = []
 

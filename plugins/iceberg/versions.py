@@ -118,12 +118,14 @@ class TableVersions:
         return version
 
     def _find_obstacle(self, metadata: TableMetadata, tasks: dict[str, FileScanTask]) -> str:
+        """Say why the table cannot be written; "" if it can."""
         columns = {field.name for field in metadata.schema().fields}
         if metadata.format_version != 2:
             return f"it has version {metadata.format_version} of the Iceberg format, and only version 2 is written"
         if self._files.location != self._location:
             return f"it was moved here from {self._files.location}, where other programs still look for its files"
         for entry in schemas.describe_spec(metadata.spec(), metadata.schema()):
+            # An entry whose transform we cannot compute, such as a bucket, is not spelled as the name of a column.
             if split_time_unit(entry)[0] not in columns:
                 return f"it is partitioned by {entry}"
         if re.search(r"\bfixed\[\d+]", str(metadata.schema().as_struct())):
@@ -146,6 +148,8 @@ class TableVersions:
 
         if change.marker is not None:
             updates.append(update.SetPropertiesUpdate(updates={self._marker: str(change.marker)}))
+
+        # An empty `own_columns` leaves the property as it is.
         if change.own_columns not in ("", old.properties.get(COLUMNS_PROPERTY)):
             updates.append(update.SetPropertiesUpdate(updates={COLUMNS_PROPERTY: change.own_columns}))
         ref = old.refs["main"].model_dump() if "main" in old.refs else {"type": SnapshotRefType.BRANCH}
@@ -187,6 +191,8 @@ class TableVersions:
     def expire_snapshots(self, seconds: float) -> None:
         """Expire old ancestors of the current snapshot. Tags and other branches stay, and so do their files."""
         version = self._load_version()
+
+        # `gc.enabled = false` is Iceberg's way to forbid the deletion of a table's files.
         if version is None or version.metadata.properties.get("gc.enabled", "").lower() == "false":
             return
 

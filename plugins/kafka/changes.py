@@ -295,6 +295,8 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
 
     async def read_events(self, timeout: float) -> tuple[Sequence[Event], int]:
         state = self._position.tables.get(self._topic)
+
+        # The one range of a load has no rows. Until it is done (`ranges == []`), the topic is not read.
         is_preparing = state is not None and state.load and state.ranges != []
         if state is None or is_preparing or state.phase not in ("loading", "live"):
             await asyncio.sleep(timeout)
@@ -419,6 +421,8 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         """Leave the omitted values to a sink that has them, or find them in the topic. False: neither works."""
         needs_full_rows = self._changes.get_rules(self._topic).needs_full_rows
         sink_has_values = not (needs_full_rows or is_loading)
+
+        # In an update ("u"), the sink finds the omitted values in its row with the same key.
         if sink_has_values and event.operation == "u":
             return True
 
@@ -436,6 +440,8 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         if sink_has_values and event.old_key is not None and _is_delete(previous, event.old_key):
             event.row[PREVIOUS_KEY] = event.old_key
             return True
+
+        # A plain history can pass on the row with its omitted values marked.
         return not (needs_full_rows or self._changes.mirrors)
 
     def _forget_values(self) -> None:

@@ -92,6 +92,8 @@ class EventLayout:
                 self.filled.add(name)
             if name not in key:
                 marks = names.list_placeholders(part, placeholder)
+
+                # Only the log of PostgreSQL omits values: large (TOAST) ones that an update has not changed.
                 if marks and connector == "postgresql":
                     self.placeholders[name] = marks
                 if not marks and part["type"] == "array":
@@ -227,6 +229,8 @@ class DebeziumDecoder:
             source = payload.source
             position = source.lsn or source.pos
             order = (payload.ts_ns or (payload.ts_ms or 0) * 10**6, position if type(position) is int else 0)
+
+            # A truncation ("t") and a logical message ("m") have no row.
             if payload.op in ("t", "m"):
                 return ChangeEvent(payload.op, order)
 
@@ -237,6 +241,7 @@ class DebeziumDecoder:
                     layout.filled = set(layout.schema.index_fields())
                 own.layouts[key_fields, source.connector] = layout
 
+            # A delete that lacks the old row is identified by the key of its message.
             if payload.op == "d" and key is not None and payload.before is None:
                 payload.before = self._read_key(key_format, key_body)
             return self._build_event(payload, order, layout, dict(headers))
@@ -281,6 +286,8 @@ class DebeziumDecoder:
 
         if payload.after is None:
             raise ValueError("it has no row")
+
+        # A row of a snapshot ("r") is read from the table, so it has all its values.
         row = layout.parse_image(payload.after, exact.get("after"), may_omit=payload.op != "r")
 
         # After a key change, the omitted values are those of the row with the old key.
@@ -292,6 +299,8 @@ class DebeziumDecoder:
             )
 
         suspects = []
+
+        # `suspects` are values that Debezium may have got wrong. Our own sink (`OWN_VERSION`) writes them exactly.
         if (layout.defaults or layout.unmarked) and payload.source.version != names.OWN_VERSION:
             may_omit = (payload.op == "u" and payload.before is None) or names.OLD_KEY_HEADER in headers
             suspects = layout.list_suspects(payload.after, may_omit=may_omit)

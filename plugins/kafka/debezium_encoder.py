@@ -354,6 +354,7 @@ class DebeziumEncoder:
             if stream:
                 self._report_inexact_values(f"{stream}.{name}", reasons)
             if name in layout.table.required and None in spelled[name]:
+                # A delete may have only the key, but the schema requires a value. Like Debezium, write the type's zero.
                 spelled[name] = [spelling.zero if value is None else value for value in spelled[name]]
 
         # An omitted value gets its placeholder. If its type has none, our header names the column.
@@ -381,6 +382,7 @@ def _list_required(table: _Table, columns: dict[str, list[Any]], records: Sequen
     old_rows = [] if isinstance(records, Columns) else [record[OLD_ROW] for record in records if OLD_ROW in record]
 
     def has_nulls(name: str) -> bool:
+        # The default "" tells an explicit null from a field that is absent, as in a delete that has only the key.
         if any(row.get(name, "") is None for row in old_rows):
             return True
         if None not in columns[name]:

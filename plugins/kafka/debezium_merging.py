@@ -208,6 +208,9 @@ class MergedReader:
         while heads and not is_behind and len(released) < MESSAGES_PER_READ:
             number = heads[0][1]
             own = partitions[number]
+
+            # While a partition has no item, an earlier event may still reach it. So only the messages that had arrived
+            # a moment before the ends were last asked for (`_settled`) are released.
             if len(heads) < len(partitions) and own.items[0].offset >= self._settled[number]:
                 break
             released.append(own.items.popleft())

@@ -54,6 +54,8 @@ class MessageDecoder:
 
         items = [decode_message(value, self._format) for value in values]
         schema = self._schema
+
+        # With a schema registry, the format "json" also accepts messages in Avro, which their first byte reveals.
         if self._registry is not None and self._format == "json" and any(map(is_avro, values)):
             schema = await _decode_avro(self._registry, values, items) or schema
         rejected = {index: item for index, item in enumerate(items) if isinstance(item, Rejected)}

@@ -138,6 +138,7 @@ class OffsetReader:
             if error is not None and error.name() != "_PARTITION_EOF":
                 errors.append(error)
             elif partition not in self._open:
+                # The partition is finished, but the consumer still fetches its later messages.
                 if error is None:
                     has_surplus = True
             elif error is None and offset < self._end.offsets[partition]:

@@ -323,6 +323,8 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         messages = messages._replace(topic=self._choose_topic(messages.topic, batch.stream))
         rules = await self._prepare_topic(messages.topic)
         needs_keys = "compact" in rules.policy
+
+        # A truncation goes to all partitions. It has no key, but a compacted topic refuses a message without one.
         if needs_keys and messages.to_all_partitions:
             messages = messages._replace(keys=[self._choose_format(messages.topic).truncation_key])
 

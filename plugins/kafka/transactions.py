@@ -205,6 +205,8 @@ class TransactionalWriter:
                     producer.flush(TRANSACTION_TIMEOUT)
                     queued.clear()
                 queued[topic] += size
+
+                # Messages without a key all go to one partition if their order must be kept.
                 chosen = self._keyless_partition if key is None else UNASSIGNED
                 own: Any = headers.get(index)
                 for partition in range(partitions[topic]) if to_all_partitions else (chosen,):

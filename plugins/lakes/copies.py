@@ -94,6 +94,8 @@ def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair, record
 
     stored = Schema(snapshot.schema.fields if snapshot else (), tuple(copy.key))
     on_delete = choose_on_delete(table.options.on_delete, changes=copy.changes)
+
+    # With "keep", a mirror marks a deleted row in `_change`. Other tables have no such column, so the row must go.
     if on_delete == "keep" and not copy.changes:
         on_delete = "delete"
     partition = snapshot.partition if snapshot else table.options.partition

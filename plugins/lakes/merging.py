@@ -39,9 +39,13 @@ def choose_schema(table: LakeTable[Any], snapshot: Snapshot | None, pending: Pen
     A commit that replaces all rows also replaces the columns of the sink. Those of the user always stay as they are.
     """
     staged = pending.staged
+
+    # A scope (such as a site) replaces only its own rows in a shared table, so the columns stay for the others.
     starts_afresh = bool(pending.replaces and staged.columns and not table.context.scope)
     fixed = snapshot.list_fixed_columns() if snapshot else []
     stored = Schema(tuple(fixed)) if snapshot is None or starts_afresh else snapshot.schema
+
+    # The partitioning can change only when all rows are replaced, and never in a table that the user has created.
     if snapshot and staged.columns and (snapshot.is_user_table() or not starts_afresh):
         _require_partition(table, snapshot, staged.partition)
 
@@ -102,6 +106,8 @@ def _choose_column(table: LakeTable[Any], snapshot: Snapshot | None, field: Fiel
     if old and old.type == field.type:
         return old
     is_shared = bool(snapshot and snapshot.other_files)
+
+    # `is_shared`: other scopes (such as sites) have rows here. Their values must fit the new type too.
     if old and is_shared and types.widen_type(old.type, field.type) != field.type:
         noun = table.context.scope.noun
         raise Permanent(
@@ -126,6 +132,8 @@ def read_rows(table: LakeTable[Any], snapshot: Snapshot, file: DataFile, schema:
 def protect_added_values(table: LakeTable[Any], record: TableRecord, staged: StagedRows, *, is_own: bool) -> None:
     """Apply `check_added_values` to the columns that the task has not written before. `is_own`: as there."""
     new = set(staged.written) - {*record.written, DELETED_AT, CHANGE, CHANGED_AT}
+
+    # Before the task's first write, `record.written` is empty. Overwriting values is then the purpose of an upsert.
     if not (new and record.written):
         return
     if not (is_own or staged.key):  # rows are only appended, so no stored value changes
@@ -133,6 +141,8 @@ def protect_added_values(table: LakeTable[Any], record: TableRecord, staged: Sta
     if (snapshot := table.load_own()) is None:
         return
 
+    # If the task has written all rows (`is_own`), only a column that the user has added can hold foreign values. In a
+    # shared table, the column may also have been added by another scope.
     columns = snapshot.list_fixed_columns() if is_own and not table.context.scope else snapshot.schema.fields
     added = Schema(tuple(field for field in columns if field.name.lower() in new))
     filled = set[str]()
@@ -230,6 +240,8 @@ class TableEdit:
         """Add the staged files. `written`: the columns in which an upsert overwrites values, as in `TableRecord`."""
         staged = pending.staged
         old = self._snapshot.schema.fields if self._snapshot else ()
+
+        # `removes`: the deletes come from batches that ask to remove rows, so "keep" does not apply to them.
         self._on_delete = "delete" if pending.removes and pending.on_delete == "keep" else pending.on_delete
 
         # In the columns that the task does not write, a new row keeps the values of the old row with its key.
@@ -241,6 +253,8 @@ class TableEdit:
         if pending.replaces:
             self._files = {}
             match_key = staged.key or self._choose_match_key(staged, kept)
+
+            # The exact types of the replaced rows no longer count, unless the rows of other scopes stay in the table.
             if not self._table.context.scope:
                 self._exact_types |= staged.exact_types
         self._exact_types = merge_exact_types([self._exact_types, staged.exact_types])

@@ -158,6 +158,7 @@ class TablePublisher:
         """Like `add_commits`, but a commit takes along the waiting changes of its table, and may have to wait too."""
         joined = dict(commits)
         for name in commits.keys() & state.waiting.keys():
+            # A commit that replaces all rows makes the waiting changes obsolete.
             if not commits[name].replaces:
                 with blame_table(name):
                     staged = join_staged([state.waiting[name].staged, commits[name].staged])
@@ -214,6 +215,8 @@ class TablePublisher:
     ) -> tuple[TableRecord, PendingCommit]:
         """Return what is now known of the table, and the commit that it can take. Raises Permanent if there is none."""
         clears = _clears_table(commit)
+
+        # Further changes of a known table (`continues`) are checked by `_check_continuation` instead.
         if record is None or clears or not commit.continues:
             snapshot = load_writable(table)
             has_rows = bool(snapshot and snapshot.rows)
@@ -291,10 +294,15 @@ class TablePublisher:
             _require_earlier_commits(table, snapshot, commit, record)
             record = _note_added_rows(record, snapshot, commit)
             schema = choose_schema(table, snapshot, commit)
+
+            # No field has a value or a type yet, so there is no table to create.
             if not schema.fields:
                 return record
 
             edit = TableEdit(table, snapshot, schema)
+
+            # The task's first commit (no marker yet) replaces the rows of a table without matching them by a key. All
+            # columns then count as written, so no old values are carried over.
             is_handed_over = commit.replaces and not (record.marker or commit.staged.key)
             old_names = [field.name.lower() for field in schema.fields] if is_handed_over else []
             try:
@@ -388,6 +396,9 @@ class TablePublisher:
         run_folder = self.folder.locate_run(run.generation, run.run)
         states = [self.folder.open_shard(run_folder, shard).read() for shard in shards]
         is_first = state.published != (run.generation, run.run)
+
+        # A shard state without `run` is empty: the shard never committed, or its state was lost. Only missing records
+        # tell the two apart.
         has_all_states = all(shard_state.run for shard_state in states)
         if is_first and not has_all_states and sum(shard_state.records for shard_state in states) < run.records:
             raise Retryable(
@@ -446,6 +457,7 @@ class TablePublisher:
 
             unpublished = [shard for name, shard in shards.items() if name not in published and shard.records]
             for shard in unpublished:
+                # The mark lets `_check_superseded` tell a late run that its records were lost.
                 if before:
                     self.folder.mark_discarded(shard.generation, shard.run)
                 for name, staged in shard.tables.items():

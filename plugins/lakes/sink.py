@@ -252,6 +252,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         stored = Schema()
         if snapshot:
             stored = snapshot.schema if keeps_columns else Schema(tuple(snapshot.list_fixed_columns()))
+
+        # The partitioning may be chosen anew if the table is replaced, unless the user has created it.
         is_new = snapshot is None or not (keeps_columns or snapshot.is_user_table())
         partition = self._choose_partition(batch, snapshot, is_new=is_new)
         if self.context.scope:
@@ -289,6 +291,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
     def _choose_partition(self, batch: Batch, snapshot: Snapshot | None, *, is_new: bool) -> Sequence[str]:
         """For the changes of several tables, `partition` applies to the new tables that have its fields."""
         stored = snapshot.partition if snapshot else ()
+
+        # `_create_sink` is set only for the changes of several tables.
         if not self._create_sink:
             return self.options.partition or stored
         if not is_new:
@@ -320,12 +324,16 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             return
         if not (batch.records or batch.schema.fields):
             return
+
+        # `removes`: the records are only the keys of rows that must be deleted.
         if batch.removes and not await self._may_remove_rows(name, batch):
             return
 
         buffer = await self._get_buffer(batch)
         buffer.source_key = self._shard.key or batch.schema.key
         rows, deletes = buffer.convert_batch(batch, is_delete=batch.removes)
+
+        # `version_field` is set when dead letters are replayed. They must not overwrite newer versions of their rows.
         if self._shard.version_field and buffer.key:
             from plugins.lakes.copies import refuse_outdated_rows
 
@@ -436,6 +444,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         self._state = self._publisher.finish_commits()
         if due := [name for name in self._state.waiting if self._publisher.is_due(self._state, name)]:
             self._state = self._publisher.release_changes(due)
+
+        # A load that begins again abandons the files that its predecessor has staged.
         for name in {name for name, step in actions if step.action == "begin"} & set(self._stored.tables):
             self._tables[name].store.remove_files(file.name for file in self._stored.tables[name].files)
         self._stored = self._state.log
@@ -462,8 +472,10 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             if load and loads.get(name) == load:
                 loaded[name] = join_staged([loaded[name], rows])
             elif load and (rows.files or (name, load) in {(table, step.load) for table, step in actions}):
+                # The state does not know this load. That is harmless only if it has neither rows nor an action here.
                 self._refuse_lost_load(name)
             elif not load and (rows.files or name not in state.tables or self._starts_afresh(name)):
+                # Even without rows, a commit is needed to create the table, or to empty it when the task starts over.
                 replaces = self._starts_afresh(name)
                 commits[name] = PendingCommit(staged=rows, replaces=replaces, continues=True, on_delete=on_delete)
 
@@ -471,6 +483,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             if step.action == "swap":
                 rows = loaded.pop(name)
                 del loads[name]
+
+                # `refreshes`: the user has asked for this load, so the old rows go whatever `on_delete` says.
                 replaces = step.refreshes or name not in state.tables
                 commits[name] = _plan_swap(rows, commits.get(name), on_delete, replaces=replaces)
 
@@ -533,6 +547,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
     async def read_content(self, task: str) -> SinkContent:
         state = await self._read_state(task)
         folder = (await self._open_task(task)).folder
+
+        # Scopes (such as sites) share their table by design, so they do not count each other as foreign writers.
         is_shared = not self.context.scope and bool(state.tables and await self._run(folder.list_other_writers))
 
         has_records = False
@@ -547,6 +563,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             if record is not None and record.is_owned and not (record.has_added_rows or is_shared):
                 is_committing = name in state.pending or bool(snapshot and snapshot.marker > record.marker)
                 is_own = rows <= record.rows or is_committing
+
+            # The bookmarks already include a pending commit, so its rows count although the table may lack them yet.
             has_records = has_records or rows > 0 or bool(state.bookmarks and name in state.pending)
             is_foreign[name] = rows > 0 and not is_own
 

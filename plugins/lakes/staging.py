@@ -60,6 +60,7 @@ def describe_file(store: FileStore, name: str, partition: Mapping[str, Any]) -> 
             field.name for field in schema if pa.types.is_integer(field.type) or pa.types.is_temporal(field.type)
         }
         for index, column in enumerate(file.schema):
+            # The path differs from the name for a field inside a nested column.
             if column.path == column.name and column.name in ordered:
                 limits = [group.column(index).statistics for group in groups]
                 if filled := [limit for limit in limits if limit.has_min_max]:
@@ -157,6 +158,8 @@ class RowBuffer:
         self.key = stored.key
         self.source_key: Sequence[str] = ()
         self._drops_changes = is_mirror and choose_on_delete(table.options.on_delete, changes=True) == "delete"
+
+        # A mirror without a key cannot mark a deleted row, so unless it drops such rows, it stores the delete as a row.
         self._has_deletes = self._drops_changes or (is_mirror and bool(stored.key))
         self._required = [field.name for field in stored.fields if not field.nullable]
 
@@ -193,6 +196,8 @@ class RowBuffer:
                 deletes = pa.array([kind == "delete" for kind in records.list_values(CHANGE)])
 
         self._written.update(field.name.lower() for field in batch.schema.fields)
+
+        # `cast_table` converts whole Arrow columns. If it cannot (None), the values are converted one by one.
         table = evolution.cast_table(batch) if records else None
         if table is None:
             columns = [
@@ -315,6 +320,7 @@ class RowBuffer:
 
         deleted = rows.slice(0, 0)
         if pc.any(deletes).as_py():
+            # The flags travel with the rows in a column named "".
             flagged = rows.append_column("", deletes)
             if key:
                 flagged = _keep_last_rows(flagged, key)

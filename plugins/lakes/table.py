@@ -368,6 +368,7 @@ def list_required_parts(stored: Any, path: PartPath = ()) -> Iterator[PartPath]:
         case {"value": value, "value-required": is_required}:
             parts = [((None, 1), value, is_required)]
     for steps, inner, is_required in parts:
+        # With an empty `path`, the part is a whole column, for which `Field.nullable` says the same.
         if is_required and path:
             yield path + steps
         yield from list_required_parts(inner, path + steps)

@@ -80,6 +80,7 @@ async def describe_structure(db: Database, exclude: Sequence[str]) -> list[str]:
 
 
 async def _digest_definitions(db: Database) -> list[tuple[str, str]]:
+    """Return the table and a line for each column, view, routine or other object, with a digest of its definition."""
     parts = []
     for statement in [_POSTGRESQL] if is_postgresql(db) else _MYSQL:
         try:

@@ -145,6 +145,8 @@ class LogWatch:
         for event in events:
             if isinstance(event, Commit):
                 self._position.log = event.position
+
+                # `_has_uncommitted`: this transaction has changed a watched table.
                 if self._has_uncommitted:
                     self.last_change = to_log_order(event.position)
                 self._has_uncommitted = False

@@ -152,6 +152,8 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
             followed = {name: entry for name, entry in entries.items() if not changes.get_rules(name).skip}
             problems = {name: server.explain_unfollowed(entry) for name, entry in followed.items()}
             refused = {name: problem for name, problem in problems.items() if problem}
+
+            # `refuses_tables` is off once the task has begun. It then only stops such a collection.
             if refused and changes.refuses_tables:
                 raise Permanent("; ".join(self.explain_refused_tables(refused, "collection")), code="table")
             if not entries:
@@ -227,6 +229,8 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         pending = self._pending
         began = time.monotonic()
         size = sum(event.size for event in pending)
+
+        # `_take_events` holds back the last event, so it needs at least two to make progress.
         while len(pending) < 2 or (len(pending) < EVENTS_PER_READ and size < BYTES_PER_READ):
             # The driver also returns None when it has resumed, so ask twice within a transaction.
             raw = await self._stream.try_next()
@@ -237,11 +241,14 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
 
             event = parse_event(raw)
             if event.operation == "invalidate":
+                # A drop or a rename ends a change stream with this event. A new stream continues after it.
                 await self._open_stream(event.token)
             # A stream that was opened at a time also has the events of that very time, which precede the position.
             if self._log["token"] is not None or event.time > self._log["time"]:
                 pending.append(event)
                 size += event.size
+
+            # A different time means that at least one transaction is complete, so the events can be handed over.
             if pending and pending[0].time != event.time and time.monotonic() - began >= SECONDS_PER_READ:
                 break
         return False
@@ -287,6 +294,9 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         is_new = log is not self._log or self._is_open
         is_within_transaction = bool(taken) and not ends_transaction
         self._log = log
+
+        # A sink that takes `whole_transactions` must not commit within one, nor while it has documents that were read
+        # ahead of the log; see `plugins.mongodb.events`.
         self._is_open = self._changes.whole_transactions and (
             is_within_transaction or not self._decoder.pass_horizon(log["time"])
         )

@@ -284,6 +284,7 @@ def _translate_error(error: Exception, options: MongoOptions) -> CollectError:  
 
     match error:
         case errors.ServerSelectionTimeoutError() if refusal := _REFUSAL.search(str(error).replace("\\", "")):
+            # A connection that was not allowed shows only in the text of the driver's timeout. A retry would not help.
             return Permanent(f"{server}: {refusal[1]}", code="network")
         case errors.ServerSelectionTimeoutError():
             reason = text.partition(" (configured timeouts")[0]

@@ -102,8 +102,12 @@ class CollectionCopy:
         limits = {
             test: bound for test, bound in (("$gt", selection.above), ("$lte", selection.up_to)) if bound is not None
         }
+
+        # MongoDB's integers have 64 bits, so a larger bound cannot be sent.
         if not limits or max(map(abs, limits.values())) >= 2**63:
             return [{}]
+
+        # A comparison with a number matches only numbers, but keys of other types may be selected too.
         return [{self.key[0]: limits}, {self.key[0]: {"$not": {"$type": "number"}}}]
 
     def _match_key(self, key: Sequence[Any], *, numbers: bool) -> dict[str, Any]:
@@ -125,6 +129,7 @@ class CollectionCopy:
         )
 
         for key in repair.deleted:
+            # In the JSON form of a key, a text may stand for a decimal. That is tried only if nothing else matches.
             stored = await self._find_documents(key, session) or await self._find_documents(key, session, numbers=True)
             writes += [
                 UpdateOne(_match_whole(document), {"$set": mark}) if mark else DeleteOne(_match_whole(document))

@@ -73,6 +73,7 @@ class WindowFilter:
                 distant.append(record)
                 if self._since.keyed:
                     kept.append(record)
+            # A value that has no order (no sort key) is not above the bound, so its document stays.
             elif not (self._is_above(value) and ordering.to_sort_key(value)):
                 kept.append(record)
                 values.append(value)
@@ -85,6 +86,8 @@ class WindowFilter:
                 best = horizon
             batch.max_cursor = "" if best is None else best
         elif not self._window.future_apart:
+            # Unless another shard collects the documents from the future (`future_apart`), they are reported as
+            # rejected.
             reason = f"the time in {self._since.field!r} lies in the future; give every sink a key to collect it"
             batch.rejected = [*batch.rejected, *(Rejected(record, reason, "no-cursor") for record in distant)]
 
@@ -144,6 +147,8 @@ async def _find_maximum(
         async for page in _decode_batches(collection.find_raw_batches(texts, {field: 1})):
             values = ordering.get_column(page, field)
             tracker = tracker.include_values(value for value in values if is_new(value) and not is_future(value))
+
+    # The cursor is compared as plain text if it was so before, or if all values are ObjectIds.
     return tracker.to_cursor(text=ordering.is_text_cursor(since.value) or maxima.keys() == {"objectId"}), server_time
 
 

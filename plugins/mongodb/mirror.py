@@ -152,8 +152,10 @@ class ChangeCollections:
             self._begun.append((name, target))
             await self._begin_load(name, target)
         elif step.load or (await self._get_state(name)).get("mirrored"):
+            # The changes add to a load, or to a collection that was swapped in. The commit checks that it still exists.
             self._expected[target] = name
         elif self.context.mode == "upsert" and "shared" not in await self._get_state(name):
+            # A mirror without a first load: note before its first write whether the collection has foreign documents.
             await self._update_state(name, shared=await self._is_shared(name))
 
         if step.action == "swap":

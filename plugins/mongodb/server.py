@@ -133,6 +133,8 @@ async def list_warnings(
     info = await describe_server(database)
     warnings = []
     options = {name: entry.get("options", {}) for name, entry in entries.items()}
+
+    # `whole_transactions`: the sink is a mirror that otherwise shows each transaction as a whole.
     if not info.replica_set and changes.whole_transactions:
         warnings.append("this is a sharded cluster, so the mirror may briefly show a part of a transaction")
     if info.replica_set and not await _can_read_oplog(database):

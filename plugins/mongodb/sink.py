@@ -354,6 +354,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         dropped = CHANGE_FIELDS if copy.changes else ()
         records = [{name: value for name, value in row.items() if name not in dropped} for row in repair.rows.records]
         try:
+            # If the key does not include `_id`, the mirror stores the `_id` of the source under another name.
             if copy.changes and has_own_ids(copy.key):
                 records = list(map(move_source_id, records))
             encoded = self._encode_batch(msgspec.structs.replace(repair.rows, records=records))
@@ -363,11 +364,15 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
 
         with translate_mongo_errors(self.options):
             on_delete = choose_on_delete(self.options.on_delete, changes=copy.changes)
+
+            # Only a mirror has the fields that describe a change. Other copies mark a deletion by its time alone.
             mark = {name: value for name, value in build_mark(on_delete).items() if copy.changes or name == DELETED_AT}
             collection = await self._open_copy(copy)
 
             if self.context.scope:
                 await scopes.claim_collection(collection.target, copy.task, self.context.scope)
+
+            # `written` is None if the task has never written to this collection.
             if collection.written is not None:
                 await UpsertTarget(collection.target, copy.task, self.context).claim_fields(records)
             tracks_keys = copy.mode == "upsert" and not copy.changes and on_delete != "keep"  # see `runs`
@@ -556,6 +561,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
         limit = MAX_DOCUMENT_BYTES if changes is None else MAX_MIRRORED_BYTES
         if len(data) > limit:
             raise RecordError(record, f"the row has more than {limit} bytes", code="value")
+
+        # The search for the byte is only a shortcut that spares most records the look at their names.
         if DOLLAR in data and any(name.startswith("$") for name in record):
             raise RecordError(record, "a field name starts with $", code="column")
         return data

@@ -166,6 +166,9 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes):
             cuts = await find_split_points(collection, shards, last)
 
         ends = [*cuts, None if last is None else to_position(last)]
+
+        # The ranges of `_id` share the first window. Each further window is a group of documents at the boundary of the
+        # cursor, and gets a shard of its own.
         spans = [(start, [end, windows[0]]) for start, end in zip([None, *cuts], ends, strict=True)]
         spans += [(None, [None, window]) for window in windows[1:]]
         plans = [
@@ -236,6 +239,8 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes):
         window = _parse_window(context.shard)
         since = context.request.since
         within = None if window is None or since is None else WindowFilter(window, since)
+
+        # The shard of a group collects exactly its documents at the boundary, so the cursor does not filter them.
         is_group = window is not None and window.group is not None
         is_first_shard = context.shard.key == FIRST_SHARD
         selection = None if is_group else build_record_filter(context, reports=is_first_shard)

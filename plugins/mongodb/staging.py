@@ -192,6 +192,9 @@ async def _plan_kept_values(target: Collection, run: RunSummary, plugin: PluginC
     indexes = (await target.index_information()).values()
     unique = [index["key"][0][0] for index in indexes if index.get("unique") and len(index["key"]) == 1]
     key = next((name for name in (*unique, "_id") if name in sample["record"]), None)
+
+    # Values are carried over only by a unique field that the new records have, and not in a collection that scopes
+    # (such as sites) share.
     if key is None or plugin.scope:
         plugin.warn(explain_lost_values(f"the collection {target.name!r}", others))
         return []

@@ -249,6 +249,8 @@ class DocumentEncoder:
             if value:  # an empty field is how CSV writes null
                 self.changed[TYPED_COLUMNS, describe_null_text(value)] += 1
             return None
+
+        # A CSV field such as +4930 or 12E3 would parse as a number, but may be a code, so it stays text.
         if field.null_texts and is_number_like_code(value, field.type):
             return value
 
@@ -257,6 +259,8 @@ class DocumentEncoder:
             typed = convert_value(value, declared)
         except ValueError:  # a document can hold the value as it is
             return self._encode_value(name, value)
+
+        # A time that Python cannot represent, such as "infinity" or a year after 9999, is still a text here.
         if isinstance(typed, str) and declared.kind in ("date", "datetime", "timestamp"):
             with contextlib.suppress(ValueError):
                 return self._encode_instant(name, times.parse_instant(typed))

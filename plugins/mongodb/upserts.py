@@ -106,18 +106,22 @@ class UpsertTarget:
         new = {name.casefold(): name for name in names if name not in stored}
         twins = {name for name in stored if name.casefold() in new and name not in names}
         if twins:
+            # A spelling that the task itself has written earlier is not the user's.
             twins -= await self.read_written_fields() or set()
         if twins:
             raise build_twin_error("field", new[min(twins).casefold()], min(twins))
 
     async def _protect_added_values(self, names: Names[str]) -> None:
         """Apply `check_added_values`. It reads the collection once for each batch that has a new field."""
+        # `is_own`: the task has written all documents. A scope (such as a site) looks only at its own.
         is_own = bool(self.context.scope)
         if not is_own:
             states = await self.collection.database[TASKS].find({"collection": self.collection.name}).to_list()
             own = next((state for state in states if state["task"] == self.task), {})
             if not (own.get("min_documents") or own.get("mirrored")):  # the task has not written here before
                 return
+
+            # `joined` and `shared` both say that the collection had documents from elsewhere when the task came.
             is_own = len(states) == 1 and not (own.get("joined") or own.get("shared"))
 
         written = await self.read_written_fields()

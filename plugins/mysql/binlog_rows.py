@@ -117,6 +117,7 @@ async def read_layout(db: Mysql, schema: str | None, table: str) -> TableLayout:
                     DeclaredColumn("row_start", "timestamp(6)"),
                     DeclaredColumn("row_end", "timestamp(6)", "", True),
                 ]
+            # Except in MEMORY tables, a unique HASH index is kept in a hidden column.
             hashes = await db.fetch_rows(_HASH_INDEXES, schema, table) if engine != "MEMORY" else ()
             columns += [DeclaredColumn(f"DB_ROW_HASH_{number + 1}", "bigint") for number in range(len(hashes))]
 
@@ -332,6 +333,7 @@ def _read_metadata(table: TableMap, layout: TableLayout) -> Iterator[_Metadata]:
     signs = (bool(byte << bit & 0x80) for byte in table.optional.get(_SIGNEDNESS, b"") for bit in range(8))
     collations = _split_numbers(table.optional.get(_COLUMN_CHARSET, b""))
     if default := list(_split_numbers(table.optional.get(_DEFAULT_CHARSET, b""))):
+        # This field holds the most common collation, followed by pairs of a column's index and its own collation.
         exceptions = dict(zip(default[1::2], default[2::2], strict=True))
         collations = (exceptions.get(index, default[0]) for index in range(len(table.types)))
     members = {code: _split_members(table.optional.get(field, b"")) for code, field in _MEMBER_FIELDS.items()}
@@ -376,7 +378,7 @@ def _check_column(column: DeclaredColumn, logged: LogType, metadata: _Metadata, 
 
     fits = logged.code in _CODES[name]
     if name in ("time", "datetime", "timestamp"):
-        if logged.code == _CODES[name][1] and any(arguments):
+        if logged.code == _CODES[name][1] and any(arguments):  # the old storage format, with a fraction
             remedy = "run ALTER TABLE ... FORCE with mysql56_temporal_format = ON"
             raise TableMismatch(f"its column {column.name} has the format of MariaDB 5.3; {remedy}")
         fits &= logged.size == sum(arguments)
@@ -385,6 +387,7 @@ def _check_column(column: DeclaredColumn, logged: LogType, metadata: _Metadata, 
     elif name in ("binary", "uuid", "inet4", "inet6"):
         fits &= logged.size == (sum(arguments) if name == "binary" else {"inet4": 4}.get(name, 16))
 
+    # The hidden hash columns are declared by `read_layout`, not by the catalogue, so their sign proves nothing.
     if logged.code in INTEGER_BYTES and metadata.unsigned is not None and not column.name.startswith("DB_ROW_HASH_"):
         fits &= metadata.unsigned == (" unsigned" in column.declaration)
     if name.endswith(("char", "text", "binary", "blob")) and metadata.collation:
@@ -400,6 +403,7 @@ def _choose_converter(
     name, arguments = _parse_declaration(column.declaration)
     decode = layout.text_decoders.get(column.charset)
     if name in ("enum", "set"):
+        # Number 0 is the empty value. The log has the members only if `binlog_row_metadata` is FULL.
         exact = [decode(member) if decode else member for member in (b"", *(metadata.members or ()))]
         members = exact if metadata.members else layout.members[column.name]
         return build_member_converter(column.name, members, is_set=name == "set")
@@ -407,6 +411,7 @@ def _choose_converter(
         length = sum(arguments) if layout.pads_chars else 0
         return lambda data: decode(data).rstrip(" ").ljust(length)
 
+    # The log leaves out the zero bytes at the end of a value with a fixed length.
     converters: dict[str, Callable[[Any], Any]] = {
         "binary": lambda data: data.ljust(logged.size, b"\0"),
         "uuid": lambda data: str(uuid.UUID(bytes=data.ljust(16, b"\0"))),

@@ -271,7 +271,7 @@ class LogCatalog:
             key = self.fold_name((self._database, name))
             if key not in before:
                 self.definitions.pop(key, None)
-            if is_due or key not in self.definitions or self.definitions[key].problem:
+            if is_due or key not in self.definitions or self.definitions[key].problem:  # a problem may be fixed by now
                 await self.refresh_table(db, key)
             if is_first_look:
                 self._adopt_form(name)
@@ -398,6 +398,7 @@ class LogCatalog:
 
         await self._find_parents(db, refresh=False)
         is_harmless = results is not None and not any(isinstance(own, Reload) or own.changes_names for own in results)
+        # DDL that "keeps rows", such as CREATE INDEX, at most appends columns that are NULL.
         if not is_harmless and statement.kind != "keeps rows":
             for key in self.children.keys() & keys:
                 self.note_cascades(key, lambda _: True)  # its earlier changes may have had another name, or other keys
@@ -410,13 +411,14 @@ class LogCatalog:
         statement, query = step
         name = self.followed.get(keys[0], "") if keys else ""
         is_known = name in self.notes.forms and offset >= (self.notes.first_look or offset)
+        # A statement with an `error_code` has failed, and may be partly done.
         if not is_known or query.error_code or self._is_before_form(name, offset):
             return None
 
         form = unpack_definition(self.notes.forms[name], TableForm)
         if statement.only_renames:
             return self._rename_table(name, form, statement.tables[1])
-        if not statement.clauses or len(keys) > 1:
+        if not statement.clauses or len(keys) > 1:  # it is no ALTER TABLE, or involves a second table
             return None
         try:
             change = apply_clauses(form, statement.clauses, await self._read_rules(db), query.sql_mode)

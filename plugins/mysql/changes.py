@@ -302,11 +302,11 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             definition = catalog.definitions.get(key)
         else:
             definition = await self._describe_logged(name)
-            if definition is None and key not in catalog.definitions:
+            if definition is None and key not in catalog.definitions:  # the table no longer exists
                 events.append(Reload(name, "it was dropped or renamed"))
             elif catalog.skips_event(name, self._reader.position.offset):
                 definition = None
-                if name in catalog.notes.reloads:
+                if name in catalog.notes.reloads:  # so that the next look begins its load
                     events.append(CatalogChange())
 
         rows = None
@@ -323,6 +323,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             await self._recover_from_mismatch(key, name, str(error))
             events.append(CatalogChange())
 
+        # With `foreign_key_checks` off, the session's changes do not cascade.
         is_acting_parent = key in catalog.children and event.checks_foreign_keys and event.kind != "insert"
         if is_acting_parent and catalog.note_cascades(key, functools.partial(_may_cascade, event, rows)):
             events.append(CatalogChange())
@@ -452,13 +453,14 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         statement, query = step
         catalog = self._catalog
         offset = self._reader.position.offset
+        # A TRUNCATE that has failed, or that may have hit a temporary table of that name, is handled like other DDL.
         if statement.kind == "truncate" and not (query.error_code or query.is_temporary):
             key = catalog.fold_name(statement.tables[0])
             name = catalog.followed.get(key)
             return [CatalogChange()] if name is None or catalog.skips_event(name, offset) else [Truncate(name)]
 
         async with self.borrow_connection() as db:
-            if statement.kind != "unknown":
+            if statement.kind != "unknown":  # an "unknown" one, such as an UPDATE, may change the rows of any table
                 results = await catalog.apply_ddl(db, step, offset)
                 events = [own if isinstance(own, Reload) else await self._build_alter(own) for own in results]
                 return [CatalogChange(), *events]
@@ -592,7 +594,7 @@ def _may_cascade(event: Rows, rows: Sequence[RowPair] | None, cascade: Cascade) 
 
     names = {name.lower() for name in cascade.columns}
     for before, after in rows:
-        if before is None:
+        if before is None:  # an insert
             continue
         if after is None:  # the update of a system-versioned table can be a delete
             if cascade.on_delete:

@@ -171,7 +171,7 @@ def _format_type(name: str, listed: str, sign: str) -> str:
     if name == "decimal" and "," not in listed:
         listed += ",0"
     is_sized = name in (*_INTEGERS, *_TIMES, *_DEFAULT_ARGUMENTS, "varchar", "varbinary")
-    is_float_with_scale = name in ("float", "double") and "," in listed
+    is_float_with_scale = name in ("float", "double") and "," in listed  # FLOAT(p) may turn into a DOUBLE
     if listed and (is_sized or is_float_with_scale):
         return normalize_declaration(f"{name}({listed}){sign}")
     raise UnknownSyntax
@@ -211,6 +211,7 @@ def _take_attribute(tokens: deque[str], parsed: ParsedColumn) -> ParsedColumn:  
         case "AFTER":
             parsed = parsed._replace(after=unquote_name(tokens.popleft()))
         case "COMMENT" | "CHECK" | "CONSTRAINT" | "REFERENCES" | "ON":
+            # In MariaDB, this check turns a text column into a JSON column.
             is_json = word == "CHECK" and [token.upper() for token in tokens][1:2] == ["JSON_VALID"]
             if is_json or "SET" in map(str.upper, _take_expression(tokens)):  # as in ON DELETE SET NULL
                 raise UnknownSyntax
@@ -242,6 +243,7 @@ def find_fill_value(parsed: ParsedColumn) -> Any:
         return _convert_number("".join(tokens) or "0", column)
     if not tokens and column.type_name == "enum":
         tokens = _list_members(column)[:1]
+    # Accept only one plain string literal, without backslash escapes or bytes that could not be decoded.
     match = re.fullmatch(r"(?:_utf8mb4 )?'((?:[^'\\\ufffd]|'')*)'", " ".join(tokens) or "''")
     if not match:
         raise ValueError
@@ -292,6 +294,7 @@ def is_widening(old: FormColumn, new: FormColumn) -> bool:
     """Check whether the type of `new` holds each value of `old`, and whether a SELECT then gives the same value."""
     names = (old.type_name, new.type_name)
     keeps_sign = "unsigned" in old.declaration or "unsigned" not in new.declaration
+    # `storage[2:]` tells whether the column is JSON, generated and visible.
     if (old.charset, old.storage[2:]) != (new.charset, new.storage[2:]) or old.is_generated:
         return False
     if old.declaration == new.declaration:
@@ -299,6 +302,7 @@ def is_widening(old: FormColumn, new: FormColumn) -> bool:
 
     if set(names) <= set(_INTEGERS):
         steps = _INTEGERS.index(names[1]) - _INTEGERS.index(names[0])
+        # A `tinyint(1)` is read as a boolean, and ZEROFILL pads values to the width of their type.
         is_plain = not re.search(r"tinyint\(1\)|zerofill", old.declaration + new.declaration)
         return is_plain and steps > 0 and keeps_sign
     if names == ("decimal", "decimal"):
@@ -306,6 +310,7 @@ def is_widening(old: FormColumn, new: FormColumn) -> bool:
         is_plain = "zerofill" not in old.declaration and keeps_sign
         return is_plain and scale == old_scale and digits >= old_digits
     if names in (("enum", "enum"), ("set", "set")):
+        # Members may only be appended. The catalogue shows an emoji as "?", so such members cannot be compared.
         return "?" not in old.declaration and new.declaration.startswith(old.declaration[:-1] + ",")
     return any(set(names) <= set(family) and _is_longer(old, new, family) for family in (_TEXTS, _BLOBS))
 

@@ -29,7 +29,7 @@ async def read_definitions(db: Database, schema: str | None, table: str | None, 
         if kind:  # it has a default or a generation expression
             rows.append((kind, name, column, ""))
     for name, constraint in await select_rows(*_CHECKS):
-        if (name, constraint) not in documents:
+        if (name, constraint) not in documents:  # MariaDB's own check of a JSON column
             rows.append(("check constraint", name, "", ""))
     for query in _OTHER_OBJECTS:
         rows += await select_rows(*query)

@@ -557,12 +557,13 @@ class Mysql(ServerDatabase):
 
     def _translate_error(self, error: BaseException) -> CollectError:
         number = _get_error_number(error)
-        if number in (0, CANNOT_CONNECT):
+        if number in (0, CANNOT_CONNECT):  # 0: the error has no number, as when the server speaks another protocol
             return build_unreachable_error(self._settings, error.__cause__ or error)
         if number == LOCK_TIMEOUT:
             return build_lock_wait_error(f"{self.label}: another transaction holds a lock that this one needs")
         if number == CONCURRENT_DDL or "modified by concurrent DDL" in str(error):
             return Retryable(f"{self.label}: another session is changing the definition of a table", code="conflict")
+        # `build_upsert_clause` causes this overflow on purpose if the row that it would update has another key.
         if str(OVERFLOW_MARKER) in str(error) and "BIGINT UNSIGNED" in str(error):
             return Permanent(
                 f"{self.label}: "
@@ -877,9 +878,9 @@ class MysqlReader(DigestingReader[Mysql]):
         if column.key_type == "bit":
             kind = "binary"
             if own == "boolean":
-                convert = any
+                convert = any  # a BIT(1) arrives as bytes
         elif own == "boolean":
-            kind = "int8"
+            kind = "int8"  # a `tinyint(1)`, which may also hold other numbers
             convert = _convert_flag
         elif own == "json":
             convert = JsonText
@@ -1295,13 +1296,14 @@ def _build_declaration(field: Any) -> str:
     unsigned = bool(field.flags & FieldFlag.UNSIGNED)
     binary = field.charsetnr == BINARY_CHARSET
     if code in (FieldType.DECIMAL, FieldType.NEWDECIMAL):
+        # `length` also counts the decimal point and the sign.
         digits = max(field.length - (field.scale > 0) - (not unsigned), field.scale, 1)
         return f"decimal({min(digits, 65)},{field.scale})"
     if code in _TIMED_NAMES:
         return f"{_TIMED_NAMES[code]}({min(field.scale, 6)})"
     if code == FieldType.BIT:
         return f"bit({field.length})"
-    if code == FieldType.TINY and field.length == 1 and not unsigned:
+    if code == FieldType.TINY and field.length == 1 and not unsigned:  # MySQL's boolean
         return "tinyint(1)"
     if code in _TYPE_NAMES:
         return f"{_TYPE_NAMES[code]} unsigned" if unsigned and code in _BITS else _TYPE_NAMES[code]

@@ -118,7 +118,7 @@ class _FormEditor:
         if match := re.match(r"ADD (CONSTRAINT (\S+ )?)?PRIMARY KEY [^(]*\( ", words):
             self._key = [unquote_name(part[0]) for part in split_lists(tokens[match[0].count(" ") :])]
         elif words == "DROP PRIMARY KEY":
-            self._key = self._key or ()
+            self._key = self._key or ()  # keep the key that an earlier clause has added
         elif re.match(r"DROP (FOREIGN|CONSTRAINT)\b", words):
             if self._form.may_cascade:
                 self._need_load("a foreign key that may have cascaded was dropped", is_compatible=True)
@@ -132,7 +132,7 @@ class _FormEditor:
         elif kind == "changes rows":
             self._need_load(f"of ALTER TABLE with {' '.join(words.split()[:2])}", is_compatible=True)
         elif not re.match(r"(ADD|DROP|ALTER|RENAME|REORGANIZE)\b", words):
-            self._read_collation(tokens, words)
+            self._read_collation(tokens, words)  # table options, such as DEFAULT CHARSET
 
     def _read_collation(self, tokens: Sequence[str], words: str) -> None:
         for option in ("CHARSET|CHARACTER SET", "COLLATE"):
@@ -165,11 +165,12 @@ class _FormEditor:
             self._drop_column(self._kept.pop(name))
         elif verb == "RENAME":
             renamed = replace(self._kept[name], name=unquote_name(tokens[-1]))
+            # `says_null`: a rename keeps the definition, so it implies no NOT NULL for a timestamp.
             self._change_column(name, ParsedColumn(renamed, says_null=True))
         elif verb in ("CHANGE", "MODIFY"):
             definition = tokens[1:] if verb == "CHANGE" else tokens  # CHANGE names the old column first
             self._change_column(name, parse_column(definition, self._collation, self._server))
-        elif not re.match(r"(SET|DROP) DEFAULT\b", join_words(tokens[1:])):
+        elif not re.match(r"(SET|DROP) DEFAULT\b", join_words(tokens[1:])):  # an ALTER COLUMN
             raise UnknownSyntax
 
     def _add_column(self, tokens: Sequence[str], *, optional: bool) -> None:

@@ -96,6 +96,7 @@ class TransactionReader:
             yield from self._read_rows(event)
         elif type(event) is Gtid:
             yield from self._abandon_transaction()
+            # MariaDB has no BEGIN statement after this event; `begins` tells that it opens a transaction.
             self._open = _Transaction(self.position, event.gtid, event.begins, bool(event.xa) and event.begins)
             self.time = event.time
         elif type(event) is Xid:
@@ -171,6 +172,7 @@ class TransactionReader:
                 transaction.savepoints[statement.name] = len(transaction.held)
             case "rollback to" | "rollback":
                 count = 0 if statement.kind == "rollback" else transaction.savepoints.get(statement.name)
+                # Rows cannot be taken back once they were passed on, or discarded for a large XA transaction.
                 if count is None or transaction.is_passed or transaction.size >= MAX_HELD_BYTES:
                     transaction.held.append(Gap(set(transaction.tables), "a large transaction was rolled back"))
                 else:
@@ -185,6 +187,7 @@ class TransactionReader:
                 yield from self._pass_step(transaction, Executed(statement, event), len(event.text))
                 transaction.has_begun |= event.text.endswith(" START TRANSACTION")  # CREATE TABLE ... SELECT
 
+        # A statement outside of a transaction, such as DDL, commits by itself.
         if statement.kind in ("commit", "rollback", "xa commit", "xa rollback") or not transaction.has_begun:
             yield from self._commit_transaction(event)
 

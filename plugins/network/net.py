@@ -198,6 +198,7 @@ class NetworkRules:
         for network, reason in _BLOCKED_NETWORKS:
             if ip in network:
                 return reason
+        # Public IPv6 addresses are assigned only from 2000::/3.
         return "reserved" if isinstance(ip, ipaddress.IPv6Address) and ip not in _GLOBAL_V6 else None
 
     def check_address(self, host: str, address: str) -> None:

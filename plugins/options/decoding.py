@@ -154,6 +154,7 @@ def _list_secret_paths(kind: Any) -> tuple[tuple[OptionPath, bool | None], ...]:
 
 
 def _find_secrets(kind: Any, path: OptionPath) -> Iterator[tuple[OptionPath, bool | None]]:
+    """Yield the paths of the secrets in a type, each with the flag that `_list_secret_paths` describes."""
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         for field in msgspec.structs.fields(kind):
             yield from _find_secrets(field.type, (*path, field.encode_name))
@@ -202,7 +203,8 @@ def _substitute_secret(
 ) -> Any:
     """Replace `{secret = NAME}` at one place. Adds a problem for any other value that is not allowed there.
 
-    `strict`: the flag of `_list_secret_paths`.
+    `strict`: True: only a secret is allowed. False: plain text is allowed too. None: any value is allowed, and it may
+    have secrets at any depth.
     """
     name = value.get("secret") if isinstance(value, dict) and len(value) == 1 else None
     if isinstance(name, str) and name:
@@ -310,6 +312,7 @@ def _find_value_problems(kind: Any, value: Any, location: str) -> Iterator[Optio
 def _find_nested_problems(
     kind: Any, value: Any, location: str, error: msgspec.ValidationError
 ) -> Iterator[OptionProblem]:
+    """Yield the errors inside a struct, a table or a list. In a union, the member that suits the value is checked."""
     for part in _split_union(kind):
         origin = get_origin(part)
         arguments = get_args(part)

@@ -256,7 +256,7 @@ class CatalogTable(msgspec.Struct, frozen=True):
         if self._default_identity:
             is_full = may_be_full and self.identity == "full"
         else:
-            is_full = may_be_full and self.kind == "r"
+            is_full = may_be_full and self.kind == "r"  # a partitioned table ("p") needs a primary key
 
         if is_full:
             statements = _format_identities([part for part in relations if part.identity != "full"], "FULL")
@@ -349,6 +349,8 @@ async def _find_reload(
     db: Database, table: CatalogTable, known: list[Any], version: list[Any], lists: list[list[Any]]
 ) -> Reload | None:
     """Tell whether the table has changed in a way that the log does not show. Appending to a list is harmless."""
+    # The parts of a version: [0] digests the table's id, its key and its place in the publication. [4] and [5] hold the
+    # length and the digest of `lists`: the partitions, and the parts of its types.
     keeps_partitions, keeps_types = (
         _hash_value(now[:count]) == old for now, (count, old) in zip(lists, known[4:6], strict=True)
     )
@@ -381,14 +383,14 @@ async def _explain_unseen_rows(
         return reason
 
     has_nested_types = any(column.type >= FIRST_USER_OID and not column.is_enum for column in table.columns)
-    has_new_label = len(table.type_parts) > known[5][0]
+    has_new_label = len(table.type_parts) > known[5][0]  # the number of `type_parts` that were known
     if has_nested_types and has_new_label:  # only the labels in plain columns are watched
         return "an enum within another type has got a label, which may have had another name meanwhile"
 
     count = known[4][0] if table.kind == "p" else 1  # the partitions that were known
     added = table.partitions[count:]
     attached = [part.oid for part in added if not part.is_born]
-    was_emptied = any(part.oid != part.file for part in added)
+    was_emptied = any(part.oid != part.file for part in added)  # a file has its table's id until TRUNCATE or a rewrite
     if not has_partitions or was_emptied or (attached and await db.fetch_rows(_FILLED_PARTITIONS, attached)):
         return "its partitions have changed"
 

@@ -341,6 +341,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
 
             if position is None:
                 risks = await slot.list_risks(db, is_temporary=self.options.temporary_slot)
+                # A sink that publishes events needs its first load from exactly the position where the log begins.
                 needs_snapshot = context.changes.publishes and self.options.initial_snapshot
                 start = await self._begin_log(db, stream, names if needs_snapshot else [])
                 position = ChangePosition(log=start, origin=origin, warnings=risks)
@@ -352,6 +353,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
             last = position.origin.get("commit")
             start = min(position.log, await slot.take_over(db) or 0) if last else position.log
         if last and start < position.log:
+            # If the last commit lies before the slot, the replay will not meet it, so it counts as seen.
             self._replayed = last if last[0] < start else []
 
         self._lsn = position.log
@@ -433,7 +435,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         confirmed = await self._slot.take_over(db)
         has_failed_over = origin["timeline"] != position.origin["timeline"]
         is_standby = origin["standby"]
-        if confirmed is None:
+        if confirmed is None:  # the server lacks the slot
             was_standby = bool(position.origin.get("standby"))
             _refuse_other_role(db, was_standby=was_standby, is_standby=is_standby, has_failed_over=has_failed_over)
         gap = await self._cross_fork(position, origin["timeline"]) if has_failed_over else ""
@@ -453,6 +455,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
 
         if not await self._slot.has_publication(db):
             return f"the publication {self._slot.publication} was dropped"
+        # Unless the shard resumes exactly where the sink has committed, its position may be behind the slot.
         if exact and confirmed > position.log:
             self._refuse_slot_ahead(db, position)
         return ""
@@ -479,6 +482,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         if origin.get("standby"):  # it has sent only what it had replayed, also while it changed its timeline
             return ""
 
+        # `delivered`: a part of the next transaction is stored too, so its commit must also precede the fork.
         reached = origin["begun"] + 1 if position.delivered else position.log
         if reached > fork:
             return (
@@ -547,7 +551,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
                 self._handle_keepalive(data, events)
             elif data[START] in (pgoutput.INSERT, pgoutput.UPDATE, pgoutput.DELETE):
                 oid = int.from_bytes(data[START + 1 : START + 5])
-                if self._described:
+                if self._described:  # a RELATION message came first, which may have named a partition
                     events += self._check_partition(oid)
                 try:
                     decoder = self._decoders[oid] if oid in self._decoders else await self._create_decoder(oid, events)
@@ -707,7 +711,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         renames = Renames()
         async with self.borrow_connection() as db:
             key = self._dropped.get((oid, name))
-            if key is not None:
+            if key is not None:  # the table was dropped or renamed, so only its key is known
                 fits = _has_key(logged, key)
             else:
                 if not _is_earlier_form(logged, self._tables[oid]):  # the table has changed since the last look
@@ -728,7 +732,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
                 return None  # a history would get the unmasked values at once
 
         has_old_rows = len(logged.replica_identity) == len(columns)
-        if not has_old_rows and set(key) != set(logged.replica_identity):
+        if not has_old_rows and set(key) != set(logged.replica_identity):  # the key was another one at that time
             key = list(logged.replica_identity)
         has_key_columns = set(key) <= {column.name for column in columns}
         schema = Schema(tuple(column.field for column in columns), tuple(key) if has_key_columns else ())
@@ -765,7 +769,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         logged = self._log_relations[oid]
         table = self._tables[oid]
         if logged.columns != table.log_columns:
-            await self.wait_until_visible()
+            await self.wait_until_visible()  # an ALTER TABLE may be in the log before queries see it
 
         async with self.borrow_connection() as db:
             known = [(column.number, column.name, column.type, column.modifier) for column in table.columns]
@@ -1017,6 +1021,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         self, db: Database, table: CatalogTable, info: TableInfo, old_name: str, known: Any
     ) -> TableInfo:
         """Say how the columns and the name have changed since the `known` version, unless that needs a load."""
+        # A sink that publishes events needs no load if columns were only added or dropped.
         needs_load = info.reload and not (self._changes.publishes and info.reload.only_adds_or_drops)
         if known is None or needs_load or info.problem:
             return info

@@ -237,7 +237,7 @@ class Postgresql(ServerDatabase):
             try:  # not the driver's mode "prefer": it omits the server name, which some hosts need for routing
                 self.connection = await connect(ssl=settings.tls != "off" and create_tls_context(settings))
             except (OSError, asyncpg.InvalidAuthorizationSpecificationError) as error:
-                if settings.tls != "auto" or "SSL" not in str(error):
+                if settings.tls != "auto" or "SSL" not in str(error):  # a server may offer TLS, and then refuse it
                     raise
                 self.connection = await connect(ssl=False)
         detect_dead_peer(self.connection._transport)  # noqa: SLF001 -- the driver has no option for keepalive
@@ -422,6 +422,7 @@ class Postgresql(ServerDatabase):
         if state == _READ_ONLY_TRANSACTION:
             return self._handle_read_only(str(error).partition("\n")[0])
 
+        # An error without a SQLSTATE, or a database that allows no logins for now, counts as a lost connection.
         if not state or (state == _WRONG_STATE and not self._has_answered):
             state = "08"
         kind, code, remedy = _ERRORS.get(state) or _ERRORS.get(state[:2]) or (Permanent, "query", "")
@@ -429,6 +430,7 @@ class Postgresql(ServerDatabase):
             remedy = _STATE_REMEDY
 
         text = str(error).partition("\nDETAIL:")[0] if self.hides_details else str(error)
+        # Our own remedy takes the place of the server's hint. No text has a NUL, so otherwise nothing is cut.
         text = strip_query_wrapper(text).partition("\nHINT:" if remedy else "\0")[0].replace("\n", " ")
         return self._build_error(text, kind, code, remedy)
 
@@ -539,6 +541,7 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
 
         parents = {oid for _, oid, *_, is_parent in relations if is_parent}
         user_rows = {oid: f"tableoid = {oid:d}" for oid in parents if self._db.settings.excludes_child_rows}
+        # `clause` is the WHERE with which an extension declares the user's rows of its table, as for pg_dump.
         user_rows |= {
             oid: f"ctid IN (SELECT ctid FROM ONLY {sources[place - 1]} {clause}\n)"
             for place, oid, _, clause, _ in relations

@@ -120,6 +120,7 @@ def _match_columns(
     for number in (*before, *(number for number in later if number in after or number not in existing)):
         if number in later:  # it may not have been added yet
             complete.update(partial.get(len(logged), ()))
+        # A column that still exists cannot be skipped.
         following = {} if number in after else {count: list(ways) for count, ways in partial.items()}
         for count, ways in partial.items():
             if count < len(logged) and may_be(logged[count], before.get(number), after.get(number)):

@@ -88,17 +88,18 @@ class ReplicationStream(asyncio.Protocol):
         while True:
             while not self._replies:
                 if self._error is not None:
-                    raise error or self._error
+                    raise error or self._error  # after a fatal error, the server closes the connection
                 await self._wait_for_data(self._timeout)
 
             kind, body = self._replies.popleft()
             if kind == _DATA_ROW:
                 row = _parse_row(body)
             elif kind == _ERROR:
-                error = self._db.translate_error(ServerError(body))
+                error = self._db.translate_error(ServerError(body))  # raised at the _READY that follows it
             elif kind == _READY and error is not None:
                 raise error
             elif kind in (_READY, _COPY_BOTH):
+                # _COPY_BOTH is the answer to START_REPLICATION.
                 self._ticker = asyncio.create_task(self._send_status_forever()) if kind == _COPY_BOTH else None
                 return row
 

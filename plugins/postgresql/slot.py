@@ -59,10 +59,11 @@ class ReplicationSlot:
         name = "collect" if self.owns_publication else db.quote_name(self.publication)
         create = f"`CREATE PUBLICATION {name} FOR TABLE {listed or '...'} WITH ({_format_options(server.version)})`"
         must_create = self.owns_publication and not publication
+        # A table with a `membership` is in the publication already. Only its owner may add another one.
         may_publish = server.may_create and all(table.is_owned or table.membership is not None for table in tables)
 
         problems = _list_server_problems(server, create if must_create else "")
-        if must_create and not may_publish and not server.is_standby:
+        if must_create and not may_publish and not server.is_standby:  # a standby was reported just above
             problems.append(
                 f"the user may not publish the tables; let an administrator run {create}, and {_USE_PUBLICATION}"
             )
@@ -136,7 +137,7 @@ class ReplicationSlot:
             for (table,) in await db.fetch_rows(_OTHER_MEMBERS, self.publication, [table.oid for table in wanted]):
                 await self._try_alter(db, f"DROP TABLE ONLY {table}")
 
-        for table in (table for table in wanted if table.membership is None):
+        for table in (table for table in wanted if table.membership is None):  # not in the publication yet
             if not (self.owns_publication and table.is_owned):
                 problems[table.name] = self.explain_unpublished(db, table)
             elif error := await self._try_alter(db, f"ADD TABLE ONLY {table.quoted}"):

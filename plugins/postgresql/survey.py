@@ -16,6 +16,7 @@ async def survey_tables(db: Database, *, with_extensions: bool) -> TableSurvey:
     async with db.combine_statements():
         for schema, table, rows, is_readable, extension, condition in await db.fetch_rows(_TABLES):
             name = db.qualify_table(schema, table)
+            # `condition` selects the user's rows in a table of an extension; None if it has not declared any.
             if extension is not None and (condition is None or not (with_extensions and is_readable)):
                 survey.extension_tables.setdefault(extension, []).append(name)
             elif extension is not None:

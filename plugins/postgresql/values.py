@@ -42,6 +42,7 @@ def make_exact(column: Column, count_changed: ChangeCounter) -> Column:
         return replace(column, driver_kind=own.kind)
     return replace(
         column,
+        # A column that is selected as it is has a text type already. The others are formatted by the server.
         select=column.quoted if column.select == column.quoted else f"{column.quoted}{cast}::text",
         to_json=_choose_decoder(own),
         is_large=own.kind == "text" and (own.length is None or own.length > 1000),

@@ -135,6 +135,7 @@ def _translate_error(error: Exception, options: RabbitOptions) -> CollectError:
                 code="credentials",
             )
         case errors.InvalidFrameError() if "Connection.OpenOk" in str(error):
+            # The driver expects OpenOk, but the server closes the connection if it refuses the virtual host.
             return Permanent(
                 f"{server} has no virtual host {options.url.rpartition('/')[2]!r}, or {user or 'guest'} may not use it",
                 code="source-missing",

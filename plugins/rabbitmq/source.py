@@ -101,6 +101,7 @@ class RabbitSource(Source[RabbitSourceOptions]):
             channel.closing.add_done_callback(lambda _: self._arrived.put_nowait(None))
             await self._set_prefetch(INITIAL_PREFETCH)
             if position is None and self.options.idle_timeout == "never":
+                # Store a first checkpoint at once, because only a continuous task that has one outlasts an outage.
                 position = CONNECTED
                 yield Batch(self.options.stream, [], None, position)
 

@@ -261,6 +261,7 @@ def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -
             state.ties = None
 
     # If the bound is above the cursor, the run collects exactly the rows that it has noted there.
+    # `ties` is None if there are too many rows to note. The ordinary shards then read up to the bound.
     if state.ties and ordering.build_cursor_filter(since.value, inclusive=since.inclusive)(bound):
         groups.insert(0, KeyGroup(bound, state.ties, low=low, above_cursor=None if low is None else True))
 

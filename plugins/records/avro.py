@@ -82,11 +82,12 @@ def _convert_logical_value(target: Type, value: Any, schema: dict[str, Any], _: 
 
 def _translate_schema(schema: Any, named: dict[str, Type]) -> Type:
     """Return the type of a parsed schema, and point its logical types at `_convert_logical_value`."""
-    if isinstance(schema, list):
+    if isinstance(schema, list):  # a union, which is JSON unless it has only one type besides null
         branches = {_translate_schema(branch, named) for branch in schema} - {types.NULL}
         return types.JSON if len(branches) > 1 else next(iter(branches), types.NULL)
     if isinstance(schema, str):
-        return Type(_PRIMITIVES[schema]) if schema in _PRIMITIVES else named.get(schema, types.JSON)  # recursive
+        # A name that is not in `named` yet is that of an enclosing record, so the type is recursive.
+        return Type(_PRIMITIVES[schema]) if schema in _PRIMITIVES else named.get(schema, types.JSON)
     match schema["type"]:
         case "record" | "error":
             fields = tuple(Field(field["name"], _translate_schema(field["type"], named)) for field in schema["fields"])

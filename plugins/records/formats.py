@@ -148,13 +148,13 @@ def _translate_layout(name: str) -> str:
         letter = _DIRECTIVE_ALIASES.get(piece[1:], piece[1:])
         if letter not in _DIRECTIVE_PATTERNS or letter in seen:
             raise ValueError(f"{piece} cannot be used {'twice' if letter in seen else 'here'}")
-        seen.add(letter if letter not in "a%" else "")
+        seen.add(letter if letter not in "a%" else "")  # the weekday and %% capture nothing, so they may repeat
         text += _DIRECTIVE_PATTERNS[letter]
 
     has_full_date = "d" in seen and seen & {"Y", "y"} and seen & {"m", "b"}
     if not has_full_date:
         raise ValueError("it needs a day, a month and a year")
-    if "H" not in seen:
+    if "H" not in seen:  # a layout for a date also accepts a time after it
         return text + _TIME
 
     # `_parse_timestamp` expects all groups of a time, so the missing ones are added as empty.

@@ -24,7 +24,7 @@ def to_json_batch(batch: Batch, count_changed: Callable[[str, str, int], None] |
     if count_changed:
         report_duplicate_keys(batch.records, fields, count_changed)
     records = batch.records.to_json_records() if isinstance(batch.records, Columns) else batch.records
-    if records and isinstance(records[0], dict):
+    if records and isinstance(records[0], dict):  # a source may also give structs, which are only encoded
         for field in fields:
             values = [record.get(field.name) for record in records]
             if not _are_json_values(values, field.type):
@@ -71,6 +71,7 @@ def _are_json_values(values: Sequence[Any], declared: Type) -> bool:
 
 
 def _count_not_finite(values: Sequence[Any], declared: Type) -> int:
+    """Count the NaNs and infinities in values of a type, at any depth. In their JSON form they are texts."""
     if declared.kind in (*FLOAT_KINDS, "decimal"):
         return sum(value in _NOT_FINITE for value in values if type(value) is str)
     count = 0

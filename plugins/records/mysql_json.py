@@ -34,12 +34,14 @@ def respell_numbers(document: str) -> str:
 
 
 def _respell_token(match: re.Match[str]) -> str:
+    """Return a string of a JSON text as it is, and a number in a spelling that MySQL stores exactly."""
     text = match[0]
     if text[0] == '"' or not _DOUBTFUL.search(text):
         return text
     if text.lstrip("-").isdigit():
         if -(2**63) <= int(text) < 2**64:
             return text
+    # A Decimal means that no double has these digits. Such a number is refused, as is an integer beyond 64 bits.
     elif not isinstance(value := parse_exact_number(text), Decimal):
         if value == 0:
             return repr(value)

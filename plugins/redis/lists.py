@@ -74,6 +74,7 @@ class RedisList(RedisBaseSource[RedisListOptions]):
         async with self._connection as redis:
             await self._register_reader(redis, context.request.task)
             if position is None and options.idle_timeout == "never":
+                # Store a first checkpoint at once, because only a continuous task that has one outlasts an outage.
                 position = CONNECTED
                 yield Batch(options.stream, [], None, position)
 

@@ -128,6 +128,7 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
             read = sum(_parse_id(decode_value(name)) <= last_id for name, _ in entries)
             missed = max(0, int(info["entries-added"]) - start.number - read)
         else:
+            # More entries may follow, so count only those that were trimmed from the start of the stream.
             missed = max(0, int(info["entries-added"]) - int(info["length"]) - start.number)
 
         end_id = decode_value(entries[-1][0]) if entries else start.id

@@ -94,6 +94,7 @@ def _pack_rows(rows: Sequence[Row], columns: Sequence[Column]) -> pa.Table:
 
     if type(rows[0]) is not tuple or len(rows[0]) > len(columns):  # parts of the key may follow
         rows = [row[: len(columns)] for row in rows]
+    # An `inferred` column, as in SQLite, may hold values of any type, whatever its declaration says.
     for index, column in enumerate(columns):
         expected = {_CLASSES.get(column.driver_kind, str), type(None)}
         if column.inferred and not {type(row[index]) for row in rows} <= expected:

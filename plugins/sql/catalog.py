@@ -50,6 +50,7 @@ async def read_selected_definitions(
         definitions.objects = [item for item in definitions.objects if not is_excluded(item.table)]
         return definitions
 
+    # Views, sequences and the other `STANDALONE_KINDS` are objects of their own, and no part of the one table.
     columns = [column for columns in definitions.columns.values() for column in columns]
     parts = [item._replace(table=table) for item in definitions.objects if item.kind not in STANDALONE_KINDS]
     unlisted = {kind: privilege for kind, privilege in definitions.unlisted.items() if kind not in STANDALONE_KINDS}

@@ -85,7 +85,7 @@ class SqlOptions(PluginOptions, kw_only=True):
                 "url", "is missing", allowed=list_example_urls(), remedy="add url, or path for an SQLite file"
             )
 
-        engines = [dialect.schemes[0] for dialect in load_dialects() if not dialect.port]
+        engines = [dialect.schemes[0] for dialect in load_dialects() if not dialect.port]  # only servers have a port
         if self.engine and not (self.path and self.engine in engines):
             raise InvalidOption("engine", "needs path, and must be a database that is a file", allowed=engines)
 
@@ -191,6 +191,7 @@ async def connect_database(
     if options.tls == "verify":
         url = replace(url, is_chain_enough=False)
 
+    # `context.password` is set if a command supplies the password.
     password = "" if context.password else options.password or ""  # a pool outlasts a renewed password
     allow_hidden_rows = allow_hidden_rows or bool(target) or options.accepts_hidden_rows
     settings = ConnectionSettings(
@@ -209,7 +210,7 @@ async def connect_database(
         excludes_child_rows=context.has_sibling_streams,
     )
 
-    db = settings.create_database() if pooled and url.host else None
+    db = settings.create_database() if pooled and url.host else None  # a file is not pooled
     if isinstance(db, ServerDatabase) and context.shared is not None:
         return await db.use_pool(_get_pool(context, settings, db.label))
     return await _open_connection(settings, context.network)

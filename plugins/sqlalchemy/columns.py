@@ -104,7 +104,7 @@ def describe_column(column: sa.Column[Any], system: str) -> Field:
     native = column.type
     name = type(column.type).__name__
     own = Type(next((kind for classes, kind in _KINDS if isinstance(native, classes)), "text"))
-    if name.endswith("INT128") or (system == "oracle" and own == types.INT64):
+    if name.endswith("INT128") or (system == "oracle" and own == types.INT64):  # Oracle's INTEGER has 38 digits
         own = types.DECIMAL
     elif isinstance(native, sa.Numeric) and own != types.FLOAT64:
         own = _describe_decimal(native.precision, native.scale, system)
@@ -113,7 +113,7 @@ def describe_column(column: sa.Column[Any], system: str) -> Field:
     elif isinstance(native, sa.DateTime):
         own = Type("timestamp" if native.timezone or name == "DATETIMEOFFSET" else "datetime")
     elif own == types.TEXT and (name.upper().endswith(("RAW", "BINARY")) or (system, name) == ("mssql", "TIMESTAMP")):
-        own = Type("binary")
+        own = Type("binary")  # SQL Server's TIMESTAMP is a row version, not a time
     elif own == types.TEXT and isinstance(native, sa.String):
         own = Type("text", length=native.length or None)
     return Field(str(column.name), own, bool(column.nullable), (system, name))
@@ -149,7 +149,7 @@ def declare_column(field: Field, key: Sequence[str], dialect: sa.Dialect) -> str
     own = field.type
     known = _DECLARATIONS.get(system, {})
     is_from_firebird = system == "firebird" and field.native is not None
-    digits = own.precision or 99
+    digits = own.precision or 99  # a decimal without a precision fits no NUMERIC
     if is_from_firebird and digits == 19:  # see `_describe_decimal`
         digits = 18
     if own.kind == "decimal" and digits <= _MAX_DIGITS.get(system, 38):
@@ -163,6 +163,7 @@ def declare_column(field: Field, key: Sequence[str], dialect: sa.Dialect) -> str
     length = limit_text(field, key)
     if not length:
         return known.get("text") or declare(sa.UnicodeText())
+    # SQL Server and Oracle count the length in UTF-16, where one character may take two units.
     if own.kind == "text" and field.name not in key:
         length *= 2  # UTF-16
     return known["varchar"].format(length) if known else declare(sa.Unicode(length))

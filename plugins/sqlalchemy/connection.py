@@ -239,7 +239,7 @@ class DriverConnection:
             text = f"cannot connect to {self._label}: {self._describe_error(error)}"
             if _CREDENTIALS.search(text):
                 raise Permanent(f"{text}; check the user and the password", code="credentials") from None
-            if not url.host and not _TEMPORARY.search(self._describe_error(error)):
+            if not url.host and not _TEMPORARY.search(self._describe_error(error)):  # a missing file will not appear
                 raise Permanent(f"{text}; check the path. The database must exist", code="source-missing") from None
             raise Retryable(f"{text}; check the URL, and that the database is available", code="unreachable") from None
 

@@ -75,11 +75,12 @@ class TableCursor:
         """Return the end of the shard, and its boundary. `last`: the state of the previous run."""
         top = highest.value
         since = self._since
-        if since.keyed:
+        if since.keyed:  # every sink has a key, so collecting a row again does no harm
             cursor = highest.find_cursor_limit(since) or top
             return msgspec.to_builtins(_Window(cursor, max_time)), BoundaryPlan(BoundaryState(), [])
 
         # Without keys in the sinks, the rows at the boundary must be identified, so that each is collected once.
+        # The bound must not fall below the cursor if the newest rows are gone, or if the cursor is in the future.
         stays_at_cursor = since.lag or top is None or highest.has_cursor_ahead(since)
         bound = ordering.pick_higher(top, since.value) if stays_at_cursor else top
         rows = BoundaryRows(since, bound, last, highest.find_overlap_start(since))
@@ -121,6 +122,7 @@ class TableCursor:
         is_new = ordering.build_cursor_filter(since.value, inclusive=since.inclusive)
         is_past_end = ordering.build_cursor_filter(window.until, inclusive=window.below)
         tests = [
+            # A group without a value holds the rows that have no usable cursor value.
             (group, group.value is not None and group.build_value_filter(since), group.build_key_filter())
             for group in window.groups
         ]

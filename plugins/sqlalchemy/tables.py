@@ -82,6 +82,7 @@ class DestinationTable:
         made = {field.name.lower(): field for field in self.own.columns}
         self.foreign = {field.name for field in self.stored.fields if field.name.lower() not in made}
         fields = tuple(made.get(field.name.lower(), field) for field in self.stored.fields)
+        # While its rows are `saved` as chunks, the table is being created again, so only the state has its columns.
         self.schema = Schema(tuple(self.own.columns) if self.own.saved else fields, self.stored.key)
         self._columns = {} if self.table is None else {column.name.lower(): column for column in self.table.columns}
 
@@ -365,6 +366,7 @@ class DestinationTable:
         """Return the columns for `check_added_values`. `fields`: the names to be written, in lower case."""
         journal = self._state.get_task(task)
         others = {name.lower() for name in self.foreign}.intersection(fields) - set(journal.filled.get(self.name, ()))
+        # In a table with rows from elsewhere, only a later upsert is checked. A first one is meant to overwrite them.
         if not self.is_owned_by(task):
             has_written = journal.published is not None and self.name in journal.filled
             if not (upserts and has_written):
@@ -373,6 +375,7 @@ class DestinationTable:
 
         for writer in self._state.tasks.values():
             others -= set(writer.filled.get(self.name, ()))
+        # In a table of the user that the task has never filled, the values cannot have been added since.
         if not (others and (self.own.is_made or self.name in journal.filled)):
             return []
         columns = [self._columns[name] for name in others]

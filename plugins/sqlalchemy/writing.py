@@ -120,10 +120,11 @@ class Writer:
             self._names.add_table(name, batch.stream)
 
         if step.action:
-            self._writes.append(_Write(name, step))
+            self._writes.append(_Write(name, step))  # "begin", "swap" or "truncate" of a mirror
             for load in {step.load, ""}:
                 self._evolutions.pop((name, load), None)
         elif batch.removes and self._is_shared(name):
+            # Rows of a shared table stay. If the run writes no row with these keys, warn only if the table has one.
             if not batch.is_only_version or self._may_have_keys(batch):
                 self._context.warn(explain_kept_rows(f"table {name!r}"))
         elif batch.records or batch.schema.fields:
@@ -250,6 +251,7 @@ class Writer:
             self._require_ownership(table, self._shard.task)
 
         # It begins with the stored columns, unless the table will be made anew, and with those that are staged.
+        # The rows of other scopes, or from elsewhere, stay in the table, and so do their types.
         keeps_types = self._context.scope or table.is_foreign(self._shard.task)
         starts_over = table.own.is_made and bool(load or self._run.starts_over) and not keeps_types
         load_id, loaded = task.loads.get(name, ("", TableChange[int](table=name)))
@@ -348,6 +350,7 @@ class Writer:
             return
 
         trial = self._store.db.begin_nested()
+        # A full upsert replaces the stored rows only if it deletes those that it has not seen.
         replaces = self._shard.replaces and (self._shard.mode != "upsert" or self._options.on_delete == "delete")
         if replaces or self._is_mirror:  # the hidden rows will take the place of the stored ones
             for name in hidden - unchecked:
@@ -387,7 +390,7 @@ class Writer:
 
         records = task.get_checkpoint(shard.run, shard.shard).committed_records or 0
         records += sum(len(write.chunk.rows) for write in writes)
-        if not self._is_mirror:
+        if not self._is_mirror:  # outside of a mirror, deleted rows are removals, which are no records of the source
             records -= sum(len(write.chunk.deleted) for write in writes)
         task.commit_shard(shard, self._options.on_delete, expected, replace(to, committed_records=records))
 
@@ -412,7 +415,7 @@ class Writer:
                     table = tables[write.table]
                     self._write_rows(state, shard.task, table, [write.chunk], write.key, in_order=searches)
 
-        if shard.consumed:
+        if shard.consumed:  # another program removes the rows, so a lower count is no loss
             task.min_rows = {}
 
     @contextlib.contextmanager
@@ -614,6 +617,7 @@ class Writer:
         for table, change in tables:
             if self._context.scope:
                 table.admit_scope(run.task)
+            # `may_merge`: the run is an upsert, so it can update its own rows and leave those from elsewhere.
             if change.may_merge and change.replaces and table.is_foreign(run.task):
                 change.replaces = False
                 if self._options.on_delete == "delete":

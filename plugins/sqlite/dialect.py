@@ -366,6 +366,7 @@ class SqliteCatalog(DatabaseCatalog[Sqlite]):
                 columns[column] = _declare_column(columns[column], declaration, nullable=not not_null[column])
 
         # Rows are read by their rowid, unless the primary key is one column that can be sorted.
+        # row[5] is the place of a column in the primary key, or 0.
         declared_key = key = [row[1] for row in sorted(described, key=lambda row: row[5]) if row[5]]
         if _has_rowid_key(described, listed):
             columns[key[0]] = msgspec.structs.replace(columns[key[0]], key_type=ROWID, nullable=False)

@@ -93,6 +93,8 @@ def choose_conversion(given: Field, target: Field) -> Conversion | None:
     own = given.type.kind
     kind = target.type.kind
     width = list_arguments(target.native[1]) if target.native and kind in ("text", "binary") else []
+
+    # `is_known`: the module has a conversion for this pair. A time fits into 14 characters only as digits.
     if own in TIME_KINDS:
         is_known = kind in (*TIME_KINDS, *_NUMBER_KINDS, "binary") or width == [14]
     elif kind in (*TIME_KINDS, "time"):
@@ -102,10 +104,12 @@ def choose_conversion(given: Field, target: Field) -> Conversion | None:
     else:
         is_known = "binary" in (own, kind) or {own, kind} <= set(_FRACTION_KINDS)
 
+    # SQLite lets a text column hold values of any type (`inferred`), so it may need a conversion for any target.
     is_mixed = given.inferred and own == "text"
     if not is_mixed and (not is_known or holds_type(given, target)):
         return None
 
+    # MySQL pads the values of BINARY(n) with zero bytes.
     is_padded = given.native and given.native[1].startswith("binary(") and not given.inferred
     return Conversion(
         column=given.name,
@@ -154,6 +158,7 @@ class ValueConverter:
     def guess_unit(self, values: Iterable[Any]) -> tuple[str, bool]:
         """Return the likeliest unit, and whether the values show it. It is "" if none of them needs a unit."""
         if self._target.kind == "interval":
+            # A count does not show the unit of an interval, so this is only a proposal.
             return _INTERVAL_UNIT, False
         if self._given.type.kind not in TIME_KINDS and self._target.kind not in (*TIME_KINDS, *_NUMBER_KINDS):
             return "", False
@@ -163,10 +168,14 @@ class ValueConverter:
         for value in filter(None, values):
             with contextlib.suppress(ValueError):
                 decoded = self._decode_value(value)
+
+                # A time that becomes a number needs milliseconds if it has a fraction and the column can hold them.
                 if self._is_time_to_encode(decoded):
                     has_fraction = self._target.kind in ("int64", "uint64") and _count_nanoseconds(decoded) % 10**9
                     guesses.add("milliseconds" if has_fraction else self._default_unit)
                 elif self._target.kind in TIME_KINDS:
+                    # A number that becomes a time shows its unit if it is a date between 1980 and 2100 in that unit.
+                    # Otherwise its size gives a guess. Zero is the same time in every unit.
                     number = _parse_number(decoded)
                     if not number:
                         continue
@@ -206,6 +215,7 @@ class ValueConverter:
             raise ValueError("it is not UTF-8") from None
 
     def _convert_value(self, value: Any) -> Any:
+        """Convert a decoded value to the form of the sink's column. Raises ValueError if it does not fit."""
         kind = self._target.kind
         if kind in TIME_KINDS:
             return self._convert_exactly(self._decode_time(value))

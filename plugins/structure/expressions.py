@@ -167,6 +167,8 @@ class ExpressionTranslator:
             raise NotUnderstood(f"{operator} for {left.kind} and {right.kind}")
 
         kind = next(kind for kind in ("float", "decimal", "integer") if kind in kinds)
+
+        # MySQL's `/` gives a decimal for two integers. SQLite truncates, as PostgreSQL does.
         if operator == "/" and kind == "integer" and self._is_mysql:
             kind = "decimal"
         cast = {"integer": "::bigint", "decimal": "::numeric", "float": "::float8"}[kind]
@@ -204,6 +206,8 @@ class ExpressionTranslator:
             return self._read_case(reader)
         if self._is_mysql and word.startswith("_") and reader.peek().kind in ("text", "hex"):  # a character set
             term = _read_literal(reader.take())
+
+            # Text in another character set is certain to mean the same only if it is ASCII.
             if word.startswith("_UTF8") or word == "_BINARY" or (term.literal or "").isascii():
                 return convert_term(term, "binary" if word == "_BINARY" else "text")
         return self._read_name_or_literal(reader, token)
@@ -251,6 +255,8 @@ class ExpressionTranslator:
         if name == "NEXTVAL" and len(arguments) == 1 and arguments[0][-1].value in self._sequences:
             return Term(f"nextval({quote_text(self._sequences[arguments[0][-1].value])})", "integer")
         terms = list(map(self.translate, arguments))
+
+        # To `_call_constant`, the present time as an argument is the same as SQLite's 'now'.
         literals = ["now" if term.is_clock and term.kind == "datetime" else term.literal for term in terms]
         term = self._call_constant(name, literals) if None not in literals else None
         if term is None and terms:
@@ -269,6 +275,7 @@ class ExpressionTranslator:
             kind = name.lower()
             is_utc = "localtime" not in literals
         if kind:
+            # MySQL's NOW(n) has n digits of a second. All other clocks have whole seconds.
             has_fraction = self._is_mysql and literals not in ([], ["0"])
             now = "CURRENT_TIMESTAMP" if has_fraction else "date_trunc('second', CURRENT_TIMESTAMP)"
             if is_utc:
@@ -289,8 +296,11 @@ class ExpressionTranslator:
         return None
 
     def _call_text_function(self, name: str, terms: Sequence[Term]) -> Term | None:
+        """Translate a function of texts. None: it is unknown for these arguments."""
         text, *others = terms
         fold = self._inherit_fold(terms)
+
+        # PostgreSQL treats a position or length of zero or less differently, so only positive constants are translated.
         is_counted = all((term.literal or "").isdigit() and term.literal != "0" for term in others)
         if text.kind == "integer" and name.endswith("LENGTH"):
             text = convert_term(text, "text")
@@ -374,6 +384,8 @@ def convert_term(term: Term, kind: str) -> Term:
         term = term._replace(sql=f"{term.sql}::timestamp", kind="datetime")
     if term.is_clock and kind == "text":
         return Term(f"to_char({term.sql}, '{_CLOCK_FORMATS[term.kind]}')", kind)
+
+    # A clock in UTC has no time zone, so PostgreSQL would read it in the zone of the session.
     if term.is_clock and kind == "timestamp" and "'UTC'" in term.sql:
         return Term(f"({term.sql}::timestamp AT TIME ZONE 'UTC')", kind)
 
@@ -387,6 +399,7 @@ def convert_term(term: Term, kind: str) -> Term:
 
 
 def _convert_literal(term: Term, literal: str, kind: str) -> Term:
+    """Return a constant as one of another kind. `literal`: its text, or its hexadecimal digits if it is binary."""
     if term.kind == "binary":
         try:
             literal = bytes.fromhex(literal).decode()

@@ -55,6 +55,8 @@ def is_own_table(name: str) -> bool:
 async def take_inventory(source: Database, exclude: Sequence[str]) -> Inventory:
     """List the tables. Raises Permanent if a name or pattern in `exclude` matches none."""
     schema = choose_schema(source)
+
+    # Only PostgreSQL has a schema here. In MySQL and SQLite, the database is the schema.
     if schema:
         survey = await source.catalog.survey_tables()
         listed: Mapping[str, int | None] = survey.tables

@@ -153,6 +153,7 @@ def parse_index(name: str, sql: str) -> ParsedIndex:
 
 
 def _parse_index_parts(tokens: Sequence[Token], *, is_mysql: bool) -> list[IndexPart]:
+    """Parse the columns and expressions of an index. Each is read from its end, where its modifiers are."""
     parts = []
     for part in split_commas(tokens):
         endings = set[str]()
@@ -162,6 +163,8 @@ def _parse_index_parts(tokens: Sequence[Token], *, is_mysql: bool) -> list[Index
         if len(part) > 2 and part[-2].keyword == "COLLATE":
             collation = part.pop().value.upper()
             part.pop()
+
+        # In MySQL, `name(10)` indexes only the first 10 characters.
         prefix = int(part.pop().items[0].value) if is_mysql and len(part) == 2 and part[1].kind == "group" else 0
         if len(part) == 1 and part[0].kind != "group":  # SQLite also takes a text for the name of a column
             part[0] = part[0]._replace(kind="name")

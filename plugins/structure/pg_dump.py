@@ -92,6 +92,7 @@ def _build_environment(settings: ConnectionSettings, folder: Path) -> dict[str, 
     if settings.tls == "verify":
         environment["PGSSLROOTCERT"] = ssl.get_default_verify_paths().cafile or "system"
         if files and files.ca and url.is_chain_enough:
+            # The URL asks to check only the certificate chain, and not the host name.
             environment["PGSSLMODE"] = "verify-ca"
     if files:
         for variable, text in (("PGSSLROOTCERT", files.ca), ("PGSSLCERT", files.cert), ("PGSSLKEY", files.key)):

@@ -146,6 +146,8 @@ async def try_prepared_values(
         plan.tables[index] = replace(pair, conversions=(*filter(None, conversions.values()),))
         for name, trial in trials.items():
             example = _SPELLINGS.get(described.columns[name].value_type.kind)
+
+            # The load spells booleans and times differently from the source, and a text column keeps that spelling.
             if example and trial.target.type.kind == "text" and not conversions[name]:
                 message = f"the sink's column is text, and gets values that are spelled like {example}"
                 remedy = "change the type of either column"

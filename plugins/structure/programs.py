@@ -64,6 +64,7 @@ async def _read_mysql_programs(source: Mysql) -> list[Program]:
         try:
             row = await source.catalog.show_create(entry.kind.upper(), name)
         except Permanent:
+            # The user may not read the definition. The program stays in the list, with an empty text.
             row = {}
         sql = row.get(f"Create {entry.kind.title()}") or row.get("SQL Original Statement") or ""
         settings = ", ".join(f"{key} = {quote_text(row[key])}" for key in _SETTINGS if key in row)

@@ -72,6 +72,9 @@ def withdraw_statements(plan: StructurePlan, refused: Mapping[DdlStatement, Perm
     withdrawn = {(statement.kind, statement.subject) for statement in refused if statement.kind != "comment"}
     for statement, error in refused.items():
         is_part = statement.table in relations and statement.table != statement.subject
+
+        # A refusal needs no finding if it only follows from another one: the object of a comment or an ownership is
+        # missing, or the extension whose rights were to be revoked. A schema that exists already is no loss.
         is_moot = statement.kind in ("comment", "sequence-owned-by") and get_sqlstate(error) in _UNDEFINED
         is_moot |= statement.kind == "revocation" and ("extension", statement.subject) in withdrawn
         if not (is_part or is_moot or get_sqlstate(error) == SCHEMA_EXISTS):

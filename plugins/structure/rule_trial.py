@@ -54,13 +54,19 @@ class RuleTrial:
         enforced = [(rule.columns, rule.definition) for rule in source_rules]
         keys = [table.key, *(index.columns for index in table.indexes if index.unique)]
         for number, rule in enumerate(rules):
+            # A rule can be tried only if the source supplies all its columns.
             if not rule.columns or not self._origins.keys() >= set(rule.columns):
                 continue
 
             names = {self._origins[name] for name in rule.columns}
+
+            # The source enforces the same rule, unless its older rows are unchecked (NOT VALID). A unique index on
+            # plain columns also holds if these include a key of the source.
             is_plain_key = re.fullmatch(r"btree \([^()]*\)", rule.definition)
             is_enforced = (rule.columns, rule.definition) in enforced and not rule.definition.endswith("NOT VALID")
             is_enforced |= bool(is_plain_key) and any(key and names.issuperset(key) for key in keys)
+
+            # A user's type has rules of its own, which may differ from those in the source.
             is_ordinary = rule.definition and all(is_built_in(self._columns[name].declaration) for name in rule.columns)
             if not (is_enforced and is_ordinary and names.issubset(unchanged)):
                 self._rules[f"_collect_trial_{number}"] = rule

@@ -188,8 +188,12 @@ class _Planner:
         """Build the indexes after the load that neither identify rows nor serve AUTO_INCREMENT. Returns their texts."""
         counters = {column.name for column in table.columns if column.is_counter}
         late = [index for index in table.indexes if index.kind in ("plain", "special")]
+
+        # An AUTO_INCREMENT column must begin an index, so such a table gets its plain indexes from the start.
         if counters & {index.parts[0].tokens[0].value for index in late}:
             late = [index for index in late if index.kind == "special"]
+
+        # One statement builds all plain indexes. InnoDB adds only one FULLTEXT index at a time.
         together = [index for index in late if index.kind == "plain"]
         for group in filter(None, (together, *([index] for index in late if index.kind == "special"))):
             additions = ", ".join(f"ADD {index.text}" for index in group)
@@ -236,6 +240,7 @@ class _Planner:
             problem = self._explain_omission(program, used[program], known, missing) or await self._try_view(program)
             if problem:
                 if program.kind in ("view", "function"):
+                    # The programs that read this view or call this function are left out too.
                     missing.add(program.name)
                 self.plan.findings.append(Finding("loss", program.kind, program.name, *problem, program.sql))
                 continue

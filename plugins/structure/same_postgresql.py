@@ -107,6 +107,8 @@ def _arrange_late_entries(db: Database, entries: Sequence[DumpEntry]) -> Iterato
         statement = _build_statement(db, entry, _LATE_PHASES.get(entry.type, "cutover"))
         constraint = _CONSTRAINT.match(entry.sql)
         is_identity = statement.phase == "indexes" and "REPLICA IDENTITY USING INDEX" in entry.sql
+
+        # The groups of `_CONSTRAINT` are ONLY, the name of the constraint, and PRIMARY KEY.
         is_primary_key = constraint and constraint[3]
         if is_primary_key or is_identity:
             keys.add((entry.schema, statement.subject.removeprefix(f"{statement.table}.")))
@@ -151,11 +153,13 @@ def _is_unchecked(sql: str) -> bool:
 
 
 def _pair_sequences(source: Database, sequences: Sequence[Row], plan: StructurePlan) -> None:
+    """Pair each sequence that the sink will have with that of the source, or report that it cannot be read."""
     created = {statement.subject for statement in plan.statements if statement.kind == "sequence"}
     for schema, name, is_readable, is_of_extension in sequences:
         subject = source.qualify_table(schema, name)
         quoted = source.quote_name(schema, name)
         if is_readable and (subject in created or is_of_extension):
+            # The sequence of an extension comes with it, so it may be missing if any extension has a finding.
             is_there = not is_of_extension or not any(finding.kind == "extension" for finding in plan.findings)
             if is_there:
                 plan.sequences.append(SequencePair(source_sequence=quoted, sink_sequence=quoted))

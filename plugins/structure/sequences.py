@@ -87,6 +87,8 @@ async def find_lagging_sequences(source: Database, sink: Database, plan: Structu
             candidates.append(lagging[name].wanted)
 
         wanted = max(candidates, key=direction.__mul__, default=state.next_value)
+
+        # A sequence that has wrapped around (CYCLE) stands before its start, where the sink's new one still is.
         has_cycled = plan.route == "same engine" and state.is_unused and wanted != state.next_value
         if (wanted - state.next_value) * direction > 0 or has_cycled:
             lagging[name] = LaggingSequence(pair, state, wanted)

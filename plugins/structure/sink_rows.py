@@ -72,6 +72,8 @@ async def _judge_rows(
     is_history = not is_linked and _is_named_like_history(pair.sink, table.columns)
     comparable = _list_comparable_columns(sink, pair, table)
     defaulted = (await sink.catalog.read_write_rules(choose_schema(sink), pair.sink)).defaulted
+
+    # A generated primary key that is no text differs between installations, so it cannot match rows.
     counters = defaulted.intersection(table.primary_key).difference(_select_texts(table, comparable))
     key = _choose_natural_key(table, [name for name in comparable if name not in counters])
     if is_history:

@@ -139,6 +139,7 @@ class SourceTables:
         return parsed
 
     async def _read_table(self, name: str, described: TableSchema, parsed: ParsedTable) -> SourceTable:
+        """Describe a table for the translation, and choose a first type for each of its columns."""
         source = self._source
         relation = await describe_values(source, name, described)
         definitions = {column.name: column for column in parsed.columns}
@@ -154,6 +155,8 @@ class SourceTables:
                 field = replace(field, type=types.DECIMAL)  # the application may write other numbers later
             target = Field(own.name, field.type, own.nullable and own.name not in table.key)
             definition = definitions.get(own.name) or ParsedField(own.name)
+
+            # In SQLite, an INTEGER PRIMARY KEY is the rowid, which counts up even without AUTOINCREMENT.
             definition.is_counter |= bool(source.rowid_column) and own.key_type == source.rowid_column
             column = SourceColumn(own, definition, postgresql_types.choose_column(target))
 
@@ -202,6 +205,8 @@ class SourceTables:
         measured = dict[str, SourceColumn]()
         for index in table.parsed.indexes:
             columns = [each for each in table.list_whole_columns(index) if each.target.type.kind in ("text", "binary")]
+
+            # A character takes up to 4 bytes in UTF-8, and a column without a length has no limit.
             declared_bytes = sum(4 * (each.target.type.length or 2**32) for each in columns)
             if index.kind != "special" and declared_bytes > MAX_INDEX_BYTES:
                 measured |= {column.name: column for column in columns}
@@ -274,8 +279,12 @@ def _choose_common_type(child: SourceColumn, parent: SourceColumn) -> Type | Non
         return None
     if types.NULL in (own, other):
         return own if other == types.NULL else other
+
+    # An unsigned reference to a counter that has become bigint holds only that counter's values, so it fits too.
     is_unsigned = child.described.value_type.kind == "uint64" and own.kind == "decimal" and other == _BIGINT
     if is_unsigned or (own.kind == "boolean" and other.kind in types.INTEGER_RANGES):
         return other
+
+    # SQLite (`inferred`) lets a text refer to an integer. Text holds both, but an identity must stay an integer.
     is_counted = child.parsed.is_counter or parent.parsed.is_counter
     return types.TEXT if child.described.inferred and kinds == {"text", "int64"} and not is_counted else None

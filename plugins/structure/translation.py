@@ -292,6 +292,9 @@ class _TableWriter:
             condition = f"string_to_array({quoted}, ',') <@ ARRAY[{listed}]"
         elif " unsigned" in declaration and not column.parsed.is_counter:
             condition = f"{quoted} >= 0"
+
+        # These checks compare with texts or numbers, so they do not apply to a column that has become bytes or a
+        # boolean.
         if condition and column.target.type.kind not in ("binary", "boolean"):
             self._add_constraint(self._name_constraint("", column.name, "check"), condition)
         if type_name.startswith(_SHAPES):
@@ -400,6 +403,8 @@ class _TableWriter:
         term = self._translator.translate(part.tokens)
         if not self._writer.is_mysql and term.kind == "text":
             collation = part.collation or (column.parsed.collation if column else "")
+
+            # An unknown collation matters only if it decides which values are duplicates.
             if is_unique and collation not in _SQLITE_FOLDS:
                 raise NotUnderstood(f"the collation {collation}")
             term = term._replace(fold=_SQLITE_FOLDS.get(collation, ""))

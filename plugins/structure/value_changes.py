@@ -62,6 +62,7 @@ TIME_OFFSET = ValueChange(
 
 def choose_value_change(source: Database, sink: Database, given: Field, target: Field) -> ValueChange | None:
     """Return what the sink's column `target` may do to the values of the source's column `given`, if anything."""
+    # `inferred`: a column of SQLite, which may hold text whatever its declared type is.
     is_text = given.type.kind == "text" or given.inferred
     if sink.writer.is_binary_json(target) and not source.writer.is_binary_json(given):
         is_json = given.type.kind == "json" or _get_declaration(given).startswith("json")

@@ -115,12 +115,16 @@ class ColumnTrial:
 
         yield from self._list_type_doubts()
         if given.inferred and given.type.kind in ("text", "json"):
+            # SQLite (`inferred`) may hold bytes, NUL or invalid UTF-8 in a text column, so all but plain ASCII is in
+            # doubt.
             yield f"typeof({name}) = 'blob' OR instr({name}, char(0)) OR {name} GLOB '*[^' || char(1) || '-~]*'"
         elif isinstance(source, Mysql) and given.type.kind == "text":
+            # PostgreSQL cannot store the character NUL, neither in text nor as an escape in jsonb.
             yield f"instr(CAST(CONVERT({name} USING utf8mb4) AS BINARY), x'00')"
         elif isinstance(source, Mysql) and given.type.kind == "json":
             yield f"instr({name}, 'u0000')"
         elif isinstance(source, Mysql) and given.type.kind in TIME_KINDS:
+            # MySQL may hold zero dates, and days that their month does not have.
             day = f"dayofmonth({name})"
             yield f"year({name}) * month({name}) * {day} = 0 OR {day} > 28 AND {day} > dayofmonth(last_day({name}))"
 
@@ -214,6 +218,8 @@ class ColumnTrial:
         """Count what the sink makes of `values`, and return the indexes of those that it rejects."""
         target = self.target
         nulls = [index for index, value in enumerate(stored) if value is None and index not in misfits]
+
+        # A time that has become null was a zero date.
         zeros = [index for index in nulls if values[index] is not None and target.type.kind in TIME_KINDS]
         nuls = _find_texts(stored, self._sink.writer.explain_refusal)
         if isinstance(self._sink, Postgresql) and self._sink.writer.is_binary_json(target):

@@ -109,6 +109,7 @@ def _iter_missing_objects(
     for wanted in source.objects:
         kind = wanted.kind
         if kind in STANDALONE_KINDS:
+            # A view that was copied as a table is not missing. The rows of `UNCOPIED_KINDS` are missing in any case.
             if kind in UNCOPIED_KINDS or not (wanted.table in copied or present[kind, wanted.table, ""]):
                 yield wanted
         elif wanted.table in copied:

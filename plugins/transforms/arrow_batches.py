@@ -66,7 +66,7 @@ class ArrowBatch:
         values = list_typed_values(self._list_original_values(field.name), field)
         target = infer_type(values) if field.type == types.NULL else field.type
         converted, misfits = _convert_values(values, target)
-        if misfits and field.inferred:
+        if misfits and field.inferred:  # the type comes from a sample, so it may be too narrow
             target = widen_for_values(target, [values[index] for index in misfits])
             converted, misfits = _convert_values(values, target)
 
@@ -117,6 +117,7 @@ class ArrowBatch:
         # The column is new, or has another type.
         given = self._fields.get(name)
         if given is None or column.type != self.table[name].type:
+            # The scale of a computed decimal may come from `_parse_numbers`, and then suits only this batch.
             if self._decimals and pa.types.is_decimal(column.type):
                 return _infer_decimal_field(name, column)
             return Field(name, own, inferred=own == types.NULL), column
@@ -131,6 +132,7 @@ class ArrowBatch:
             indexes = pc.index_in(column, numbers)
             return _infer_decimal_field(name, column) if indexes.null_count else (given, originals.take(indexes))
 
+        # An inferred type stays inferred. A declared one, such as varchar(10), holds only if no value is new.
         if given.inferred:
             return Field(name, own, native=given.native, inferred=True), column
         if self._has_given_values(name, column):

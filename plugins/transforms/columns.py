@@ -58,6 +58,7 @@ def cast_plain_column(
     column: pa.ChunkedArray, field: Field | None, target: Type, null_texts: Collection[str]
 ) -> pa.ChunkedArray | None:
     """Cast texts or integers with Arrow alone. Returns None if the values need `change_column`."""
+    # Other declared types, such as a decimal, are respelled before a cast; see `json_forms`.
     if field is not None and not field.inferred and field.type.kind not in ("text", *types.INTEGER_RANGES):
         return None
     if column.type == pa.string():

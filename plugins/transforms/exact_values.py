@@ -254,6 +254,7 @@ def convert_inferred_fields(batch: Batch) -> Batch:
         return batch
     declared = {field.name for field in batch.schema.fields if not field.inferred}
     columns = transpose_records(batch.records)
+    # These fields are inferred, but have a type of their own system, as those of MongoDB do.
     native = {field.name: field for field in batch.schema.fields if field.native}
 
     converted = {}

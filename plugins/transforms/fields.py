@@ -204,6 +204,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
         uses += [("compute", name) for expression in expressions.computed.values() for name in expression.inputs]
 
         options = ("mask", "drop", "keep", "rename", "types")
+        # A computed column is not a field of the source, even if an option such as `mask` names it.
         changed = [(option, name) for option in options for name in getattr(self, option) if name not in self.compute]
         outputs = list(filter(None, (self.get_new_name(name) for _, name in changed)))
         run_fields = [name for name, value in self.set.items() if value in _RUN_VALUES]
@@ -301,11 +302,13 @@ class FieldsOptions(PluginOptions, kw_only=True):
         )
 
     def _check_old_name(self, option: str, name: str) -> None:
+        """Raise InvalidOption if an option names a field by its new name, or one that does not reach the result."""
         old = next((old for old, new in self.rename.items() if new == name), name)
-        if old != name and name not in self.rename:
+        if old != name and name not in self.rename:  # in a swap, a new name is also an old one
             raise InvalidOption(option, f"{name!r} is still called {old!r} here", remedy=f"write {old!r}")
         if option in ("types", "mask") and self.get_new_name(name) in self.set:
             raise InvalidOption(option, f"{name!r} has a value from set", remedy="remove it here, or from set")
+        # A dropped field may still be cast, for the expressions that read it.
         is_input = option == "types" and any(name in expression.inputs for expression in self.expressions.list_all())
         if self.get_new_name(name) is None and not is_input:
             remedy = "add it to keep" if self.keep else "remove it from drop"
@@ -354,6 +357,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         named = {*options.keep, *options.drop, *options.rename, *self._changes}
         self._hidden_names = {*options.mask, *options.drop}
         """Names that must not miss a nested value."""
+        # With `flatten`, a nested name is ordinary. Only one that hides a value must still be checked.
         checked = self._hidden_names if options.flatten else named
         self._nested_names = [name for name in sorted(checked) if any(iter_outer_names(name, options.flatten))]
 
@@ -456,7 +460,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         schema = flatten_schema(batch.schema, separator or ".")
         records = self._flatten_records(batch, schema, {}, separator or ".")
         nested = list_batch_fields(replace(batch, records=list(records.values()), schema=schema))
-        if not separator:
+        if not separator:  # the objects stay, so an expression can name them and each level within
             return list(
                 dict.fromkeys([*fields, *nested, *(outer for name in nested for outer in iter_outer_names(name, ""))])
             )
@@ -479,7 +483,7 @@ class FieldsTransform(Transform[FieldsOptions]):
                 return None
             table, schema = evaluated
         names, fault = self._names(tuple(table.column_names))
-        if fault or not names:
+        if fault or not names:  # two new names collide, or no column is left
             return None
 
         self._note_hashed_json(Columns(table), schema)

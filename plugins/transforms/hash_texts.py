@@ -40,10 +40,11 @@ def list_hash_texts(values: Sequence[Any], field: Field | None) -> Sequence[Any]
     kind = field.type.kind if field and is_declared else ""
     if field and kind == "text" and not field.inferred:
         return values
-    if kind == "boolean":
+    if kind == "boolean":  # MySQL stores it as 0 or 1
         values = [bool(value) if type(value) is int and value in (0, 1) else value for value in values]
     elif kind in FLOAT_KINDS:
         values = [_SPECIAL_NUMBERS.get(value, value) if type(value) is str else value for value in values]
+    # A declared text or binary value is not respelled, even if it looks like a number or a time.
     kept = (type(None), ValueError, *([str] if kind in ("text", "binary") else []))
     return [value if isinstance(value, kept) else _spell_value(value) for value in values]
 

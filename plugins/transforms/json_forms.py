@@ -42,11 +42,13 @@ def list_json_forms(values: Sequence[Any], field: Field | None) -> Sequence[Any]
 
 
 def _to_json_form(value: Any, declared: Type, *, is_native: bool) -> Any:
+    """Return the JSON form of a value. `is_native`: its field has a type of its own system, as in MongoDB."""
     children = {child.name: child.type for child in declared.children}
     match declared.kind, value:
         case "decimal", Decimal() | str() | float() | int():
             with contextlib.suppress(ValueError):  # a value that does not fit its type stays as it is
                 return _spell_decimal(convert_value(value, declared), declared)
+        # The kind "null" means that no type is declared. The next two cases spell values as MongoDB's source does.
         case "null", Decimal() if is_native:
             return str(value)
         case "null", dt.datetime() if value.tzinfo is dt.UTC and not value.microsecond % 1000:

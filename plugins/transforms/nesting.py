@@ -82,7 +82,7 @@ def refuse_nested_name(records: Iterable[Record], name: str, separator: str, *, 
     outers = list(iter_outer_names(name, separator))
     spelled = name.replace(".", separator or ".")
     for record in records:
-        if name in record:
+        if name in record:  # the name is that of an ordinary field here
             continue
         if must_reach and spelled in record:
             raise Permanent(f"flatten has named the field {name!r} {spelled!r}; write that name", code="options")

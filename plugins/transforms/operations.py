@@ -69,6 +69,7 @@ def _build_parser(kind: ColumnType, layout: str | None) -> ColumnTransform:
 def _build_exact_cast(target: Type, layout: str | None) -> ColumnTransform:
     """Build the cast to a type such as `decimal(10,2)`. Text is read as for `integer`, `number` or `json`."""
     kind = "json" if target.kind in types.NESTED_KINDS else LAYOUT_WORDS.get(target.kind)
+    # Without a format, `convert_value` reads timestamps itself.
     parse = _build_parser(kind, layout) if kind and (layout or kind != "timestamp") else None
 
     def cast_value(value: Any) -> Any:

@@ -186,7 +186,7 @@ class PythonTransform(Transform[PythonOptions]):
 
         if key:
             self._give_up_key(f"returns several rows with the same primary key ({', '.join(key)})")
-        own = self.context.task_key
+        own = self.context.task_key  # the key by which a sink upserts, if the task names one
         if not own:
             return
         keys = [repr([row[name] for name in own]) for row in rows if row.keys() >= set(own)]

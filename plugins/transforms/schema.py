@@ -94,6 +94,7 @@ class SchemaTransform(Transform[SchemaOptions]):
             batch = _reject_incomplete_records(batch, options.required)
 
         # Until a run is published, no field is known, and all are accepted.
+        # `known_fields` are those that the published runs have found.
         known = options.fields or self.context.known_fields.get(stream, ())
         new = [name for name in dict.fromkeys(chain.from_iterable(shapes)) if name not in known]
         if new and known and options.new_fields == "freeze":

@@ -284,8 +284,10 @@ class _Tab:
         """Wait until the page is quiet and has the selector. The time that its requests take or wait does not count."""
         self._active_at = time.monotonic()
         left = self._options.timeout
+        # `_stays` is false only for the tab that logs in.
         grace = GRACE_SECONDS if self._stays else left  # a login may take several requests
 
+        # A request of the page may end the wait, with a redirect or a refusal (`_outcome`) or with an error.
         while self._outcome is None and self._failure is None:
             began = time.monotonic()
             await asyncio.sleep(POLL_SECONDS)
@@ -349,7 +351,7 @@ class _Tab:
         address = request.url.partition("?")[0]
         url = normalize_url(request.url) or normalize_url(address)  # the query of an API may be very long
         if url is None or request.resource_type not in _LOADED_KINDS:
-            self._requests -= 1
+            self._requests -= 1  # it does not count towards MAX_REQUESTS
             if request.resource_type == "eventsource":
                 self._warn_of_stream()
             return None
@@ -376,7 +378,7 @@ class _Tab:
 
         if response is None:
             return None
-        if self._stays:
+        if self._stays:  # not during a login, where a 401 or the login page is expected
             self._note_response(request, response, is_navigation=is_navigation)
         if response.is_redirect:  # the browser would follow it past the client
             location = self._client.read_location(response)

@@ -400,6 +400,7 @@ class _Crawl:
                 item = Item(item.fields, item.link, f"its detail page cannot be read: {_describe_failure(detail)}")
                 lost = not is_page_gone(detail)
 
+        # A faulty item, such as damaged JSON-LD, has no fields from which to take a key. Only a link could identify it.
         key = None if item.error and not item.link else self._recorder.identify_item(record, entry.page, entry.repeats)
         if key is None or key not in self._frontier.items:
             self._queue_result(self._recorder.add_item(key, record, entry.page, item, lost=lost), record)
@@ -449,6 +450,7 @@ class _Crawl:
                 return self._accept_detail(entry, visit, page, is_suspect=is_diverted or page.login)
 
             url = "".join(page.links)
+            # A temporary redirect or a password field (`page.login`) suggests a captcha or a login page.
             is_diverted = is_diverted or page.temporary
             if is_login_url(url):
                 return Permanent(f"it redirects to the login page {url.partition('?')[0]}")
@@ -484,6 +486,7 @@ class _Crawl:
         outcome = await visit.outcome
 
         # One retry, unless the first URL fails too: then the whole site is down.
+        # An error has `give_up_after` if the server works, but asks the crawler to come back later.
         if isinstance(outcome, Retryable) and outcome.give_up_after is None:
             await asyncio.sleep(visit.started + RETRY_DELAY - time.monotonic())
             if isinstance(await self._visitor.fetch_page(self._seeds[0], start=False), Retryable):
@@ -492,6 +495,7 @@ class _Crawl:
         if isinstance(outcome, Retryable) and outcome.give_up_after is not None:  # the server asks for a long wait
             raise outcome
 
+        # Without tolerance for lost pages, the finished crawl would be refused, so try again later instead.
         must_read = not self._options.max_lost_pages and was_url_read(self._history.results or {}, visit.url)
         if isinstance(outcome, Retryable) and must_read:
             raise Retryable(f"{outcome}; the last crawl could read it. {suggest_smaller_result()}", code=outcome.code)
@@ -596,11 +600,16 @@ class _Crawl:
         self._frontier.set_result(url, result)
 
     def _follow_links(self, visit: _Visit, page: WebPage, *, only_caches: bool = False, endless: str = "") -> None:
-        """Cache the page, and add its links to the frontier. `endless`: see `_detect_endless_list`."""
+        """Cache the page, and add its links to the frontier.
+
+        `only_caches`: add no links, as for a detail page that the crawl would not have reached by itself.
+        `endless`: the URL of a list that has long had no new items, with 0 for each number. Such links are left out.
+        """
         options = self._options
         frontier = self._frontier
         data = msgspec.json.encode(page)
         self._pending.size += len(data)
+        # A page is worth caching only with `validators`, the headers that ask whether it has changed.
         if page.validators and page is not visit.cached_page:
             self._pending.changed[self._cache_prefix + visit.url] = data
 
@@ -668,6 +677,7 @@ class _Crawl:
         url = page.canonical
         if not self._options.canonical or url is None or url == visit.url or not self._scope.has_url(url):
             return None
+        # Both pages must be ones that give rows. A list page without items has nothing that could be a duplicate.
         is_stored = self._visitor.extractor.is_stored
         has_content = page.items or not has_items(self._options)
         if not (is_stored(url) and has_content and is_stored(visit.url)):

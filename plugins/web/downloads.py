@@ -183,6 +183,7 @@ class Downloader:
             return error
 
     async def _fetch_file(self, url: str, file: IO[bytes], stored: _FileVersion | None) -> SiteResponse | CollectError:
+        """Download a URL into `file`, unless the `stored` version is still current. The status is 304 then."""
         path = url.partition("?")[0].lower()
         read = functools.partial(self._copy_body, file)
         # Many servers declare the compression of an archive as its Content-Encoding.

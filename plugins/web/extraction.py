@@ -80,6 +80,7 @@ class Document:
     def find_values(
         self, selector: FieldSelector, node: "LexborNode", data: Record | None, *, is_link: bool = False
     ) -> Iterator[Any]:
+        """Yield what a selector finds in a node. `is_link`: an element gives its link instead of its text."""
         values: Iterator[Any]
         if selector.jsonld:
             values = iter(follow_path(self.jsonld[0] if data is None else [data], selector.jsonld, self._graph))
@@ -92,7 +93,7 @@ class Document:
             css, attribute = _split_attribute(selector.css)
             values = (self._read_node(each, attribute, is_link=is_link) for each in _select_nodes(node, css))
         else:
-            values = iter([node.html])
+            values = iter([node.html])  # there is only a regex, which searches the HTML
         limit = None if selector.all or is_link else 1
         return _match_regex(selector.regex, values, limit) if selector.regex else values
 
@@ -129,6 +130,7 @@ class Document:
         return matches
 
     def _copy_tree(self) -> None:
+        """Copy the page into an lxml tree for XPath. Names and characters that XML forbids are replaced."""
         from lxml import etree
 
         stack = [(self.root, etree.Element("html"))]
@@ -143,6 +145,7 @@ class Document:
                 if child.is_element_node:
                     last = etree.SubElement(element, _NOT_IN_NAME.sub("_", child.tag or "_"))
                     stack.append((child, last))
+                # lxml keeps text before the first child in `text`, and later text in the `tail` of a child.
                 elif child.is_text_node and last is None:
                     element.text = (element.text or "") + _NOT_XML.sub(" ", child.text_content or "")
                 elif child.is_text_node and last is not None:
@@ -237,6 +240,7 @@ class Extractor:
                 yield from ((row, cells, None) for row, cells in read_table(table))
         else:
             nodes = document.find_nodes(options.items) if options.items else [document.root]
+            # If fields use JSON-LD, each item reads the first object in its own element, not those of the whole page.
             uses_jsonld = options.items and any(parts[0].jsonld for parts in self.fields.values())
             for node in nodes:
                 yield node, {}, next(iter(parse_jsonld(node, document.lossy_scripts)[0]), {}) if uses_jsonld else None

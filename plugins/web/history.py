@@ -43,6 +43,8 @@ class CrawlHistory:
         self._log_length = 0
 
     async def load(self, scope: CrawlScope) -> None:
+        """Load the results and the items of the last published crawl, for the sites in `scope`."""
+        # `_last` is the name of that crawl, or the positions of its shards. The position None means that it is lost.
         positions: Sequence[Position] = self._last or []
         if isinstance(self._last, str):
             stored = await self._cache.get("frontier", [f"{self._last} {self._shard}"], durable=True)

@@ -89,6 +89,7 @@ class ItemRecorder:
         """The fields that no selector gives."""
 
         named = {name: selector.type for name, selector in self._selectors.items() if selector.type} | options.types
+        # JSON-LD prescribes a decimal point, so a number such as 1.299 is not ambiguous there.
         plain = FieldSelector(
             decimal_separator="." if options.jsonld or (options.detail and options.detail.jsonld) else None
         )
@@ -104,6 +105,7 @@ class ItemRecorder:
         self.expects_detail = len(wanted) > 1 or bool(options.detail and options.detail.jsonld)
         """A detail page without any value is not a gap in the data, but some other page, such as a captcha."""
 
+        # A field is usual if at least half of the items of the last crawl had a value in it.
         present = list_present_items(before)
         self._usual = {name for name, count in _count_values(present).items() if 2 * count >= len(present)}
         self._last_rejection = ""
@@ -149,6 +151,7 @@ class ItemRecorder:
     ) -> Record | Rejected | None:
         """Note a new item, and return what the sink gets now. `lost`: its detail page cannot be read."""
         filled = [name for name, value in record.items() if name not in self._implied and has_value(value)]
+        # Without key fields, the key of an item begins with the digest of its record; see `identify_item`.
         digest = self._digest_record(record, page) if self._key or key is None else key[:16]
         state = ItemState(
             page,
@@ -265,6 +268,7 @@ class ItemRecorder:
         for name, had in _count_values(old).items():
             filled = counts[name]
             expected = had * len(new) / len(old)
+            # After an edit, the user may have removed a field, or narrowed its selector to fewer items.
             may_be_intended = edited and (filled or name not in self._selectors)
             if name in self._optional or may_be_intended or 2 * filled >= expected:
                 continue

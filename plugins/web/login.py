@@ -69,6 +69,7 @@ class LoginSession:
                 if self._is_logged_out(response):
                     if folder in self._closed_folders and await self._is_session_valid(session):
                         break  # another login would not help
+                # Many sites answer a guest with a redirect or 404, so such an answer counts only in a valid session.
                 elif response.status not in _AMBIGUOUS_STATUSES or await self._is_session_valid(session):
                     if is_page and (response.body or response.status == 304):
                         self._probe = fetch
@@ -108,6 +109,7 @@ class LoginSession:
         """Check whether a response asks for a login: by its redirect, its status, or its content."""
         if response.status in REDIRECT_STATUSES:
             target = normalize_url(self._client.read_location(response), response.url) or ""
+            # A permanent redirect to the URL of the form is an ordinary move, and does not depend on the session.
             return is_login_url(target) or (self.is_form_url(target) and response.status not in (301, 308))
         if response.status in (401, 403):
             return True

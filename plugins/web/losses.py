@@ -63,6 +63,7 @@ def list_failed_urls(results: CrawlResults) -> CrawlLosses:
 
 def compare_crawls(before: CrawlResults, current: CrawlResults) -> CrawlLosses:
     """List what a crawl has lost, compared with the last published one."""
+    # `RECORDED_KINDS` are the results that were read as pages. A page that is "gone" was removed, not lost.
     pages = [
         url for url, old in before.items() if old.kind in RECORDED_KINDS and resolve_result_kind(current, url) != "gone"
     ]
@@ -104,6 +105,7 @@ def _reduce_details_to_titles(results: CrawlResults) -> CrawlResults:
 
 def _explain_lost_page(before: CrawlResults, current: CrawlResults, url: str) -> str:
     """Return why the page to which this URL led is lost; "" if it is not."""
+    # `detail` is the reason of a failure, the target of a redirect, or else a digest of the page's content.
     old = _resolve_url(before, url)
     new = _resolve_url(current, url)
     if old is None or old.kind not in RECORDED_KINDS or url not in current:
@@ -121,6 +123,7 @@ def _explain_lost_page(before: CrawlResults, current: CrawlResults, url: str) ->
 
 def _find_replaced_pages(before: CrawlResults, current: CrawlResults) -> dict[str, str]:
     """Find pages that were different and now have the same new content, such as a captcha or a maintenance notice."""
+    # The `detail` of a page is a digest of its title and its fields.
     known = {result.detail for result in before.values() if result.kind in RECORDED_KINDS}
     changed = defaultdict(list)
     for url, result in current.items():

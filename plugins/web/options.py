@@ -307,6 +307,7 @@ def _check_item_selectors(stream: StreamOptions | CrawlOptions) -> None:
     for option, text in (("items", stream.items), ("table", stream.table)):
         if text and isinstance(text, str):
             check_selector(option, text)
+            # Refuse a CSS selector that ends with `@href` or `::text`. In XPath, which has slashes, @ is ordinary.
             if "/" not in text and split_attribute(text)[0] != text:
                 raise InvalidOption(option, "must select elements", remedy="take attributes and texts in fields")
     if stream.items and not (stream.fields or stream.detail):

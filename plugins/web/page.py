@@ -162,11 +162,13 @@ def parse_sitemap(url: str, body: bytes) -> WebPage | None:
         return None
     text = decode_text(body, None)
     if is_robots_url(url):
+        # As a start URL, robots.txt stands for the sitemaps that it lists, or else for the home page.
         links = resolve_links(_SITEMAP_LINE.findall(text), url)
         return WebPage("index", links) if links else WebPage("sitemap", [f"{get_origin(url)}/"])
     if re.match(r"\s*https?://\S+\s*?(\n|$)", text):  # a plain list of URLs
         return WebPage("sitemap", resolve_links(text.splitlines(), url))
 
+    # Remove comments, and turn CDATA sections into escaped text.
     text = _COMMENT_OR_CDATA.sub(lambda match: (match[1] or "").replace("&", "&amp;").replace("<", "&lt;"), text)
     root = _ROOT.search(text, 0, 16_384)
     if not root or root[2].lower() in ("html", "body"):
@@ -176,7 +178,7 @@ def parse_sitemap(url: str, body: bytes) -> WebPage | None:
     if not root[0].endswith("/>") and f"</{prefix}{root[2]}" not in text:
         raise UnreadableBody("a sitemap that is cut off")
 
-    if name == "feed":
+    if name == "feed":  # Atom: a link without `rel` is an "alternate", the page of an entry
         pages = (tag for tag in re.findall(r"<link\b[^<>]*>", text) if "rel=" not in tag or "alternate" in tag)
         locations = [link for tag in pages for link in re.findall(r"""href=["']([^"']*)""", tag)]
     else:

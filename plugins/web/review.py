@@ -101,10 +101,11 @@ class CrawlReview:
 
     def _find_broken_items(self) -> str:
         """Describe the fault if most items have vanished from pages that can still be read."""
-        if not (self._selector or self._options.store):
+        if not (self._selector or self._options.store):  # each page gives a row, so nothing selects items
             return ""
         results = self._frontier.results
         before = list_present_items(self._history.items)
+        # Items that are "missed" or "deleted" are carried over from an earlier crawl, and were not found by this one.
         now = [state for state in self._frontier.items.values() if state.status not in ("missed", "deleted")]
         filled = {state.page for state in now}
         emptied = [
@@ -113,6 +114,7 @@ class CrawlReview:
             if state.page not in filled and resolve_result_kind(results, state.page) in RECORDED_KINDS
         ]
         is_halved = 2 * len(now) < len(before)
+        # After an edit of the task, fewer items may be intended. Only finding none at all is a fault then.
         has_lost_most = is_halved and 2 * len(emptied) > len(before) and not self._history.edited
         if not (has_lost_most or (emptied and not now)):
             return ""
@@ -183,6 +185,8 @@ class CrawlReview:
         A list page that still has its items is lost: the link to the next page has probably changed.
         """
         is_list = bool(self._options.items or self._options.table)
+        # Probing cannot change the outcome if the crawl has reached `max_pages`, or fails anyway. After an edit of the
+        # task, the crawl may leave out pages on purpose.
         is_decided = self._is_cut_off or self._history.edited or losses.count > self._options.max_lost_pages
         if is_decided or not (is_list or self._options.report_deleted):
             return set()
@@ -202,6 +206,7 @@ class CrawlReview:
                 elif outcome.kind == "html":
                     listed = self._list_remaining_items(url, outcome, by_page[url])
                     uncertain.update(listed)
+                    # An item without a status had a record in the last crawl; others were rejected or missed then.
                     if is_list and any(not by_page[url][key].status for key in listed):
                         losses.reasons[url] = "it still has items, but no link that the task follows leads there"
         losses.count = max(losses.count, len(losses.reasons))
@@ -227,6 +232,8 @@ class CrawlReview:
 
         unreadable = set()
         for key, state in self._vanished.items():
+            # A keyless dead letter that the last crawl had too cannot be an item that the last crawl found beside it.
+            # It may be one that was "missed" already then.
             pages = places if state.status == "missed" else new_places
             if state.link in places or state.page in pages:
                 unreadable.add(key)

@@ -189,7 +189,7 @@ class FieldConverter(msgspec.Struct, frozen=True):
                 moment = _parse_moment(value, self.selector.format, needs_year=kind != "time")
                 value = {"date": str(moment.date()), "time": str(moment.time())}.get(kind, moment.isoformat())
         converted = convert_value(value, self.item)
-        return value if kind == "json" else converted
+        return value if kind == "json" else converted  # a JSON value is only checked
 
 
 def _parse_moment(text: str, layout: str, *, needs_year: bool) -> dt.datetime:
@@ -205,12 +205,14 @@ def _parse_moment(text: str, layout: str, *, needs_year: bool) -> dt.datetime:
 
 def _normalize_number(text: str, separator: str, *, is_whole: bool) -> str:
     """Remove a currency and the separators of thousands. Any other text stays, so that the conversion fails."""
+    # The common case needs no cleaning. In a whole number, a point may be meant to separate thousands.
     if text.isdigit() or (separator == "." and not is_whole and text.replace(".", "").isdigit()):
         return text
     text = " ".join(text.replace("\N{MINUS SIGN}", "-").split())
     if len(text) <= MAX_NUMBER_LENGTH and (amount := _AMOUNT.fullmatch(text)):
         text = amount[1] + amount[2]
 
+    # As an integer, 1.000 would silently become 1, although the site probably means a thousand.
     if is_whole and separator in text and _THOUSANDS.fullmatch(text):
         raise ValueError(f"it is not a number with the decimal_separator {separator!r}, or it has needless decimals")
     if _GROUPED_NUMBERS[separator].fullmatch(text):

@@ -137,6 +137,7 @@ def _expand_rows(table: "LexborNode") -> Iterator[tuple["LexborNode", list[str],
             column = 0
             for cell in cells:
                 text = extract_text(cell)
+                # `rowspan="0"` covers the rest of the section.
                 last = number + (_read_span(cell, "rowspan") or len(rows)) - 1
                 for _ in range(max(1, min(_read_span(cell, "colspan"), MAX_COLUMNS - column))):
                     while column in above:

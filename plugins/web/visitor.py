@@ -83,6 +83,7 @@ class PageFetcher:
             return Dropped("a file to download", example=url, expected=True)
 
         browser = self._browser if self._browser is not None and self._rendered.has_url(url) else None
+        # Scripts may change a rendered page although its HTML is unchanged, so it is always fetched in full.
         validators = cached_page.validators if cached_page and not browser else {}
         request = SiteRequest(url, validators, obeys_robots=not is_robots_url(url))
         fetch = functools.partial(self._request_page, request, browser, start=start)
@@ -143,11 +144,13 @@ class PageFetcher:
         url = redirect.url
         target = normalize_url(self.client.read_location(redirect), url) or url
         path, _, query = target.partition("?")
+        # The target of a cookie check usually names the original page in its query, to return there.
         leads_back = url[len(get_origin(url)) :] in unquote(query) or "Set-Cookie" in redirect.headers
         if is_login_url(target) or (self._session is not None and self._session.is_form_url(target)):
             return False
 
         if leads_back and target != url and get_site(target) == get_site(url):
+            # Only one request passes each check. The others wait for it, and then have its cookies.
             is_first = path not in self._cookie_checks
             async with self._cookie_checks.setdefault(path, asyncio.Lock()):
                 if is_first and self.client.list_cookies(url) == sent:

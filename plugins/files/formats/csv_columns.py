@@ -39,6 +39,7 @@ def cut_regular_records(block: bytes, delimiter: str, quote: str) -> bytes:
 
 def _has_few_regular_quotes(block: bytes, delimiter: bytes, quote: bytes) -> bool:
     """Check the grammar three times as fast if there are few quotes. False may also mean "unknown"."""
+    # Leave NUL bytes, blank lines and a CR without LF to the full grammar.
     if b"\0" in block or b"\n\n" in block or block.startswith((b"\n", b"\r")):
         return False
     if b"\r" in block and (b"\n\r" in block or b"\r" in block.replace(b"\r\n", b"")):
@@ -47,11 +48,12 @@ def _has_few_regular_quotes(block: bytes, delimiter: bytes, quote: bytes) -> boo
         return True
     limit = len(block) // MIN_BYTES_PER_QUOTE
     parts = block.split(quote, limit)
-    if len(parts) > limit or len(parts) % 2 == 0:
+    if len(parts) > limit or len(parts) % 2 == 0:  # too many quotes, or one is never closed
         return False
     outside = parts[::2]  # an empty part lies between doubled quotes
     before = bytes(map(itemgetter(-1), filter(None, outside[:-1])))
     after = bytes(map(itemgetter(0), filter(None, outside[1:])))
+    # Only a delimiter or a line end may precede an opening quote, or follow a closing one.
     return not (before + after).translate(None, delimiter + b"\r\n")
 
 

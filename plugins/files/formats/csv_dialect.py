@@ -137,7 +137,7 @@ class CsvDialect:
         # The reader removes quotes and escape characters. A null that only they tell from a text is marked beforehand.
         escape = options.escape
         marked = options.null
-        if options.quoted_null:
+        if options.quoted_null:  # quotes do not matter then, but an escaped null such as \N needs a mark
             marked = [text for text in options.null if escape and text.startswith(escape)]
         self._null_spellings = {
             NULL_SENTINEL + (text.removeprefix(escape) if escape else text): text for text in marked
@@ -148,6 +148,7 @@ class CsvDialect:
         if marked:
             separator = re.escape(self.delimiter)
             texts = "|".join(re.escape(text) for text in sorted(marked, key=len, reverse=True))
+            # Match a null text only as a whole field without quotes. A blank line is not an empty field.
             self._unquoted = re.compile(rf"(?:^(?!\r?$)|(?<={separator}))(?:{texts})(?={separator}|\r?$)", re.MULTILINE)
         self.is_plain = self._unquoted is None and self.delimiter == file_delimiter
 

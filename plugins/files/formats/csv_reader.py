@@ -82,6 +82,7 @@ class CsvReader(BlockReader):
         sample = self._peek_rows()
         self._check_width(sample)
 
+        # A name in `types` may be that of a partition folder, such as `year=2024`. The source converts those values.
         folders = parse_partition_path(segment.input_file) if options.hive_partitioning else {}
         typed = [name for name in options.types if name in self.columns or name not in folders]
         self._layouts = {name: self._choose_layout(name, sample) for name in typed if self.columns}
@@ -90,7 +91,7 @@ class CsvReader(BlockReader):
         if make_filter is not None and self.columns:
             self.selection = make_filter(lambda field: self._get_column_values(field, sample))
         self._index = 0 if self.selection is None else self.columns.index(self.selection.field)
-        if segment.input_file.is_plain:
+        if segment.input_file.is_plain:  # positions are byte offsets; in other files they count records
             self._seek_segment(segment)
         else:
             self._skip_to_record(segment.start or 0)
@@ -347,6 +348,7 @@ class CsvReader(BlockReader):
             self._reset_parser()
 
         self.position = (
+            # A position is a byte offset in a plain file, and a number of records in any other.
             self._text.get_offset() if self._input_file.is_plain else self.position + len(rows) + bool(error)
         )
         return rows, error
@@ -421,7 +423,7 @@ class CsvReader(BlockReader):
         if row and self._is_comment(row[0]):
             chunk.count_ignored_records("a comment")
             return None
-        if len(row) == width or not row:
+        if len(row) == width or not row:  # a blank line stays empty, and the caller leaves it out
             return row
         if len(row) > width and not csv_dialect.has_surplus_values(row, width):
             del row[width:]  # a delimiter at the end of each line

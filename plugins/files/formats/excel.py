@@ -159,6 +159,7 @@ class ExcelReader(SequenceReader):
 
         for name, rows in self._read_sheets():
             self._scan_sheet(name, rows)
+        # `sheet = ""` stands for the only sheet with cells.
         is_ambiguous = not sheet and len(self._columns) > 1
         may_lack_sheet = is_pattern(sheet or "*") or isinstance(self.options, _StreamOptions)
         if is_ambiguous or not (self._columns or may_lack_sheet):

@@ -164,7 +164,7 @@ def read_workbook(data: bytes, wanted: str, *, with_rows: bool) -> Iterator[tupl
     """Yield the messages for the sheets with this name or pattern. Empty sheets match no pattern."""
     from python_calamine import CalamineWorkbook, SheetTypeEnum
 
-    if data.startswith(b"PK"):
+    if data.startswith(b"PK"):  # a zip file: .xlsx, .xlsb or .ods
         data = _rewrite_package(data, _repair_part)
     elif _XLS_ERROR.search(data):
         yield "warning", "error cells such as #N/A are read as null in an .xls file; save it as .xlsx to keep them"
@@ -177,7 +177,7 @@ def read_workbook(data: bytes, wanted: str, *, with_rows: bool) -> Iterator[tupl
 
     for name in chosen:
         sheet = workbook.get_sheet_by_name(name)
-        if sheet.start is not None or name == wanted:
+        if sheet.start is not None or name == wanted:  # `start` is None for an empty sheet
             yield "sheet", name
         if with_rows and sheet.start is not None:
             rows = sheet.to_python(skip_empty_area=False)

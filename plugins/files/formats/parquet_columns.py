@@ -101,6 +101,8 @@ def size_decimals(source: Type, column: Type, values: Sequence[Any]) -> Type:
 
     members: dict[str, list[Any]] = {child.name: [] for child in source.children}
     for value in _convert_valid_values(values, source):
+        # Collect the values of each child type. A struct is one row, a map has a row for each pair of key and value,
+        # and a list has a row with one member for each item.
         rows = [value.values()] if source.kind == "struct" else value
         for row in zip(rows) if source.kind == "list" else rows:
             for items, item in zip(members.values(), row, strict=True):
@@ -150,6 +152,7 @@ def unify_columns(versions: Sequence[Sequence[str]]) -> list[str]:
     for field in (field for version in parsed for field in version.schema.fields):
         earlier = unified.get(field.name, types.NULL)
         wider = types.widen_type(earlier, field.type)
+        # `widen_type` never turns int64 into a float. Here `large` tells whether a float holds all values exactly.
         if {earlier, field.type} == {types.INT64, types.FLOAT64} and field.name not in large:
             wider = types.FLOAT64
         if wider is None or has_unsized_decimal(wider):

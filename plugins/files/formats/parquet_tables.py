@@ -299,6 +299,7 @@ def read_selected_rows(file: pq.ParquetFile, key: str, selection: RowSelection) 
     for number in range(file.num_row_groups):
         group = file.metadata.row_group(number)
         limits = None if index is None else group.column(index).statistics
+        # The minimum and maximum ignore nulls, so they cannot rule out a group that has some.
         has_limits = limits is not None and limits.null_count == 0 and limits.has_min_max
         if not has_limits or _overlaps_selection(limits, selection):
             yield from map(pa.table, _read_group_batches(file, number, None))

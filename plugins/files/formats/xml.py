@@ -143,6 +143,7 @@ def detect_record_path(root: Element, name: str) -> str:
     only = root
     while len(only) == 1 and (len(only[0]) or only[0].attrib):
         only = only[0]
+    # A root without children is an empty document, and not a record.
     return _format_path(only) if len(only) or only is not root else ""
 
 
@@ -203,6 +204,7 @@ class RecordBuilder:
         fields: Record = {
             f"@{self._name_attribute(element, key)}": value for key, value in attributes if key != f"{_XSI}nil"
         }
+        # Whitespace between children is only indentation. In mixed content, `#text` includes the children's text.
         has_own_text = not len(element) or (text and not text.isspace())
         for child in element:
             name = self._name_element(child)
@@ -291,6 +293,7 @@ class XmlReader(SequenceReader):
                 if _follows_text(element, is_record=record is not None):
                     yield "a text is outside the rows", 20
                 if record is not None:
+                    # The size is an estimate, because the parser reports no byte offsets.
                     yield record, size + 20 * inner_events + 20
                     has_records = True
                 elif parent is not None and (element.attrib or (element.text or "").strip()):

@@ -45,6 +45,7 @@ class BlockReader(SegmentReader, ABC):
         if max_records < MIN_TABLE_RECORDS or not self._can_parse_blocks():
             return False
 
+        # `_end` is set only if positions count records. They are byte offsets in a plain file.
         limit = max_records if self._end is None else min(max_records, self._end - self.position)
         tables: list[pa.Table] = []
         while chunk.scanned < limit and size - chunk.size >= min(MIN_TABLE_BYTES, size):

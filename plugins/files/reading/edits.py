@@ -59,6 +59,7 @@ class ReadRecorder:
 
         missing = UNKNOWN
         if earlier and earlier.checksum < 0:  # the earlier run took no checksum
+            # It is unknown whether the old bytes were edited. A new checksum is taken below, if the budget allows.
             missing = self._report_unverified(input_file, end, earlier)
         elif earlier and earlier.end == end:  # nothing was appended
             return ReadBytes(end, stamp, earlier.checksum)

@@ -36,7 +36,7 @@ def guess_encoding(sample: bytes) -> str:
     """Return the encoding in which most characters beyond ASCII are common ones of one language; "" if none fits."""
     text = b"\n".join([line for line in sample.splitlines() if not line.isascii()][-_SAMPLE_LINES:])
     unicode = _list_special_characters(text, "utf-8")
-    if 2 * unicode.count("\ufffd") <= len(unicode):
+    if 2 * unicode.count("\ufffd") <= len(unicode):  # mostly valid UTF-8, with a few damaged bytes
         return "utf-8"
 
     # The special letters of a Latin alphabet stand next to ASCII letters. Those of other scripts do not.

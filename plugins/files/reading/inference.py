@@ -55,12 +55,14 @@ def _infer_fraction_type(texts: Collection[str]) -> Type:
     joined = "\n".join(texts)
     parts = [text.partition(".") for text in texts]
     scales = {len(fraction) for _, point, fraction in parts if point}
+    # Without a point or a signed exponent, the column is not int64 only because of values such as NaN or 12E3.
     if not scales and re.search(r"\d[eE][+-]", joined) is None:
         is_code = re.search(r"\d[eE]", joined) or not re.search(r"\d", joined)  # such as 12E3, or only "nan"
         return types.TEXT if is_code else types.FLOAT64
 
     fractions = [text for text in texts if "." in text]
     is_plain = re.search("[a-zA-Z]", joined) is None  # no exponent, NaN or infinity
+    # A whole number among fractions suggests floats, unless a trailing zero as in 1.50 shows a fixed scale.
     is_padded = len(fractions) == len(texts) or any(text.endswith("0") for text in fractions)
     is_amount = is_plain and is_padded and len(scales) == 1
     if not is_amount:

@@ -406,6 +406,7 @@ def check_file_format(head: bytes, file_name: str, wanted_format: str) -> None:
 
 def _describe_other_format(head: bytes, wanted_format: str) -> str | None:
     """Say what a file is and how to read it. Returns None if it may be in the wanted format."""
+    # A tar header has its magic at byte 257. The NUL padding before it rules out a text with "ustar" there.
     if head[257:263] in (b"ustar\0", b"ustar ") and b"\0" in head[:257]:
         return 'a tar archive; set compression = "tar"'
     for mark, description in _MAGIC_BYTES.items():

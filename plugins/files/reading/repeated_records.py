@@ -87,6 +87,7 @@ class RecordSamples:
         lost_ids = set() if any(map(self._is_rotated, self._moved_ids)) else self._saved.keys() - continued.values()
         self._superseded = {file_id: self._saved[file_id] for file_id in sorted(lost_ids)}
         for file_id, input_file in replaced.items():
+            # A replaced file that was never sampled gets unknown checksums, so that it counts as a possible repetition.
             if (old_id := unread.entry_ids.get(file_id, file_id)) in seen_files:
                 self._superseded[old_id] = self._saved.get(old_id, FileSample(identify_origin(input_file), None))
 
@@ -122,6 +123,7 @@ class RecordSamples:
         replaced = spread_evenly(self._unread.replaced)
         new = spread_evenly(self._unread.new)
         samples = {segment.input_file.id: self._take_sample(segment) for segment in replaced}
+        # The old id of a renamed file gets an empty sample, so that the next log with that name is no repetition.
         others = dict.fromkeys(self._moved_ids, FileSample("", [])) | self._kept
         others |= {segment.input_file.id: self._take_sample(segment) for segment in new}
 
@@ -129,6 +131,7 @@ class RecordSamples:
         if all(self._read_checksums(segment) == [] for segment in filter(self._has_first_record, [*replaced, *new])):
             for file_id, sample in self._superseded.items():
                 is_taken = file_id in samples or file_id in others
+                # If the id has a new sample already, the old one is kept under another key.
                 others.setdefault(f"{file_id}~" if is_taken else file_id, sample)
 
         # All samples share the budget of checksums.

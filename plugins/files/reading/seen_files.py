@@ -54,6 +54,8 @@ def find_unread_segments(
     for input_file in inputs:
         end = find_end(input_file) if input_file.is_plain else None
         start: int | None = None
+        # In a first run all files count as replaced, so that a start value of the cursor applies to them. Later, a file
+        # is new if its name is, or if the file that had this name was rotated to another one.
         is_new = seen_files and (input_file.id not in seen_files or input_file.id in moved)
         earlier = None
 
@@ -68,7 +70,7 @@ def find_unread_segments(
                 continue
 
             start = find_resume_offset(input_file, read) if input_file.is_plain else to_position(input_file, read)
-            is_new = start is not None
+            is_new = start is not None  # otherwise the compressed file is read again from its start
             if input_file.is_plain and (start or 0) < read:  # the last line that was read has grown
                 result.cut_files.append(input_file.name)
 

@@ -558,7 +558,7 @@ class FileSource(Source[FileOptionsT]):
     async def _read_segments(self, context: CollectContext) -> AsyncGenerator[Batch, None]:
         position = context.resume
         self._set_mode(context.request)
-        is_bundle = isinstance(context.shard.end, list)
+        is_bundle = isinstance(context.shard.end, list)  # the shard has several segments
         max_records = context.batch_records
         segments = self._list_remaining_segments(context)
         flags = parse_shard_flags(context.shard)
@@ -567,6 +567,7 @@ class FileSource(Source[FileOptionsT]):
 
         while numbered := await self._call_blocking(next, segments, None):
             number, segment = numbered
+            # The flag "n" marks records that no run has read, to which the cursor does not apply.
             segment_flags = flags + "n" if is_new_segment(context.shard, number) else flags
             make_filter = self._build_filter_factory(context, segment_flags) if bound else None
             reader = await self._call_blocking(self._open_segment, segment, make_filter, field, flags)
@@ -690,10 +691,12 @@ class FileSource(Source[FileOptionsT]):
         for segment in sampled:
             with contextlib.suppress(Permanent):  # the shard of that file reports it
                 for schema, records in self._read_samples(segment, len(sampled)):
+                    # A reader declares the fields that the option `types` names. Its other fields may have no value
+                    # yet.
                     declared |= {field.name: field for field in schema.fields if not field.inferred}
                     _append_to_columns(records, columns)
                     columns |= {field.name: [] for field in schema.fields if field.name not in columns}
-        if len(columns) > MAX_FIELDS:
+        if len(columns) > MAX_FIELDS:  # more than a sink accepts as columns
             return Schema()
 
         in_files = set(columns)
@@ -769,12 +772,13 @@ class FileSource(Source[FileOptionsT]):
         # A range run reads all files for its slices, and also what was added since the last run, whatever its date.
         is_first_run = not request.source_state
         whole: list[Segment] = []
-        if request.ranges or is_first_run:
+        if request.ranges or is_first_run:  # `ranges`: the parts of the range that no run has covered yet
             whole = [self._pin_whole_file(input_file) for input_file in inputs]
         self._plan_schema(request, whole or unread.new)
         plans = self._plan_slices(request.range.field, slice_range(request), whole, size) if whole else []
         if is_first_run:
             return plans
+        # Flags: the records are new ("n"), and these shards report those that cannot be used ("r").
         return plans + self._plan_shards(unread.new, size, first=len(plans), flags="nr")
 
     def _plan_full_run(self, request: CollectRequest, inputs: Sequence[InputFile], size: float) -> list[ShardPlan]:
@@ -1014,6 +1018,7 @@ class FileSource(Source[FileOptionsT]):
         """Raise Permanent if the file was changed in place. Warn if a full run misses what was appended to it."""
         self._check_file_unchanged(segment)
         before = segment.input_file.file
+        # Only a local file can be checked cheaply. `stamp` is its size and the time of its last write.
         now = self._location.find_file(before.name) if before.stamp and not before.is_remote else None
         if now is None or now.inode != before.inode:  # it cannot be checked, or another file has taken its name
             return
@@ -1022,6 +1027,8 @@ class FileSource(Source[FileOptionsT]):
         if now.stamp != before.stamp and not has_grown:
             raise build_file_changed_error(before.name, "the file changed while it was read")
 
+        # With `min_age = 0`, the user has asked to read files as they are. A file may have grown while it was read, or
+        # between the plan and the start of this shard.
         if mode == "full" and segment.input_file.is_plain and self.options.min_age != 0:
             is_whole = segment.start is None and segment.end is not None
             if now.size > before.size or (is_whole and self._find_data_end(segment.input_file) > (segment.end or 0)):

@@ -78,6 +78,7 @@ class Azure(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     def resolve_account(self, path: str) -> "Azure":
         """Fill in what the path and the connection string say, in this order. Raises InvalidOption."""
+        # The host is the part after the @ in `abfss://container@account.dfs.core.windows.net/folder`.
         host = path.partition("://")[2].partition("/")[0].partition("@")[2]
         text = AZURITE if self.connection_string.lower().startswith("usedevelopmentstorage") else self.connection_string
         pairs = (pair.strip().partition("=") for pair in text.split(";"))
@@ -87,6 +88,7 @@ class Azure(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         if host and account != host.partition(".")[0]:
             raise InvalidOption("path", f"names another account than {account!r}", remedy="name it only once")
 
+        # The client speaks the Blob API, so the Data Lake host of an `abfss://` path is replaced by the Blob host.
         endpoint = self.endpoint or ("." in host and f"https://{host.replace('.dfs.', '.blob.', 1)}")
         endpoint = endpoint or fields.get("blobendpoint", "")
         if not endpoint and account and "endpointsuffix" in fields:

@@ -374,10 +374,12 @@ def inspect_file(file: StoredFile, options: InputOptions) -> list[InputFile]:
                 for name, size, checksum, offset in _choose_members(members, options, file.name)
             ]
 
+        # In a plain file, positions are byte offsets. That needs lines, random access, and no transcoding.
         plain = codec == "none" and not (
             options.counts_records or file.unsplittable or detect_wide_encoding(options.encoding, first)
         )
         tail = b""
+        # Without a version, such as an ETag, the last bytes identify a file. A plain one is exempt: it may grow.
         if not (plain or file.version or file.unsplittable):
             count = TAIL_BYTES if codec == "none" else 64  # compressed files end with a checksum of their content
             tail = _read_range(file, max(file.size - count, 0), count)
@@ -428,6 +430,7 @@ def _choose_members(members: list[Member], options: InputOptions, name: str) -> 
 
     if not chosen:  # all have the same suffix, though it is not that of the format
         chosen = members
+    # A negative offset marks a member of a tar archive whose content is not stored as it is.
     if link := next((member.name for member in chosen if member.offset < 0), None):
         raise Permanent(
             f"{name}: {link} is a link, a sparse file or a device; choose the other members in the option member",

@@ -68,6 +68,7 @@ class _Header(tarfile.TarInfo):
 
 
 def _scan_archive(stream: IO[bytes]) -> list[Member]:
+    """List the members of an archive with their checksums. Raises TarError if it is damaged or truncated."""
     members: dict[str, Member] = {}  # as with `tar -x`, the last member of a name counts
     with tarfile.open(fileobj=stream, mode="r:", tarinfo=_Header) as archive:
         for entry in archive:
@@ -78,9 +79,10 @@ def _scan_archive(stream: IO[bytes]) -> list[Member]:
                 while content and (block := content.read(BLOCK_BYTES)):
                     checksum = zlib.crc32(block, checksum)
                 members[name] = Member(name, entry.size, checksum, entry.offset_data)
+            # A hard link shares the content of an earlier member.
             elif entry.islnk() and (target := members.get(posixpath.normpath(entry.linkname))):
                 members[name] = target._replace(name=name)
-            elif not entry.isdir():
+            elif not entry.isdir():  # a symbolic link, a sparse file or a device
                 members[name] = Member(name, 0, 0, -1)
 
         stream.seek(archive.offset)  # tarfile takes a damaged or missing header for the end

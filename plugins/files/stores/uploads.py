@@ -152,7 +152,7 @@ class CompleteFiles(FileLocation):
     def _estimate_wait(self, file: StoredFile) -> tuple[float, str]:
         """Return the seconds until a file may count as complete, and why it does not yet."""
         rules = self._rules
-        if not file.stamp or rules.min_age == 0:
+        if not file.stamp or rules.min_age == 0:  # without a stamp, it is an object that appears complete
             return 0, ""
 
         # A local log may be read while it grows: always, or whenever no program has it open.
@@ -196,9 +196,13 @@ def _describe_remedy(waits: dict[str, tuple[float, str]]) -> str:
 
 
 def _judge_end(file: StoredFile, *, is_text: bool, is_read_once: bool) -> tuple[float, str]:
-    """Return how long a file must rest, judging by how it ends, and the reason. `is_read_once`: over SFTP, in full."""
+    """Return how long a file must rest, judging by how it ends, and the reason.
+
+    `is_read_once`: a full run reads it over SFTP. No later run would collect the rest, so it must rest for longer.
+    """
     if not file.size:
         return UNTERMINATED_SECONDS, "it is new and empty"
+    # A complete tar archive is padded to whole blocks, so its size proves nothing.
     ends_with_block = file.size % UPLOAD_BLOCK_BYTES == 0 and not file.name.endswith(".tar")
     cut_off = CUT_OFF_SECONDS, f"it looks cut off, and has changed in the last {CUT_OFF_SECONDS / 60:g} minutes"
     if not is_text:

@@ -28,7 +28,7 @@ EraseFilter = Callable[[str, PartWriter | None], int]
 
 
 def erase_from_folder(folder: OutputFolder, erase_filter: EraseFilter, *, plan: bool) -> int:
-    """Erase the matching records, and return their number."""
+    """Erase the matching records, and return their number. `plan`: only count them."""
     store = folder.store
     log = _read_whole_log(store)
     count = sum(_erase_from_chain(store, chain, erase_filter, plan=plan) for chain in _list_open_chains(store, log))
@@ -53,6 +53,7 @@ def has_remains(store: FileStore, erasure: Erasure) -> bool:
     if any(occurs_in_bookmarks(erasure, writer.bookmarks) for writer in (log.get_history(), *log.guests.values())):
         return True
 
+    # `high` is the highest value of the cursor field up to a checkpoint.
     checkpoints = [(end.position, end.high) for run in log.runs for end in run.shards.values()]
     checkpoints += [(position, None) for run in log.runs for part in run.parts for position in (part.from_, part.to)]
     checkpoints += [(commit.to, commit.high) for chain in _list_all_chains(store) for commit in chain.read()]
@@ -89,6 +90,7 @@ class _PublishedEraser:
 
     def replace_parts(self, log: PublishLog) -> bool:
         """Put the rewritten files into the log. Returns whether it has changed."""
+        # Older runs are kept in pages outside the log. A rewritten file may belong to any of them.
         log.load_pages(self._store, lambda archive: self._rewritten and archive.files)
         changed = False
         for run in log.runs:
@@ -96,6 +98,7 @@ class _PublishedEraser:
                 key = (part.file, part.sha256)
                 temp = log.make_temp_name()
                 new = self._rewritten.get(key)
+                # The rewritten file may be gone, because another erasure removes such files when it starts.
                 if new is None or not rename_file(self._store, new.temp, temp):
                     continue
 
@@ -128,7 +131,7 @@ def _list_open_chains(store: FileStore, log: PublishLog) -> list[CommitChain]:
 
 
 def _erase_from_chain(store: FileStore, chain: CommitChain, erase_filter: EraseFilter, *, plan: bool) -> int:
-    """Erase the matching records from the parts of an unpublished chain, and return their number."""
+    """Erase the matching records from the parts of an unpublished chain. Returns their number. `plan`: only count."""
     total = 0
     for first in chain.read():
         commit = first

@@ -45,6 +45,7 @@ def read_export_piece(
     """Read from `resume_from`, which is the index of a part and an offset in it. Raises Permanent.
 
     `joined`: the folder and name of the sink's single file, if it has one. `is_csv`: each part has a header.
+    `seen`: from the previous piece; the hash of the names of the parts that were read so far, in whole or in part.
     """
     try:
         store: FileStore = FolderStore(roots, folder)

@@ -83,9 +83,12 @@ class OutputFolder:
         try:
             try:
                 if not change(log):
+                    # There is nothing to change, but the outputs of the current version may be missing. Sequence 0
+                    # means that the folder has no log yet.
                     return not current.sequence or self._apply_version(current, restore=publishes)
                 self._remove_superseded_runs(log)
                 self._plan_renames(log)
+                # Move the older runs out of the log into pages. That includes those that the change has loaded.
                 if current.archive or publishes:
                     write_pages(store, log)
                 # Write the outputs before the log, to reserve their disk space. If the disk were full later, this run
@@ -208,6 +211,7 @@ class OutputFolder:
         names = [f"{TEMP_FOLDER}/{name}" for name in self.store.list_files(TEMP_FOLDER)]
         opened = set(list_run_folders(self.store) if names else ()) - set(log.obsolete_folders)
         hidden = {part.temp for run in log.runs for part in run.parts}
+        # A shard is sealed once the log has it. Those of its parts that are not in `hidden` are leftovers.
         sealed = {(get_run_folder(run.run), to_file_name(shard)) for run in log.runs for shard in run.shards}
 
         def is_abandoned(name: str) -> bool:

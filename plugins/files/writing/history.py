@@ -193,6 +193,7 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
             return
         declared = batch.schema.index_fields()
         fields = (*batch.schema.fields, *(field for field in _OPTIONAL_FIELDS if field.name not in declared))
+        # A sink that is not `typed`, such as CSV, also makes columns of the fields that only the records have.
         names = {field.name for field in fields}.union(*() if self.typed else batch.records)
         table = "" if self._is_shared else batch.stream
         if not table and not self._is_shared:
@@ -239,14 +240,17 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
         history = await sink.read_history(self._context.task)
         has_history = history.run.startswith(_SEGMENT_PREFIX)
         self._folders[table] = history.generation if has_history else context.generation
-        if has_history and table in self._journal.tables:
+        if has_history and table in self._journal.tables:  # the normal case: the folder continues the journal
             return
 
         is_known = self._journal.tables.get(table) == context.generation
         has_records = has_history or (bool(history.run) and history.generation >= context.generation)
+        # The journal and the folder agree, or the difference is expected: another program takes the files away
+        # (`consumed`), or all tables share one folder, which then has records before the journal knows of them.
         if is_known == has_records or (context.consumed if is_known else self._is_shared):
             return
 
+        # Another writer of this task has committed since the journal was read, which explains the difference.
         if await self._root.use_store(read_journal) != self._journal:
             raise PositionMoved(None)
         if is_known:
@@ -344,8 +348,10 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
         await self._root.take_over(task)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
+        # The result describes the first missing files, or is "". `accept`: forget them instead, and return "".
         async def verify_table(table: str) -> str:
             async with self._borrow_sink(table) as sink:
+                # A table in `pending` may have no published run yet, if a crash has interrupted its first commit.
                 if table not in journal.pending and not (await sink.read_history(task)).run:
                     return _GONE
                 return await sink.verify_published(task, accept=accept)

@@ -33,7 +33,7 @@ def encode_manifest(store: FileStore, task: str, log: PublishLog, previous: byte
     `previous`: its present content. The entries of the runs in pages are copied from there if their checksum is right.
     """
     result = log.select_result()
-    archive = log.archive
+    archive = log.archive  # a summary of the older runs, which are stored in pages
     runs = [run for run in log.list_visible_runs() if not run.is_empty]
     is_paged = archive is not None and archive.files > MAX_LISTED_FILES
     entries = _encode_entries(_list_entries(archive if is_paged else None, runs))
@@ -125,6 +125,7 @@ def _summarize_page(name: str, page: Page) -> Archive:
         page=name,
         generation=first.generation,
         newest=page.runs[-1].run,
+        # `base` is the run that has replaced all earlier ones. If there is one, it is the oldest visible run.
         base=first.run if first.replaces else earlier.base,
         complete=is_complete and earlier.complete,
         records=sum(part.records for part in parts) + earlier.records,

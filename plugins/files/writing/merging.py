@@ -80,6 +80,7 @@ class PartMerger:
             taken += small
             merged += small[:start]
             for group in _group_small_parts(small[start:], small_bytes):
+                # A group with a missing file stays as it is.
                 if len(group) == 1 or not all(log.locate_part(self.store, part) for part in group):
                     merged += group
                     continue

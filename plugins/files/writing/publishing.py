@@ -90,6 +90,7 @@ class RunPublisher:
         shards = sorted(set(summary.shards) - run.shards.keys())
         run.replaces = run.replaces or summary.replaces
         run.complete = summary.complete
+        # A run that is still hidden, such as an incomplete replacement, must not move the bookmarks.
         if run.run in log.select_result().runs:
             self._advance_bookmarks(log)
 
@@ -99,6 +100,7 @@ class RunPublisher:
             self._drop_replaced_parts(log, run)
         self._merge_parts(log, run)
 
+        # A new `floor` means that this run has replaced earlier ones.
         if log.select_result().floor != before.floor or log.sequence == 1:
             self._discard_superseded_leftovers(log)
         self._discard_chains(log)
@@ -154,6 +156,7 @@ class RunPublisher:
         store = self.folder.store
         summary = self.summary
         run = log.find_run(store, summary.generation, summary.run)
+        # An empty run leaves the log after a while, and is then "forgotten". It must not be added a second time.
         if run is None and not is_forgotten_run(store, log, summary.generation, summary.run):
             run = log.add_run(summary.generation, summary.run)
         elif run is None or run.complete:  # it is published already
@@ -165,6 +168,7 @@ class RunPublisher:
         elif not summary.complete and run.shards.keys() >= set(summary.shards):  # a repeated partial publish
             return None
 
+        # `compacted` is the newest run whose files were merged with those of earlier runs.
         if summary.replaces and log.compacted and run.rank < rank_run(*log.compacted):
             raise build_published_error(summary.run)  # files hold records from both before and after it
         return run
@@ -183,6 +187,7 @@ class RunPublisher:
             store.prefetch_folders(chains)
             for shard in shards:
                 chain = CommitChain.for_shard(store, run.run, shard)
+                # A shard without a chain has lost its files, unless the whole run has no records.
                 if chains.pop(chain.folder, None) is None and summary.records:
                     raise build_lost_files_error(self.path, f"shard {shard}")
                 chain.create_folder(run.run, run.generation)
@@ -225,6 +230,7 @@ class RunPublisher:
             other.parts = [part for part in other.parts if part.records]
 
         if self.compact or folder.single_file:  # nobody sees the parts of a single file
+            # At the first compaction of a generation, small files may also belong to the older runs in pages.
             if log.compacted is None or log.compacted[0] != run.generation:
                 log.load_pages(folder.store, lambda archive: archive.generation == run.generation)
             merger.compact_files(SMALL_PART_BYTES if folder.single_file else SMALL_FILE_BYTES)
@@ -240,7 +246,7 @@ class RunPublisher:
         manifest = store.read_file(MANIFEST_FILE) or b""
         with contextlib.suppress(FileNotFoundError, ValueError, LookupError, TypeError):  # it may be damaged
             generation = json.loads(manifest)["generation"]
-            if log.archive is not None:
+            if log.archive is not None:  # the log has pages, so it still knows the older runs itself
                 return
             for parts in walk_manifest(store.open_file, manifest):
                 superseded = [
@@ -269,6 +275,7 @@ class RunPublisher:
 
         empty = [run for run in log.runs if run.is_empty and run.rank < newest]
         for run in empty:
+            # `forgotten` only moves forward. It does not cover the runs of guest tasks, which have `ALIAS_MARK`.
             if not (ALIAS_MARK in run.run or log.may_have_forgotten(run.generation, run.run)):
                 log.forgotten = (run.generation, run.run)
         names = {run.run for run in empty}

@@ -614,6 +614,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         self._refuse_lake_table(self._store)
         owner = self._read_owner(self._store)
         log = read_log(self._store)
+        # `archive` summarizes the older runs, which the log no longer lists.
         rows = sum(part.records for part in log.list_visible_parts())
         if log.archive:
             rows += log.archive.records
@@ -625,10 +626,12 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
 
         is_owner = owner.task == task
         history = _build_history(log, owner, task)
+        # A task with an identity here is a guest: it appends to the folder of another task.
         identity = "" if is_owner else read_guest_identity(self._store, task)
         if identity:
             history = msgspec.structs.replace(log.guests.get(task, history), identity=identity)
 
+        # The owner is "unknown" if the folder has no valid owner file, as a new one has none.
         has_unknown_file = has_file and not (log.runs and is_owner)
         has_other_owner = not is_owner and (has_file or owner.task != "unknown")
         return SinkContent(

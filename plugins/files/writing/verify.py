@@ -53,8 +53,9 @@ def _list_missing_files(store: FileStore, log: PublishLog) -> list[str]:
     runs = log.list_visible_runs()
     missing = []
     archive = log.archive
-    if archive is not None and archive.files:
+    if archive is not None and archive.files:  # it has files of older runs, which are listed in pages
         oldest = archive.oldest_file
+        # A file in `renames` may still have its hidden name.
         if oldest and oldest not in log.renames and not store.has_file(oldest):
             missing.append(oldest)
         try:
@@ -122,7 +123,7 @@ def verify_shards(
 def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: bool) -> FolderReport:
     """Check the manifest and the files against the publish log; see `WritesFiles.verify`."""
     store = FolderStore(roots, folder)
-    if read_guest_identity(store, task):
+    if read_guest_identity(store, task):  # the task only appends to the folder of another task
         raise Permanent("the folder is shared, and is checked with the task that has created it", code="folder-taken")
 
     repaired = False
@@ -137,6 +138,7 @@ def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: b
     parts = [part for run in runs for part in run.parts]
     problems += [problem for part in parts if (problem := _check_part(store, part, deep=deep)) is not None]
     unlisted = set(_list_visible_files(store, "")) - {part.file for part in parts} if parts else ()
+    # A run with `ALIAS_MARK` belongs to another task that appends to this folder.
     records = {run.run: run.records for run in runs if ALIAS_MARK not in run.run}
     problems += [("part", name, UNLISTED_FILE) for name in sorted(unlisted)]
     size = sum(part.bytes for part in parts)

@@ -46,6 +46,7 @@ class BatchReader(msgspec.Struct, frozen=True):
 
         position = context.resume
         max_bytes = context.batch_bytes if context.accepts_columns else 0
+        # If the sinks are of the same system as the source, they take the rows in the database's own text format.
         encoding = self.db.row_encoding if self.db.row_encoding == context.accepts_encoding else ""
         low = context.shard.start if position is None else position
         async with contextlib.aclosing(rows.read_slices(low, end, context.batch_records, max_bytes)) as slices:

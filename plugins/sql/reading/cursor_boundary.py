@@ -138,6 +138,7 @@ async def find_boundary_rows(
     native = is_natively_ordered(column)
     if native:
         result.null_cursor = await find_keys(KeyGroup(None, None))
+    # Unless there is an overlap, as with `lag`, each group has one cursor value, so the database can list its keys.
     if native and not result.has_overlap:
         result.at_bound = KeyList() if bound is None else await find_keys(result.bound_group)
         same = cursor is None or ordering.to_sort_key(cursor) == ordering.to_sort_key(bound)

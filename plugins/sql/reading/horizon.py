@@ -99,7 +99,7 @@ def _to_time(bound: Any) -> int | None:
 def _compute_horizon(blocking: Sequence[OpenTransaction], bound: Any, pending: PendingBound | None) -> Horizon:
     """Compute the limit that the `blocking` transactions set; see the module's docstring."""
     time = _to_time(bound)
-    processes = [transaction.process for transaction in blocking if transaction.process]
+    processes = [transaction.process for transaction in blocking if transaction.process]  # a prepared one has none
     starts = [_estimate_transaction_start(transaction, time) for transaction in blocking]
     unit = DAY if len(str(bound)) == len("2024-01-31") else SECOND  # the column may round its times
     limits = [ordering.from_sort_key((ordering.INSTANT, start - start % unit)) for start in starts if start is not None]

@@ -70,6 +70,7 @@ class IncrementalPlanner:
         top = self.keep_overlap(highest)
         if top is None:
             return UpperBound(since.value, max_time)
+        # With `lag` no warning is needed: later runs look below the cursor for rows that were committed late.
         if not since.lag and since.value is None:  # warn only in the first run
             await self._warn_of_hidden_transactions(writers)
 
@@ -89,6 +90,7 @@ class IncrementalPlanner:
             if safe is not None:
                 return UpperBound(top, max_time, horizon=safe)
 
+        # Open transactions keep the cursor where it is, although there are rows above it.
         is_stuck = safe == since.value and ordering.build_cursor_filter(safe)(top)
         if is_stuck:
             await self.plugin.alert(

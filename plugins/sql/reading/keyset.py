@@ -64,6 +64,7 @@ class Keyset:
         That is `(a, b) > (x, y)` where it is possible, and `a >= x AND (a > x OR a = x AND b > y)` elsewhere.
         """
         pairs = self._pair_with_keys(position)
+        # The sign is "<" to go forward in a descending key, or backward in an ascending one.
         signs = ["<" if key.descending == forward else ">" for key, _ in pairs]
         last_sign = f"{signs[-1]}=" if inclusive else signs[-1]
         is_plain = all(value is not None and _is_plain_key(key) for key, value in pairs)

@@ -95,12 +95,14 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
         collations of the key's index, so that the database need not sort.
         """
         order = [replace(key, nullable=key.nullable and irregular) for key in self.order]
+        # A unary "+" keeps SQLite from converting the values of a UNION in comparisons, which it does not do to sort.
         if irregular and not self.unique:
             order = [replace(key, expression=f"+{key.expression}") if key.untyped else key for key in order]
 
         index = self.key_index if index_order else None
         if index is not None:
             collations = dict(index.collations)
+            # An index can be read in either direction, so only the directions relative to its first column matter.
             backwards = index.columns[0] in index.descending
             for offset, (name, key) in enumerate(zip(index.columns, order, strict=True)):
                 collate = f" COLLATE {collations[name]}" if name in collations else ""
@@ -150,6 +152,7 @@ def build_relation(
         index.columns for index in (*described.indexes, *described.prefix_indexes) if index.unique and index.not_null
     ]
     primary_key = described.key or next(iter(identifying), ())
+    # SQLite's rowid identifies the rows too, unless a real column has its name.
     if db.rowid_column not in map(str.lower, described.columns):
         identifying.append((db.rowid_column,))
 
@@ -157,6 +160,7 @@ def build_relation(
     if not any(set(columns) <= set(key) for columns in identifying):
         key = list(dict.fromkeys([*key, *primary_key]))
 
+    # `inherited`: the table has child tables in PostgreSQL. Its primary key does not apply to their rows.
     only = "ONLY " if described.inherited and not children else ""
     unique = bool(primary_key) and (not described.inherited or not children)
     relation = Relation(

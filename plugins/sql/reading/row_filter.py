@@ -184,14 +184,16 @@ class RowFilter:
             timed = self._span.max_time and self._native.kind in TIME_KINDS
             if timed and not is_usable_time(value, self._span.max_time):
                 return None
+            # With `recheck`, the database may have rounded the upper bound, and so let a higher value through.
             return not (self._span.recheck and self._is_past_end(value))
 
-        if self._domain is None and ordering.to_sort_key(value) is None:
+        if self._domain is None and ordering.to_sort_key(value) is None:  # a first run without any bound
             return None
         if not self._keep(value):
             return False if self._is_value_comparable(value) else None
         if self._is_in_future(value):
             return None
+        # An "odd" shard takes only the rows without a usable value.
         return not (self._span.by == "odd" or self._is_past_end(value))
 
     def _is_value_comparable(self, value: Any) -> bool:

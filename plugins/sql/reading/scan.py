@@ -261,7 +261,7 @@ class KeysetScan:
         if self._relation.unique:
             where = self._where_between(low, end)
             suffix = f"ORDER BY {order} LIMIT {count}"
-            is_long = bulk or (low is not None and count > FIRST_ROWS)
+            is_long = bulk or (low is not None and count > FIRST_ROWS)  # earlier rows were read, so the scan is large
             page = await self._run_select(self._select, where, suffix, max_bytes, bulk=bulk, is_long=is_long)
             may_have_more = page.truncated or len(page.rows) == count
             return page, self._get_position(page.rows[-1]) if may_have_more else None

@@ -72,6 +72,7 @@ async def has_irregular_key(db: Database, relation: Relation) -> bool:
     """Check whether the key is irregular (see `Relation.adapt_order`). Raises Permanent if it cannot be sorted."""
     for column, key in zip(relation.key, relation.order, strict=True):
         too_long = SqlCondition(f"char_length({key.expression}) > {key.max_length}")
+        # `max_length` is set only where the database sorts by the beginning of a value, as MySQL does.
         if key.max_length and await has_row(db, relation, too_long):
             raise Permanent(
                 f"{relation.name}: the key {column.name} is longer than {key.max_length} characters in some rows, "
@@ -80,6 +81,7 @@ async def has_irregular_key(db: Database, relation: Relation) -> bool:
             )
 
     for key in relation.order:
+        # In a view or a query of SQLite, comparing and sorting disagree if the key mixes numbers and text.
         if key.untyped and not relation.unique:
             texts, numbers = (
                 SqlCondition(f"typeof({key.expression}) IN ({types})") for types in ("'text'", "'integer', 'real'")
@@ -127,12 +129,14 @@ async def plan_incremental_shards(
     if not since.keyed:
         rows = BoundaryRows(since, bound.value, last_state, bound.find_overlap_start(last_state))
         await find_boundary_rows(db, relation, request, rows, bound.max_time)
+        # The position of a keyless row is a digest of its values, which equal rows share.
         if relation.keyless:
             for part in (rows.at_cursor, rows.at_bound, rows.above_present, rows.null_cursor):
                 part.keys = list(map(_build_numbering(), part.keys))
         boundary = plan_boundary(since, rows, last_state)
 
     span = ShardSpan(
+        # An "odd" shard has only the rows without a usable cursor value. Without a bound, no others are new.
         by="odd" if bound.value is None else "key",
         until=bound.value if since.keyed else boundary.end,
         below=boundary.covers_bound,
@@ -189,6 +193,7 @@ async def _find_split_points(db: Database, relation: Relation, request: CollectR
         shard_count = 1
 
     # An integer key is cut into equal ranges, which needs no further statement.
+    # `arithmetic`: the column can be compared with integers that it does not hold, as the cuts may be.
     if type(low) is int and type(top) is int and relation.order[0].arithmetic:
         cuts = sorted({low - 1 + (top - low + 1) * part // shard_count for part in range(1, shard_count)})
         return [low - 1 if low > MIN_INTEGER_KEY else None, *(cut for cut in cuts if low <= cut < top), last_position]
@@ -267,11 +272,12 @@ def _build_conditions(
     """Select the rows of a shard by a field that the database can order. `covers`: its part of a range."""
     if covers is not None:
         return [build_comparison(db, column, ">=", covers[0]), build_comparison(db, column, "<", covers[1])]
-    if span.by == "odd":
+    if span.by == "odd":  # the shard of the rows without a usable cursor value
         return [where_null_cursor(db, column, span.max_time)]
 
     parts = [where_not_null(column)]
     if span.until is not None:
+        # With `recheck` the database may round the bound, so it includes it and `RowFilter` decides.
         parts.append(build_comparison(db, column, "<" if span.below and not span.recheck else "<=", span.until))
     if request.since is not None and request.since.value is not None:
         parts.append(build_comparison(db, column, ">=" if request.since.inclusive else ">", request.since.value))

@@ -271,6 +271,7 @@ class SmallTableReader:
         batches = []
         for shard in table.shards:
             reader = BatchReader(self.db, table.order_rows(shard.key), name, table.relation.schema)
+            # If other connections cannot import the snapshot, the rows must be read through its holder.
             if snapshot and snapshot.id and not self.db.exports_snapshots:
                 reader = await attach_snapshot(self.plugin, reader, snapshot, get_holders(self.plugin).get(snapshot.id))
             batch = await reader.read_small_shard(replace(context, shard=shard))
@@ -315,6 +316,7 @@ def _join_batches(batches: Sequence[Batch], field: str, highest: Any) -> Batch:
         maximum = ordering.MaxValue()
         for batch in batches:
             values = (record[field] for record in batch.records) if batch.max_cursor is None else [batch.max_cursor]
+            # A batch sets `max_cursor` if its records must not decide the cursor; "" means that it must not move it.
             maximum = maximum.include_values(values)
         value = maximum.text if ordering.is_text_cursor(highest) else maximum.best
         joined.max_cursor = "" if value is None else value

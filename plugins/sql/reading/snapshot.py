@@ -201,7 +201,7 @@ class SnapshotPlanner:
         snapshot = ShardSnapshot(missing="" if is_small else await self._db.reader.explain_missing_snapshot(table))
         # A run of one shard needs no holder yet. A database without exports reads a table in one shard.
         has_one_shard = is_small or (is_alone and not self._db.exports_snapshots)
-        if not has_one_shard and not snapshot.missing:
+        if not has_one_shard and not snapshot.missing:  # `missing` is the reason why there can be none
             snapshot = self._shared = self._shared or await self._take_snapshot()
 
         holder = None if self._db.exports_snapshots else get_holders(context).get(snapshot.id)
@@ -247,13 +247,14 @@ async def read_snapshot_batches(
     """Yield the batches of a shard from its snapshot, if it has one. Raises SnapshotLost."""
     async with contextlib.AsyncExitStack() as stack:
         if snapshot is not None:
+            # The plan saw the keys at another instant than the snapshot, so the outermost shards lose their bounds.
             start = None if snapshot.first else context.shard.start
             end = None if snapshot.last else context.shard.end
             context = replace(context, shard=replace(context.shard, start=start, end=end))
 
         if snapshot is not None and not snapshot.id:
             # The shard takes the snapshot itself, and only if its rows do not fit into one statement.
-            if context.interrupted or context.resume is not None:
+            if context.interrupted or context.resume is not None:  # an earlier attempt's snapshot has ended with it
                 raise SnapshotLost(INTERRUPTED)
             with contextlib.suppress(SeveralPages):
                 async with contextlib.aclosing(reader.read_batches(context, single_page=True)) as batches:

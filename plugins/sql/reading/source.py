@@ -112,7 +112,7 @@ class SqlSourceOptions(SqlTableOptions):
         self.check_schema(self.schema)
         if self.is_whole_schema and self.schema is None:
             self.select_all_schemas()
-        if PLACEHOLDER in (self.query or "") + (self.table or "") + (self.schema or ""):
+        if PLACEHOLDER in (self.query or "") + (self.table or "") + (self.schema or ""):  # NUL marks the parameters
             raise InvalidOption("query" if self.query else "table", "contains a NUL character", remedy="remove it")
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:

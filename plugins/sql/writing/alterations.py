@@ -36,7 +36,7 @@ class TableEditor(SinkPart):
 
         if not await self.ownership.is_own_table(name):
             reason = "the task has not created its copy"
-        elif self.schemas.scope or await self.ownership.is_table_shared(name):
+        elif self.schemas.scope or await self.ownership.is_table_shared(name):  # other scopes, such as sites, share it
             reason = "its copy also has rows from elsewhere"
         elif keeps_deleted and (alteration.dropped or alteration.renamed or alteration.filled):
             reason = "its copy keeps deleted rows"

@@ -77,6 +77,7 @@ async def plan_staging_check(
     assert table is not None
 
     keys = await schemas.find_foreign_keys(name, incoming=False)
+    # A partial foreign key is declared on one partition only.
     to_other_tables = [key for key in keys if key.parent != key.child and not key.is_partial]
     checkable = [key for key in to_other_tables if not await is_filled(key.parent)]
 
@@ -86,6 +87,7 @@ async def plan_staging_check(
     if appends:
         indexes = [index.columns for index in table.indexes if index.unique and all(index.columns)]
         unique = [names for names in dict.fromkeys([table.key, *indexes]) if names and set(names) <= columns]
+        # `indexes` lacks partial indexes and those on expressions, so only their number reveals them.
         has_unknown_index = rules.unique_indexes > len(indexes) + table.has_rowid_key
         # A trial insert would also test the foreign keys that cannot hold yet.
         trial = (rules.has_triggers or has_unknown_index) and checkable == keys

@@ -37,11 +37,13 @@ async def inspect_tables(
 
         existing = await db.catalog.describe_tables(schema, list(states))
         contents = {name: SinkContent(history=states[name].history) for name in states.keys() - existing.keys()}
+        # The rows of child tables, or an extension's own rows, would be counted too.
         plain = [name for name, table in existing.items() if not (table.inherited or table.user_rows)]
         wanted = {}
         for name, rows in (await count_rows(db, schema, plain)).items():
             columns = _list_own_columns(db, name, existing[name], states[name])
             content = SinkContent(history=states[name].history, has_records=rows > 0)
+            # `min_rows` is the count at the last publish. Counting stops at `MAX_VERIFIED_ROWS`.
             is_as_published = columns and rows == states[name].min_rows
             if rows and not is_as_published:
                 continue

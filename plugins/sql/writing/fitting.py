@@ -147,7 +147,7 @@ class TableFitter(SinkPart):
                 self.schemas.assume_missing(plan.table)
             stored = await self._list_stored_fields(plan, table)
             fields = await self._declare_json_texts(plan, stored, declared, fields)
-            if self.schemas.scope:
+            if self.schemas.scope:  # the table is shared, such as by the sites of a task
                 fields = await self._restrict_scope_fields(plan, table, fields)
             # An append creates no NOT NULL. It keeps that of a table, as when it replays the dead letters of a replace.
             batch = replace(batch, schema=_build_schema(fields, keeps_not_null=plan.constrained or bool(stored)))
@@ -232,6 +232,8 @@ class TableFitter(SinkPart):
             return
 
         for field in declared.fields:
+            # An inferred field of a JSON document was parsed already. Only a database (`native`), a format such as CSV
+            # (`null_texts`) or a declared type gives the original text.
             has_texts = field.native or field.null_texts or not field.inferred
             if fold(field.name) not in binary or not has_texts:
                 continue
@@ -399,6 +401,7 @@ class TableFitter(SinkPart):
 
         A field without a value gets no column yet, unless it is part of the key or no field has a value.
         """
+        # A column has no `native` declaration as long as its field has had no value.
         required = plan.key if any(column.native for column in needed) else [column.name for column in needed]
         key = [Field(name, types.TEXT) for name in plan.key]
         columns = []
@@ -427,10 +430,12 @@ class TableFitter(SinkPart):
             chosen = wanted if grows else self.db.editor.choose_column(Field("", types.TEXT))
             return replace(column, native=chosen.native)
 
+        # The source is of the same system, so its declaration, such as `cidr` or `varbinary(4)`, may have changed.
         if column.type.kind in ("text", "binary", "interval") and wanted.native == source.native and not is_key:
             return self._loosen_declaration(column, old, new)
 
         is_same_time_type = column.type.kind in types.TIMED_KINDS and wanted.type == column.type
+        # Whole seconds have no digits to gain, although MySQL's plain `datetime` counts as 6.
         if is_same_time_type and _read_fraction_digits(new) > _read_fraction_digits(old) and column.type.unit != "s":
             return replace(column, native=wanted.native)
         return column

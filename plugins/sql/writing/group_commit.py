@@ -70,6 +70,7 @@ def choose_write_kind(commit: RunCommit, state: StoredTarget, columns: Collectio
         return None
 
     starts_over = state.published is not None and state.history.generation != run.generation
+    # A run with a key is an upsert. It deletes the earlier rows only if the task starts over.
     if publication is Publication.APPEND or (run.key and not starts_over):
         return WriteKind.ADD
 
@@ -83,13 +84,15 @@ def _may_store(
     """Check the conditions that hold for every `WriteKind`."""
     run = commit.run
     _, name = _get_target(commit)
+    # The run is neither late nor incomplete (`LATE`, `DEFER`), and has not been published before.
     is_next = publication in (Publication.APPEND, Publication.REPLACE) and state.history.run != run.run
-    is_taken = state.has_other_writer and run.replaces and not run.key
+    is_taken = state.has_other_writer and run.replaces and not run.key  # it would delete the other task's rows
     if not is_next or is_taken or not _continues_deletes(commit, state):
         return False
     if commit.plugin.options.replace_by:  # its partitions are found by a join with the staging table
         return False
 
+    # The first scope must admit itself to the table in the steps of a large run, which stores `SCOPED`.
     is_open_to_scopes = columns and (name, TableClaim.SCOPED) in state.claims
     if commit.plugin.scope and not is_open_to_scopes:
         return False
@@ -398,6 +401,7 @@ class GroupCommit:
             return False
 
         is_first_upsert = load.commits[0].run.key and (name, TableClaim.OPENED) not in load.claims
+        # The table has rows from before the task, which a later full run must not delete.
         if is_first_upsert and self._rows[name, NO_SCOPE]:
             load.claims[name, TableClaim.JOINED] = {""}
 
@@ -474,7 +478,7 @@ class GroupCommit:
             for load in loads:
                 if load in filled and load not in emptied:
                     own = load.schemas.own_rows
-                    where = f" WHERE {own.text}" if own.values else ""
+                    where = f" WHERE {own.text}" if own.values else ""  # only a scope's condition has values
                     await db.execute(f"DELETE FROM {load.schemas.quote_table(load.name)}{where}", *own.values)
                 if refusals := await load.writer.write(load.writes, search=False):
                     raise refusals[0].error
@@ -517,7 +521,7 @@ class GroupCommit:
     async def _write_state(self, loads: Sequence[_Load]) -> None:
         """Count and digest the written tables, and store the state that says that the runs are published."""
         targets = StoredTargets(self.db, self.place)
-        own = [load for load in loads if load.kind is not WriteKind.JOIN and load.schemas.table]
+        own = [load for load in loads if load.kind is not WriteKind.JOIN and load.schemas.table]  # JOIN stores no count
         changed = {load.part for load in own if load.changes_rows}
         rows = {**self._rows, **await self._count_parts(changed)}
 

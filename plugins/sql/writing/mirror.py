@@ -302,6 +302,7 @@ class Mirror(SinkPart):
 
         has_stored = False
         for writer, (write, _) in refusals:
+            # Only an upsert into the user's table qualifies: its repetition then fills in the foreign keys.
             if writer.staged or write.deleted or not writer.context.key:
                 continue
 

@@ -86,7 +86,7 @@ class RowMover:
             await delete_together(self.db, postponed[step])
 
         for move in moves:
-            if move.filled_columns and not move.key:
+            if move.filled_columns and not move.key:  # with a key, the rows were updated in place
                 self.schemas.context.warn(explain_lost_values(f"table {move.name}", move.filled_columns))
 
     async def restore_values(self, move: TableMove) -> None:
@@ -136,6 +136,7 @@ class RowMover:
             try:
                 return list(sorter.static_order())
             except graphlib.CycleError as error:
+                # The error lists the steps of the cycle, and the first of them twice.
                 cycle = tuple(move for step in error.args[1][1:] for move in step)
 
             if within := [write for write in writes if set(write) <= set(cycle)]:  # a foreign key outranks a trigger

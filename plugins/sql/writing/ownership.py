@@ -279,7 +279,7 @@ class TableOwnership(SinkPart):
             is_own = has_written and not self.has_claim(name, TableClaim.INHERITED)
         else:
             is_own = (overwrites or await self.is_own_table(name)) and not await self.is_table_shared(name)
-        if not (is_own or overwrites):
+        if not (is_own or overwrites):  # a first upsert is meant to overwrite; an append changes no stored row
             return
 
         new = self._select_new_fields(name, fields) - {DELETED_AT}

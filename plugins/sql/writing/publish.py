@@ -117,7 +117,7 @@ class SqlPublisher(SinkPart):
 
         # A staging table can only be swapped in if this publish takes all its rows, and is the first to take any.
         left = await self.state.select_rows(POSITIONS, "records", run=run.run, published=STAGED) if names else ()
-        whole = run.complete and not any(records for (records,) in left)
+        whole = run.complete and not any(records for (records,) in left)  # `left`: the shards that stay staged
         if whole and names:
             whole = not await self.state.select_rows(POSITIONS, "1", run=run.run, published=PUBLISHED)
         swapped = await self.transfer.swap_tables(replaces=replaces, whole=whole)
@@ -202,7 +202,7 @@ class SqlPublisher(SinkPart):
 
         async with self.db.transaction():
             for run in older:
-                if not self.run.replaces:
+                if not self.run.replaces:  # after a replacement, the unpublished records of older runs are no loss
                     where = f"UPDATE {{table}} SET position = NULL WHERE published = {STAGED} AND records > 0"
                     await self.state.modify_rows(POSITIONS, where, run=run)
                 await self.state.modify_rows(POSITIONS, "DELETE FROM {table} WHERE position IS NOT NULL", run=run)

@@ -86,6 +86,7 @@ class TableCopy(SinkPart):
         stores_zero_dates = self.db.writer.can_store_special(types.Type("date"), "0000-00-00")
 
         schema = Schema(tuple(column.field for column in columns.values()))
+        # Without claims, nothing tells which columns somebody else has added.
         added = tuple(column.name for folded, column in columns.items() if written and folded not in written)
         return replace(
             stored,
@@ -255,6 +256,7 @@ class TableCopy(SinkPart):
             on_delete=self.on_delete if self.copy.mode == "upsert" else "keep",
         )
 
+        # The rows of a repair were read from the source table, so they are marked like those of a load.
         dropped = CHANGE_FIELDS if self.copy.changes else ()
         marks = {CHANGE: "read"} if dropped and CHANGE in await self.schemas.describe_columns(self.name) else {}
         records = [{name: value for name, value in row.items() if name not in dropped} | marks for row in rows.records]

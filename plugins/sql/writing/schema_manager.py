@@ -236,6 +236,7 @@ class SchemaManager:
                     await db.execute(statement)
                 return True
         except Permanent as error:
+            # In a table that scopes share, the database's message could show one scope the rows of another.
             if not self.scope or table is None or error.code not in ("value", "refused"):
                 raise
             listed = ", ".join(map(db.editor.format_column, columns)) or "a unique index"  # the error may quote any row
@@ -350,7 +351,7 @@ class SchemaManager:
         columns = index_columns(self._db, table)
         wanted = {field: known[field] for field in map(self._db.fold_case, key)}
         wider = []
-        if self._db.typed:
+        if self._db.typed:  # in SQLite, each value keeps its own type
             for field, column in wanted.items():
                 if field in columns and column.value_type != columns[field].value_type:
                     wider.append(replace(column.field, name=columns[field].name))

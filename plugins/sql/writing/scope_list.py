@@ -81,7 +81,7 @@ async def erase_scope_rows(ownership: TableOwnership, *, plan: bool) -> dict[str
         if re.fullmatch(pattern, name) and schemas.scope.column in await schemas.describe_columns(name):
             count = f"SELECT COUNT(*) FROM {schemas.quote_table(name)} WHERE {own_rows.text}"
             [[counts[name]]] = await db.fetch_rows(count, *own_rows.values)
-    if plan:
+    if plan:  # a dry run
         return counts
 
     deletions = [deletion for name in counts for deletion in await _list_deletions(ownership, name)]

@@ -256,6 +256,7 @@ class SqlSink(
             # Even an append replaces the rows if it is the first run of a new generation.
             as_append = RunSummary(task=context.task, run=context.run, generation=context.generation)
             starts_over = decide_publication(as_append, published) is Publication.REPLACE
+            # Changes from a log must be visible at each commit, because their run may never end.
             staged = (context.mode != "upsert" or starts_over) and not context.changes
             self._status = STAGED if staged else PUBLISHED
             self._expects_new_keys = published is None and not (staged or context.changes or self.context.scope)
@@ -267,7 +268,7 @@ class SqlSink(
 
         if not staged:
             await db.writer.enforce_constraints()
-        if context.changes and context.mode == "upsert":
+        if context.changes and context.mode == "upsert":  # in another mode, the changes are kept as a history
             self._mirror = Mirror(
                 db,
                 self._state,
@@ -361,7 +362,7 @@ class SqlSink(
         if self._mirror is not None:
             await self._mirror.store_changes(expected, to)
             return
-        if not (self._count or self._size) and is_same_position(to.position, expected):
+        if not (self._count or self._size) and is_same_position(to.position, expected):  # nothing to store
             return
 
         conflicts = 0
@@ -751,7 +752,7 @@ class SqlSink(
             if refused := [reasons[id(record)] for record in batch.records if id(record) in reasons]:
                 batch.records = [record for record in batch.records if id(record) not in reasons]
                 errors += refused
-                if not batch.removes:
+                if not batch.removes:  # `_count_batch` has not counted removals
                     self._count -= len(refused)
         return RecordsRefused(errors)
 

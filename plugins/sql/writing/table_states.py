@@ -111,6 +111,7 @@ class StoredTargets:
         columns = "generation, run, published_generation, published, state_format"
         targets = await self._select_rows(TARGETS, columns, keys, lock)
         known = list(targets)
+        # The row without a run holds the bookmarks.
         is_needed = " AND (position IS NOT NULL AND records > 0 OR run = '')"
         positions = await self._select_rows(POSITIONS, "run, published, high", known, is_needed)
         counts = await self._select_rows(COUNTS, "min_rows", known, lock)
@@ -123,6 +124,7 @@ class StoredTargets:
         for key in keys:
             task, name = key
             history = _build_settled_history(targets[key], identities[key], positions[key])
+            # Another value of the option `table`, such as one with `{stream}`, also leads to this table.
             has_other_target = any(target != name for target, *_ in writers[name])
             if history is None or has_other_target:
                 continue
@@ -221,9 +223,11 @@ def _build_settled_history(
     """Build the history of a target from its rows in three state tables. None: it is not settled, or not readable."""
     [(*opened, generation, run, state_format)] = targets or [(None, None, 0, "", STATE_FORMAT)]
     [(identity,)] = identities or [("",)]
+    # The row without a run holds the bookmarks.
     shards = {(shard_run, status) for shard_run, status, _ in positions if shard_run}
     bookmarks = next((high for shard_run, _, high in positions if not shard_run), "")
 
+    # No run has opened the target since the last publish, and no shard has unpublished records.
     is_published = opened in ([None, None], [generation, run]) and shards <= {(run, PUBLISHED)}
     is_readable = state_format == STATE_FORMAT and not is_compact(identity)
     if not (is_published and is_readable):

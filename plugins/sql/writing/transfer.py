@@ -68,7 +68,7 @@ class RowTransfer:
             staged = await self._schemas.describe_columns(staging) if staging else {}
             written = self._ownership.get_claimed_columns(name, TableClaim.WROTE)
             columns = [column for field, column in staged.items() if field in written]
-            if not columns or SHARD_COLUMN not in staged:
+            if not columns or SHARD_COLUMN not in staged:  # no row can have been staged
                 continue
 
             self._staged[name] = (staging, columns)
@@ -109,7 +109,7 @@ class RowTransfer:
         for _ in range(MAX_ALTER_ATTEMPTS):
             table = await self._schemas.track_table(name)
             staged = [column.field for column in self._staged[name][1]]
-            may_redefine = table and self.starts_over and name in self._keys
+            may_redefine = table and self.starts_over and name in self._keys  # `_keys`: its staging is standalone
             if may_redefine and self._ownership.has_claim(name, TableClaim.PUBLISHED):
                 await self._plan_redefinition(name, staged)
 
@@ -354,6 +354,7 @@ class RowTransfer:
             with self._names.blame(name):
                 async with self._db.savepoint():
                     await delete_rows(self._db, self._schemas.quote_table(name), keys, EVERY_ROW)
+                    # Alter it only if there are new types, or a key that may have to be added or dropped.
                     if change.columns or change.key or table.primary_key:
                         await self._schemas.alter_table(name, table, change)
         except Permanent as error:
@@ -454,7 +455,7 @@ async def erase_rows(ownership: TableOwnership, erasure: Erasure) -> int:
     schemas = ownership.schemas
     field = ownership.db.fold_case(erasure.field)
     tables = await state.select_rows(TABLES, "name, staging")
-    if erasure.spares_shared:
+    if erasure.spares_shared:  # expired rows must not be deleted if they may be another task's
         for name, _ in tables:
             if await state.find_other_writer(name) and field in await schemas.describe_columns(name):
                 raise build_shared_expiry_error(f"table {name!r}")

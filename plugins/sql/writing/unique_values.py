@@ -119,6 +119,7 @@ class MirrorWriter(ChangeWriter):
         db = self.db
         name = self.get_table(writes[0].name)
         described = await self.schemas.describe_table(name)
+        # Invisible columns would lose their values, and a SELECT would also copy the rows of child tables.
         if described is None or described.has_hidden_columns or described.inherited:
             return
         if await self.schemas.find_foreign_keys(name, incoming=True):

@@ -110,6 +110,7 @@ class SqlVerifier(SinkPart):
             rows = await self.state.select_rows(POSITIONS, "shard, position, records, published", run=context.run)
             rows = [row for row in rows if row[0] in wanted]
             staged_counts = {shard: records for shard, _, records, status in rows if records and status == STAGED}
+            # A shard whose unpublished records were discarded has NULL for its position.
             positions = {shard: msgspec.json.decode(position) for shard, position, _, _ in rows if position}
             if context.mode == "upsert" or not staged_counts:  # records with one key share a row: counts prove nothing
                 return positions

@@ -502,6 +502,7 @@ class ShardWriter(SinkPart):
 
         # Use the fastest form that can do so: encoded rows, then an Arrow table, then lists of values.
         if fitted.passes_through:
+            # Encoded rows cannot be given further columns, and their keys cannot be read for the key table.
             if fields.keys() == set(names) and not tracks_keys:
                 return [replace(write, encoded_fields=names)]
             return await self._prepare_rows(name, decode_batch(batch), columnar=True)
@@ -561,6 +562,7 @@ class ShardWriter(SinkPart):
             await self._check_triggers(name, names)
 
         key = self._choose_key(batch, names)
+        # A table that scopes share never gets another key, even if one of them starts over.
         keeps_old_key = self.schemas.scope or not self.starts_over
         if self._is_constrained and known is not None and keeps_old_key:
             await self._require_same_key(name, known, key)
@@ -792,6 +794,7 @@ class ShardWriter(SinkPart):
 
     async def _apply_insert(self, write: TableWrite) -> None:
         destination = self._destinations[write.name]
+        # `version_field` is only set while dead letters are replayed.
         if self._key and self.context.version_field in write.values:
             await self._require_latest_version(write)
 
@@ -819,7 +822,7 @@ class ShardWriter(SinkPart):
                 keys = replace(write, table=write.table.select(list(self._key)))
             await self._insert_values(
                 name_key_table(self.ownership, write.name, self._key),
-                replace(keys, expects_new_keys=False),
+                replace(keys, expects_new_keys=False),  # the key table is always upserted
                 {RUN_COLUMN: self.context.run},
             )
 

@@ -179,11 +179,12 @@ class ExpressionBinder:
 
     def _align_decimals(self, operands: Sequence[Node]) -> dict[int, Node]:
         """Return casts to the largest scale, by the `id` of their operand, if the common type would lose it."""
-        if any(get_literal_kind(node) == "STRING" for node in operands):
+        if any(get_literal_kind(node) == "STRING" for node in operands):  # its type is not known before it is cast
             return {}
         digits = [_count_digits(kind) for node in operands if (kind := self._find_type(node)) != '"NULL"']
         known = [pair for pair in digits if pair]
         scale = max((after for _, after in known), default=0)
+        # Nothing is lost if an operand is a float or not a number, if all are integers, or if all digits fit.
         if len(known) < len(digits) or not scale or max(before for before, _ in known) + scale <= MAX_DIGITS:
             return {}
         return {id(node): fill_template(f"CAST($1 AS DECIMAL({MAX_DIGITS},{scale}))", node) for node in operands}

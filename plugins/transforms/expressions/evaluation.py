@@ -103,6 +103,7 @@ class Evaluator:
 
     def evaluate_rows(self, columns: Mapping[str, InputColumn], count: int) -> Results:
         """Evaluate `count` rows of lists. The values of an inferred field are in their JSON form."""
+        # `_parts` has an evaluator for each computed column. Inferred inputs may have several types in one batch.
         if self._parts and not all(column.is_declared for column in columns.values()):
             return self._evaluate_parts(columns, count)
 
@@ -113,6 +114,7 @@ class Evaluator:
         with self._open_cursor() as cursor:
             expected = self._bind_schema(cursor, columns)
             groups = group_rows(columns, count, errors, merges_nulls=True) if count else []
+            # `_find_query` returns a text, the reason, if the expressions do not suit these types.
             if any(isinstance(self._find_query(cursor, group.signature), str) for group in groups):
                 # The type that a null has taken from its column may be what does not bind.
                 groups = group_rows(columns, count, errors, merges_nulls=False)
@@ -196,8 +198,10 @@ class Evaluator:
             return
         queries = {group.signature: self._find_query(cursor, group.signature) for group in groups}
         problems = {signature: query for signature, query in queries.items() if isinstance(query, str)}
+        # The schema has all types, and some rows really have them.
         if types.NULL not in expected and expected in problems:
             raise Permanent(problems[expected], code="options")
+        # The schema lacks a type, and no combination of types has ever suited the expressions.
         if types.NULL in expected and all(isinstance(query, str) for query in self._queries.values()):
             raise Permanent(next(iter(problems.values())), code="options")
 
@@ -221,7 +225,7 @@ class Evaluator:
                 guess = tuple(
                     other.signature[index] if index in nulls else kind for index, kind in enumerate(signature)
                 )
-                if guess == other.signature:
+                if guess == other.signature:  # the other rows agree in all types that are not null
                     yield guess
         for places in dict.fromkeys([tuple(nulls), *((index,) for index in nulls)]):
             for guessed in _NULL_GUESSES:

@@ -64,6 +64,7 @@ def check_function(name: str) -> None:
 
 def _is_allowed(name: str, callers: tuple[str, ...] = ()) -> bool:
     """Check whether a function depends on its arguments alone. `callers`: the macros that lead to it."""
+    # A macro that calls itself is refused too, and so are DuckDB's internal functions.
     if name in _ENGINE_FUNCTIONS or name in callers or name.startswith("__"):
         return False
     overloads = _load_catalogue().get(name, [])

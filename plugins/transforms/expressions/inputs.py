@@ -213,7 +213,7 @@ def group_rows(
         typed = [(_merge_nulls(kinds), values) for kinds, values in typed]
 
     rows_by_signature: dict[Signature, list[int]] = {}
-    if not errors and all(kinds.count(kinds[0]) == count for kinds, _ in typed):
+    if not errors and all(kinds.count(kinds[0]) == count for kinds, _ in typed):  # all rows have the same types
         rows_by_signature[tuple(kinds[0] for kinds, _ in typed)] = list(range(count))
     else:
         for row, signature in enumerate(zip(*(kinds for kinds, _ in typed), strict=True)):
@@ -239,6 +239,7 @@ def _type_column(name: str, column: InputColumn, errors: dict[int, str]) -> tupl
     """Return the type of each value, and the values in the Python form of these types."""
     expected = column.expected_type
     values = column.values
+    # `null_texts`, such as "NA" in a CSV file, mean null unless the column holds text.
     if column.field and column.field.null_texts and expected != types.TEXT:
         values = [None if type(value) is str and value in column.field.null_texts else value for value in values]
 
