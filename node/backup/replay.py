@@ -57,6 +57,7 @@ class BackupReplay:
         listed = {name for day in days for name in self._store.list_objects(f"{mesh}/{day}")}
         lengths = _find_series_lengths(listed)
 
+        # Series are named by their start time. "~" sorts after the rest of the name of one that begins at `at_ms`.
         latest = f"{mesh}/{objects.format_series_time(self.at_ms)}~"
         reached = set()  # the series that begin after `at_ms`, or extend past it
         for series in sorted(lengths):
@@ -159,6 +160,7 @@ class BackupReplay:
 
     def _drop_facts_of_reused_name(self, slot: int, facts: dict[str, StoredFact]) -> Iterable[StoredFact]:
         """Drop the facts of a deleted task whose name was used again, because the mesh had forgotten them."""
+        # The first letter of a key is the kind of fact: "w" is a command of a user, and "b" a part of a submit.
         commands = (model.decode_fact(key, fact.value) for key, fact in facts.items() if key[0] == "w")
         deleted = [command.at_ms for command in commands if command.kind == "delete"]
         if not deleted:

@@ -138,7 +138,7 @@ def _find_command(argv: Sequence[str]) -> str:
 def _check_command(words: Sequence[str]) -> None:
     """Raise UsageError, with the most similar commands, if a word stands where a command must and is none."""
     group = _find_command(words).split()
-    word = next(iter(words[len(group) :]), "-")
+    word = next(iter(words[len(group) :]), "-")  # without a further word, act as if an option followed
     siblings = [name for name in NAMES if name.split()[:-1] == group]
     if word.startswith("-") or not siblings:
         return

@@ -102,6 +102,7 @@ def complete_connection(spec: ConnectionSpec) -> ConnectionSpec:
         return replace(spec, options={**spec.options, "s3": options})
     if match is None:  # not a URL
         return spec
+    # `credentials` names a credential that the nodes grant, such as a role or a command that prints a password.
     if spec.credentials:  # they take the place of the caller's password
         if scheme in ("http", "https", *STORE_OPTIONS):
             return spec
@@ -150,7 +151,7 @@ def _complete_server(spec: ConnectionSpec, match: re.Match[str], system: System)
     parameter = url.pop_parameter("password")
     stated = spec.password or url.password or parameter or None
     url.password = stated
-    if not system.password_variable:
+    if not system.password_variable:  # commands then take a password only from the URL
         return replace(spec, url=str(url), password=url.password)
 
     if url.get_parameter("sslrootcert") != "system":  # libpq's word for the certificates of the system, not a file
@@ -225,6 +226,7 @@ def _split_url(match: re.Match[str]) -> _Url:
     is_list = "," in match["server"]
     server = None if is_list else _SERVER.fullmatch(match["server"])
     query = match["query"] or ""
+    # An unescaped / or ? in a password ends the server part early, and so moves the @ into the path or the query.
     if "@" in match["path"] or (server is None and "@" in query):
         raise UsageError("the URL cannot be parsed; in a password, write / as %2F, ? as %3F, # as %23 and @ as %40")
 

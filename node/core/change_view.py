@@ -54,10 +54,13 @@ def describe_changes(task: LiveTask, wall_ms: int, size: SlotSize | None = None)
         status.dead_letters = dict(Counter(letter.stream for _, letter in merge.list_dead_letters(task.facts)))
 
     if not is_cancelled(task):
+        # If the next checkpoint is overdue, the lag grows by the time since then.
         status.lag_s = round(position.lag + max(0, wall_ms / 1000 - position.at - CHECKPOINT_SECONDS), 3)
         writes = task.run.shards.sum_totals().writes if task.run else None
+        # A sink that delays its writes is behind by that time, even if the source has been read to its end.
         if writes and writes.waits_since_ms:
             status.lag_s = max(status.lag_s, (wall_ms - writes.waits_since_ms) / 1000)
+        # Use the measurement of the replication slot if it is newer than the checkpoint.
         status.lag_bytes = size.unread if size and size.at > position.at else position.lag_bytes
         status.retained_bytes = size.retained if size else None
         status.slot = None if task.effective.spec.source.get("temporary_slot") else position.origin.get("slot")

@@ -84,9 +84,11 @@ class BatchEnd(NamedTuple):
 def find_batch_end(core: Core, slot: int, name: str) -> BatchEnd | None:
     """Return when and how the batch ended; None while one of its tasks may still change without a user's request."""
     task_group = core.replicator.ledgers[slot].batches[name]
+    # The submit of the batch has not arrived here in full, or some of its tasks are still queued in bulk.
     if not task_group.parts or len(task_group.present) < task_group.count or (slot, name) in core.scheduler.bulk:
         return None
 
+    # Tasks with facts of their own are read one by one. The others are only bits in the bitmaps of the batch.
     individual = BitMap(task_group.tasks)
     bulk = task_group.present - individual
     if not bulk.issubset(task_group.done):

@@ -94,6 +94,7 @@ class TaskGroupHistory:
             kind, _, *key_parts = stored.key.split("|")
             fact = model.decode_fact(stored.key, stored.value)
             if isinstance(fact, SubmitPart):
+                # Several nodes may have accepted a submit under the same name. Keep only the one that counts.
                 if self.group.parts[fact.start].key == stored.key:
                     yield self._build_write(replace(fact, origin=origin, roots=dict(roots)), kind, fact.start, writer)
             elif kind == "w":  # a user's command

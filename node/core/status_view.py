@@ -20,9 +20,11 @@ def choose_task_status(task: Task, live_task: LiveTask) -> str:
     is_retrying = live_task.run is not None and live_task.run.find_retried_shard() is not None
     lacks_rows = _lacks_rows(task, live_task)
     if live_task.is_streaming and not is_retrying:
+        # `changes.tables` lists only the tables that are not simply streaming, such as loading or stopped ones.
         has_all_rows = not (lacks_rows or (task.changes and task.changes.tables))
         return "streaming" if has_all_rows and task.reason is None else task.state
 
+    # The last run may be a replay of dead letters, whose success does not make up for a failed run over the source.
     load = live_task.find_last_load()
     if live_task.recurring and "failed" in (task.last_run, load and load.state):
         return "failing"
@@ -56,6 +58,7 @@ def choose_stream_status(stream: StreamDetail, task: Task, max_lag: float) -> st
 
     # The stream itself is in order, so what is wrong with the task or the copy decides.
     is_planned = task.run is not None and bool(task.run.shards)
+    # A retry concerns every stream if all share one shard, as in a change stream, or if the run has no plan yet.
     if task.status == "retrying" and (stream.mode == "changes" or not is_planned):
         return "retrying"
     if stream.dead_letters or stream.error or (task.targets and task.targets.errors):

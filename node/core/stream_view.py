@@ -72,8 +72,10 @@ def _mark_stream_failed(row: StreamStatus, run: RunFact) -> StreamStatus:
 
 
 def _describe_stream_run(stream: StreamPlan, shards: _Shards, dead_letters: int) -> StreamStatus:
+    """Describe what a run has done with one stream. `shards`: those of the stream, including its publishing one."""
     row = describe_stream_plan(stream)
     row.dead_letters = dead_letters
+    # The stream was skipped, is missing, or has failed during planning, so it has no shards.
     if stream.status:
         return row
 

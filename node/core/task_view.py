@@ -135,6 +135,7 @@ class TaskReader:
             return "running", waits, code
         if started:
             return "running", *self._explain_live_run()
+        # A run that a user has requested makes the task pending. One that is due by its schedule is handled below.
         if request is not None and request.kind != "schedule":
             return "pending", waits, code
         if self.live_task.recurring:
@@ -364,6 +365,8 @@ class TaskReader:
 
     def find_run(self, name: str) -> Run | None:
         """Describe a run, even one that was requested and has not begun. None if it is unknown, or no longer kept."""
+        # If two nodes accept one request at once, it gets two ids. Answer with the one that was not cancelled
+        # (`abandoned`).
         same = [request for request in self.desired.requests if is_same_run(request.run, name)]
         request = min(same, key=lambda request: request.run in self.desired.abandoned, default=None)
         if request is not None and (name in self.desired.abandoned or not self.has_run(name)):
@@ -391,6 +394,7 @@ class TaskReader:
         if live is None or live.name != name:
             return request is not None and request.run <= name  # this replica may be behind
         shards = live.shards.list_shards_in_states(*OPEN_STATES)
+        # Until its plan is durable ("wait"), the run has no shards, but they will need the snapshot.
         return live.phase in ("plan", "wait") or any(shard.plan.snapshot for shard in shards)
 
     def _open_shards(self, name: str) -> ShardReader:
@@ -545,6 +549,7 @@ class TaskReader:
         """Return a page of a run's shards; of the current run if `name` is None. See `ShardReader.read_page`."""
         if (run := name or self._get_current_run_name()) is None:
             return []
+        # A small task that has ended in bulk has only an outcome, so its single shard is described from that.
         if run == FIRST_RUN and self.id.group_index in self.group.done:
             bulk_run = self._describe_bulk_run()
             return [
@@ -727,6 +732,7 @@ def _explain_unreachable_region(task: LiveTask) -> str:
 
 
 def _explain_missing_lease(core: Core, slot: int) -> str | None:
+    """Say why a task that pauses during a partition cannot run under the lease of its slot; None if it can."""
     leases = core.leases
     if leases.slot_leases.get_time_left(slot, leases.now) > 0:
         if leases.slot_leases.have_grants_expired(slot, leases.live, leases.now):
@@ -734,8 +740,10 @@ def _explain_missing_lease(core: Core, slot: int) -> str | None:
         return "paused: an unreachable node may still run a part of it; it continues when that node must have stopped"
 
     last = leases.slot_leases.get_last_result(slot)
+    # This node has not asked the voters yet, or may not ask until it has heard from all members.
     if last is None or not last.ready:
         return "waiting for the lease of its slot"
+    # All voters have answered, and another node holds the lease. `silent` lists the voters that have not answered.
     if last.grant is not None and not last.silent:
         return f"paused: {last.note or 'another node'} still holds the lease of its slot, for at most {last.left:.0f} s"
 

@@ -105,6 +105,7 @@ async def decide_startup(
             "Use another --data-dir, or start without --join and --key-file to stay in the first mesh."
         )
 
+    # A one-time token works only once. At a restart with the same command line, the stored key is used.
     if isinstance(token, OneTimeToken):
         if stored is None:
             assert enter is not None

@@ -98,6 +98,8 @@ async def refuse_clone(data_dir: Path, roster: Roster, cluster: ClusterKey, *, f
     if not is_loopback(former_host) and former_host not in list_local_addresses(socket.AF_INET, socket.AF_INET6):
         new_origins.append(former.join)  # this directory was last used on another host
     asked = {former.join, *new_origins}
+    # The original may have moved, so ask further. A node that chooses its address has loopback only while it has no
+    # network, so that address does not show on which host the directory was used.
     if new_origins or (follows_network and is_loopback(former_host)):
         asked.update(origins, _sample_members(list_join_addresses(roster)))
 

@@ -216,6 +216,7 @@ class Compactor:
         ended = {name: end for name, end in ended.items() if end.ended_ms <= horizon}
 
         expired_ms = now_ms - int(self.policy.retention * 1000)
+        # A `lasting` batch has a named task, which never expires.
         expired = [name for name, end in ended.items() if not end.lasting and end.ended_ms < expired_ms]
         owners = {name: (ledger.batches[name].tenant, ledger.batches[name].name) for name in ended}
         to_archive = [name for name in ended if name not in expired]

@@ -400,6 +400,8 @@ class NodeHealth:
         """Name the members with an older protocol. A stopped one counts for a while, so that it can be restarted."""
         members = self._core.ownership.members
         older = [member for member in members.values() if member.meta.protocol < FORMAT_PROTOCOL]
+        # Once any node has upgraded its data format, a stopped older member cannot come back, so only running ones
+        # count.
         if self._data.format >= FORMAT or any(member.meta.oldest >= FORMAT_PROTOCOL for member in members.values()):
             return [member.meta.name for member in older if member.state in LIVE and member.meta.ready]
         cutoff = now - self._core.config.ownership.replace_after

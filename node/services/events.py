@@ -228,6 +228,7 @@ class EventService(Service):
             return web.Response(content_type=EVENTS)
 
         whole_mesh = scope == "cluster" if scope else bool(task)
+        # The two streams number their events separately, so an id of one must not resume the other.
         epoch = f"{self._events.epoch}c" if whole_mesh else self._events.epoch
         last_id = last_event or after
         last_number = _parse_event_id(epoch, last_id or "")

@@ -203,6 +203,7 @@ class SessionService(Service):
         session = self._accept_input(call)
 
         def is_ready() -> bool:
+            # The session of a comparison has no job that would report its end, so it ends when it is closed.
             is_over = session.report or (session.is_reading and session.is_closed)
             return bool(is_over or session.output) or (not call.wait and len(session.input) <= 1)
 
@@ -226,8 +227,10 @@ class SessionService(Service):
     def _accept_input(self, call: ExchangeSession) -> _Session:
         """Queue the data of a call for the job, and return its session. Raises Refused."""
         session = self._sessions.get(call.session)
+        # A session of another site or task gets the same answer as a missing one. `task` is optional.
         if session is None or session.owner != call.owner or call.task not in ("", session.task) or session.is_closed:
             raise build_refusal(410, "session-ended", "the session has ended; open a new one")
+        # Only a caller whose calls may be lost or repeated on their way numbers them.
         if call.number not in (None, session.next_number):
             self._close(session)
             raise build_refusal(410, "session-ended", "a request of the session was lost or repeated; open a new one")

@@ -136,6 +136,7 @@ class ThroughputService(Service):
         metas = {node: ownership.members[node].meta for node in ownership.get_live_nodes()}
         parts = await self.host.rpc.call_all(metas, ReadRing(span))
 
+        # Nodes count at each multiple of STEP. They get one second for the latest count.
         end = int(now - 1) // STEP * STEP
         first = (end - 1) // step - length + 1
         regions = {meta.region: {name: [0.0] * length for name in SERIES} for meta in metas.values()}

@@ -116,6 +116,7 @@ def build_source(address: str, file_format: str = "") -> dict[str, Any]:
     scheme = get_scheme(address)
     suffix, _ = split_suffix(address)
     chosen = file_format or SUFFIXES.get(suffix, "")
+    # A URL that ends with .json is read as an API, unless the user has named the format.
     is_api = not chosen or (chosen == "json" and not file_format)
     if scheme in ("http", "https") and is_api:
         return {"plugin": "http", "url": address}

@@ -162,6 +162,7 @@ class SpecCache(msgspec.Struct, frozen=True):
 
         spec = msgspec.structs.replace(self.spec, source=source)
         data = _ENCODER.encode(spec)
+        # Secrets, placeholders, paths and programs are checked against the node and the mesh, not only by their type.
         has_references = b'"secret"' in data or b"{target." in data or "path" in spec.source or "program" in spec.source
         if (b"?" in data or b"@" in data) and list_credential_warnings(spec):  # in the query or the login of a URL
             return None
@@ -408,6 +409,7 @@ class SpecChecker:
         for index, table in enumerate(spec.sink):
             self._check_sink(spec, table, "/sink" if single else f"/sink/{index}", problems, source=source, steps=steps)
 
+        # A `lag` reads rows twice. Unless the source removes these repeats itself, the sinks need a key.
         if source is None or not source.deduplicates_overlap:
             _check_lag(spec, plugins.registry, problems, source_keys=knows_keys(source or Source))
         elif source.misses_late_commits and spec.incremental is not None and spec.incremental.lag is None:
@@ -466,6 +468,7 @@ def _check_source(
     spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool
 ) -> tuple[type[Source] | None, TaskSpec]:
     """Check the source. Returns its class if known, and the spec for further checks, in which it has an address."""
+    # The source of such a task is completed by each site or target, so a sample of it is checked here.
     is_template = spec.sites is not None or spec.targets is not None
     if not is_template:
         plugins.bind_connection("source", spec.source, spec.tenant, "/source", problems)

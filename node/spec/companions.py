@@ -126,7 +126,7 @@ def build_companion(spec: TaskSpec, comparison: Comparison, kind: str, rate: flo
         sink = {key: value for key, value in spec.sink[0].items() if key != "placement"}
         spec = replace(
             spec,
-            source={"plugin": "sql"},
+            source={"plugin": "sql"},  # a stand-in; the sites read the real source
             sink=[sink],
             transform=[],
             streams={},

@@ -87,6 +87,7 @@ def build_connection(
     scheme = addresses.get_scheme(given.url)
     kind = _choose_kind(given.url)
     for option, value in given.options.items():
+        # `tls` is a single value, and each other option is a table.
         if option not in _OPTIONS.get(kind, ()) or isinstance(value, dict) == (option == "tls"):
             raise InvalidOption("options", f"cannot have such a {option[:64]!r}", allowed=list(_OPTIONS.get(kind, ())))
     if re.search(rb'\{"secret":"(?:[^"\\]|\\.)*"\}', msgspec.json.encode(given.options)):
@@ -193,7 +194,7 @@ def _split_credentials(spec: ConnectionSpec, scheme: str) -> ConnectionSpec:
     user = unquote(user)
     password = spec.password or unquote(in_url)
     if option := STORE_OPTIONS.get(scheme):
-        if user and option in ("azure", "sftp"):
+        if user and option in ("azure", "sftp"):  # it is part of the address: a container, or a login
             servers = f"{quote(user, safe='')}@{servers}"
         url = f"{scheme}://{servers}{parts.path}"
         options[option] = _build_store_options(url, user, password, parts.query, options.get(option, {}))
@@ -205,6 +206,7 @@ def _split_credentials(spec: ConnectionSpec, scheme: str) -> ConnectionSpec:
             if "auth" in options or "authorization" in map(str.lower, headers):
                 raise InvalidOption("password", "cannot be used with auth or Authorization", remedy="give only one")
             basic = f"Basic {base64.b64encode(f'{user}:{password}'.encode()).decode()}"
+            # A password without a user in the URL is a token.
             options["headers"] = headers | {"Authorization": basic if login else f"Bearer {password}"}
     return replace(spec, url=f"{scheme}://{servers}{parts.path}", password=None, options=options)
 
@@ -277,10 +279,11 @@ def _check_options(connection: Connection, registry: PluginRegistry) -> None:
                 remedy=f"give it a default in the plugin {table['plugin']}, or add it to probe_options of its System",
             ) from None
         field = "url" if problem.pointer in ("/url", "/path") else f"options{problem.pointer}"
+        # A connection takes the value itself, so the advice to use a secret would be wrong here.
         remedy = None if "secret" in (problem.remedy or "").lower() else problem.remedy
         raise InvalidOption(field, problem.message, allowed=problem.allowed, remedy=remedy) from None
 
-    if (spec.ssh or spec.tls) and not connection.info.plugin:
+    if (spec.ssh or spec.tls) and not connection.info.plugin:  # only a file store names no plugin
         raise InvalidOption("ssh" if spec.ssh else "tls", "cannot be used with a file store", remedy="remove it")
     if spec.ssh is not None:
         check_hosts("ssh/host", f"[{spec.ssh.host}]" if ":" in spec.ssh.host else spec.ssh.host)
@@ -303,6 +306,7 @@ def _parse_endpoints(url: str) -> list[Endpoint]:
     endpoints = []
     for host, server in zip(check_hosts("url", url), parts.netloc.rpartition("@")[2].split(","), strict=True):
         port = urlsplit(f"//{server}").port or default_port
+        # An SRV record may name any host in the parent domain.
         parent = host.partition(".")[2] if host.count(".") > 1 else host
         endpoints.append((f"*.{parent}" if scheme == "mongodb+srv" else host, port))
     return endpoints
@@ -333,6 +337,7 @@ def list_endpoints(spec: ConnectionSpec) -> frozenset[Endpoint]:
 def _hash_place(spec: ConnectionSpec) -> str:
     """Hash what decides which data the connection leads to. Credentials and settings of the driver do not."""
     parts = urlsplit(spec.url)
+    # PostgreSQL's default database has the name of the user.
     path = parts.path.strip("/") or (parts.username if parts.scheme.startswith("postgres") else "")
     servers = parts.hostname if parts.scheme == "mongodb+srv" else sorted(list_servers(spec))
     selectors = [pair for pair in parse_qsl(parts.query) if pair[0] in ("db", "socket")]
@@ -673,11 +678,12 @@ def add_credentials(table: PluginTable, connection: Connection, name_secret: Cal
 
 
 def _replace_credentials(value: Any, path: tuple[str, ...], name_secret: Callable[[str], str]) -> Any:
+    """Replace each credential in the options of a connection by a reference to a secret. `path`: the keys above it."""
     if isinstance(value, dict):
         return {name: _replace_credentials(item, (*path, name), name_secret) for name, item in value.items()}
     if isinstance(value, list):
         return [_replace_credentials(item, path, name_secret) for item in value]
-    if not isinstance(value, str) or not value or "{token}" in value:
+    if not isinstance(value, str) or not value or "{token}" in value:  # {token} is a placeholder, not a value
         return value
 
     in_header = path[-2:-1] == ("headers",)

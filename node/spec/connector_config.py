@@ -121,7 +121,7 @@ class _ConfigChecker:
         is_secret = isinstance(value, dict) and value.keys() == {"secret"}
         types = list_types(schema)
         choices = list_choices(schema)
-        if is_secret:
+        if is_secret:  # its value is not known here
             return
 
         if types and not any(type(value) in _TYPES[name] for name in types):
@@ -156,6 +156,7 @@ class _ConfigChecker:
             field_pointer = f"{pointer}/{escape_pointer(name)}"
             if name in known:
                 yield from self.find_problems(known[name], value, field_pointer)
+            # A schema without properties, or with `additionalProperties`, allows any name.
             elif known and self._steps < MAX_STEPS and not get_part(schema, "additionalProperties", dict):
                 self._steps += len(known)
                 near = find_closest_word(name, (str(other) for other in known if other not in table))

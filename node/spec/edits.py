@@ -149,6 +149,7 @@ class _ThreeWayMerge:
         parts = self._winner | {part: self._loser.get(part) for part in changed if part not in contested}
 
         reason = SAME_PART
+        # A patch is an edit that changes some settings, and does not replace the whole spec.
         error = "" if self._is_patch else _find_new_error(_join_parts(parts), self._sides)
         if error:
             parts = dict(self._winner)

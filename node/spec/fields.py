@@ -46,6 +46,7 @@ def list_needed_fields(sink: PluginTable) -> Iterator[tuple[str, str]]:
             continue
         for name in sink[option]:
             if isinstance(name, str):
+                # A partition may be written as FIELD:UNIT.
                 yield option, (name.rpartition(":")[0] or name) if option == "partition" else name
 
 

@@ -44,11 +44,12 @@ def pin_function(
     digests = [digest for name, _, digest in offers if name == function]
     given = table.get("digest")
 
+    # `context.tenant` is set for an isolated tenant, and is `UPSTREAM` when a site checks a task of the main mesh.
     if context.tenant not in (None, UPSTREAM):
         message = "an isolated tenant cannot run Python functions"
         remedy = "use another source, such as `http`" if pointer.endswith("/source") else "use the transform `fields`"
         problems.add(f"{pointer}/function", message, value=function, remedy=remedy)
-    elif given in digests or (given and at_sites):
+    elif given in digests or (given and at_sites):  # each site compares the digest with its own code
         return
     elif not digests:
         allowed = sorted({name for name, _, _ in offers})

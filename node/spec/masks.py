@@ -42,6 +42,7 @@ class _Protections:
     mask_key: Any = None
 
     def add_step(self, step: PluginTable) -> None:
+        """Add the effects of the next `fields` step, whose options use the names that the earlier steps have left."""
         sources = {new: old for old, new in self.renamed.items()}
         for name, text in step.get("compute", {}).items():
             words = {word.strip('"') for word in _WORD.findall(text)}
@@ -198,6 +199,8 @@ def _is_carried_over(step: PluginTable, winner: list[PluginTable], base: list[Pl
 
     It is left out if the winner calls the same function, or has edited the step and it does not declare `masks`.
     """
+    # Steps with `mask`, `drop` and `keep` are merged field by field instead. A step that only declares its `fields`
+    # hides the others only if it discards them.
     if get_traits(step).edits_fields or (get_traits(step).limits_fields and step.get("new_fields") != "discard"):
         return False
     function = get_function_name(step)
@@ -246,6 +249,7 @@ def _build_missing_options(winner: _Protections, loser: _Protections) -> PluginT
     dropped = [name for name, method in missing.items() if method == DROP]
     options: PluginTable = {"mask": masked, "drop": dropped}
 
+    # The loser's `keep` leaves out fields that the winner lets through.
     if loser.kept is not None and (winner.kept is None or not winner.kept <= loser.kept):
         shared = loser.kept - loser.added - (loser.list_new_fields() - winner.computed.keys())
         kept = {winner.get_final_name(name) for name in shared if not winner.hides(name, DROP)}

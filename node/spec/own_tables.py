@@ -59,6 +59,7 @@ def writes_into_source(
     if source.get("query") or written.lower() != read.lower():
         return False
     place = _locate_schema(source, find_connection(source))
+    # In a database file, names that differ only in case mean the same table.
     return place == _locate_schema(sink, find_connection(sink)) and (written == read or place[0] == "file")
 
 

@@ -117,11 +117,11 @@ class PluginChecker:
         if "connection" in table and (foreign := find_foreign_recipient(table, plugin, options)):
             remedy = "remove the option or the header that names it"
             problems.add(pointer, f"names the host {foreign}, which is not that of its connection", remedy=remedy)
-        if not any(map(problems.has_error_at, ("/mode", "/range", "/incremental"))):
+        if not any(map(problems.has_error_at, ("/mode", "/range", "/incremental"))):  # these decide `usage`
             for problem in options.find_ignored(usage):
                 _report_option_problem(problem, pointer, problems)
 
-        if not self.at_sites:
+        if not self.at_sites:  # a site checks its own secrets and programs
             self._check_secrets(plugin, given, options, pointer, problems)
             self._check_program(get_program_name(table), f"{pointer}/program", problems)
         if "function" in table and get_function_name(table):
@@ -185,6 +185,7 @@ class PluginChecker:
             return
 
         traits = self.registry.get_sink_traits(table)
+        # In an incremental task with several tables, one that lacks the cursor column is copied in full.
         has_full_streams = mode == "incremental" and source.offers_streams and not source.captures_changes
         full = mode == "full" or (has_full_streams and "replace" in traits.modes)
         would_upsert = "upsert" in traits.modes and (source_keys or (has_cursor and traits.upserts_by_default))
@@ -278,7 +279,7 @@ class PluginChecker:
         tenant = self.context.tenant
         binding = "" if given.keys() & {"program", "function"} else " --host HOST"  # code gets no bound secret
         for name in used:
-            if tenant == UPSTREAM and name not in self.context.secrets:
+            if tenant == UPSTREAM and name not in self.context.secrets:  # a site checks a task of the main mesh
                 remedy = f"store it there with `collect secrets set`; {explain_grant(tenant, 'secrets', name[:64])}"
                 problems.add(pointer, f"the site lacks or does not allow the secret {name[:64]!r}", remedy=remedy)
             elif tenant and name not in self.context.secrets and not owns_secret(tenant, name):
@@ -288,7 +289,7 @@ class PluginChecker:
                     allowed=sorted(self.context.secrets),
                     remedy=f"name it {tenant}.{name}, and store it: collect secrets set {tenant}.{name} --host HOST",
                 )
-            elif name not in self.context.secrets and not self.context.has_mesh:
+            elif name not in self.context.secrets and not self.context.has_mesh:  # `collect try`
                 problems.add(
                     pointer,
                     f"the secret {redact_value(name)!r} is not set on this host",
@@ -303,6 +304,7 @@ class PluginChecker:
                     remedy=f"store it on the nodes: collect secrets set {name}{binding}",
                 )
 
+        # A bound secret may be sent only to the hosts that it names.
         for name, allowed in self.context.bindings:
             reason = check_recipients(name, allowed, list_recipients(plugin, options)) if name in used else None
             if reason is not None:
@@ -353,7 +355,7 @@ class PluginChecker:
         mode: str,
     ) -> None:
         """Check that each path of a plugin lies in a root, and that this node can read or write it."""
-        if issubclass(plugin, Source) and plugin.writes_paths:
+        if issubclass(plugin, Source) and plugin.writes_paths:  # such as a crawl that downloads files
             role = "sink"
 
         for path in plugin.list_paths(options):
@@ -372,7 +374,7 @@ class PluginChecker:
                     value=path,
                     remedy="write it relative to a root: root:relative",
                 )
-            elif (folder := self.context.folders.get(root)) is None:
+            elif (folder := self.context.folders.get(root)) is None:  # only other nodes have this root
                 continue
             elif is_in_data_dir(Path(folder, relative)):
                 problems.add(

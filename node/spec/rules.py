@@ -69,6 +69,7 @@ def _check_diff(spec: TaskSpec, section: DiffSpec, problems: SpecProblems) -> No
 def _check_ignored_keys(spec: TaskSpec, problems: SpecProblems) -> None:
     """Refuse keys that another key, or the lack of one, leaves without effect."""
     if spec.schedule is None and not problems.has_error_at("/schedule"):
+        # [diff] may have a schedule of its own, which uses the timezone.
         names = ("overlap", "catch_up") if spec.diff else ("timezone", "overlap", "catch_up")
         for name in names:
             if getattr(spec, name) != _DEFAULTS[name] and not problems.has_error_at(f"/{name}"):
@@ -88,6 +89,7 @@ def _check_ignored_keys(spec: TaskSpec, problems: SpecProblems) -> None:
 
     retry = spec.retry
     has_own_max_delay = retry.max_delay != _DEFAULTS["retry"].max_delay
+    # A `max_delay` below the delay still has an effect: it shortens the delay.
     if retry.strategy == "fixed" and has_own_max_delay and retry.delay < retry.max_delay:
         problems.add(
             "/retry/max_delay",

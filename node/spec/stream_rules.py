@@ -165,9 +165,11 @@ def _check_time_filters(spec: TaskSpec, plugins: PluginChecker, problems: SpecPr
     """Refuse a filter on the time. A row gets too old without a change, so nothing would remove it from the copy."""
     bound = [streams.bind_transform(plugins.registry, table) for table in streams.list_all_transforms(spec)]
     described = [plugin.describe_names(options) for plugin, options in bound]
+    # `run_fields` differ from run to run, as one computed from now() does. A later filter may read them.
     if not any(names.filters_by_time or names.run_fields for names in described):
         return
 
+    # "" stands for the streams without rules of their own.
     for stream in dict.fromkeys(["", *spec.streams, *(names.stream for names in described)]):
         common = [index for index in range(len(spec.transform)) if described[index].stream in ("", stream)]
         tables = streams.merge_stream_rules(spec, stream).transform
@@ -243,6 +245,7 @@ def _check_read_mode(spec: TaskSpec, rule: StreamSpec, pointer: str, problems: S
 
 
 def _check_write_mode(rule: StreamSpec, sinks: list[SinkTraits], pointer: str, problems: SpecProblems) -> None:
+    """Check that the sinks can honour the `mode` and the `key` that [streams] gives to a stream."""
     if rule.mode in SINK_MODES and not all(rule.mode in sink.modes for sink in sinks):
         allowed = ["full", "incremental", *(mode for mode in SINK_MODES if all(mode in sink.modes for sink in sinks))]
         problems.add(f"{pointer}/mode", "a sink cannot write in this mode", value=rule.mode, allowed=allowed)

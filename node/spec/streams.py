@@ -216,6 +216,8 @@ class _StreamPlanner:
         ]
 
     def build_plan(self) -> StreamPlan:
+        """Choose the mode of the stream, and the mode and key of each sink. Raises Permanent."""
+        # A cursor field brings changed rows again, so its sinks upsert by default. The offsets of a queue do not.
         rereads = bool(self._field) and not issubclass(self._source, ReadsOffsets)
         if self._is_one_of_several and _reads_inbox(self._spec, self._rule, self._source):
             rereads = rereads and all(self._keys)
@@ -237,7 +239,7 @@ class _StreamPlanner:
         return StreamPlan(
             self._name,
             mode="full" if is_full_copy else self._spec.mode,
-            cursor_field=self._field.strip(_POSITION),
+            cursor_field=self._field.strip(_POSITION),  # a position has no field name
             sinks=sinks,
             warnings=self._warnings,
         )

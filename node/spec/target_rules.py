@@ -90,6 +90,7 @@ def _check_values(spec: TaskSpec, section: TargetsSpec, problems: SpecProblems) 
 
 
 def _check_list_source(reader: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool) -> None:
+    """Check `targets.source`: each run must be able to read it in full, as one table."""
     table = reader.source
     if "placement" in table:
         problems.add(f"{_LIST}/placement", "the list is read where the source runs", remedy="remove it")
@@ -134,6 +135,7 @@ def check_target_source(
             if reason := explain_loose_secret(name, dict(context.bindings).get(name), is_variable=False):
                 problems.add("/source", reason)
 
+    # Skip the checks that need the values of a target: of the secrets, hosts and files that the list chooses.
     context = replace(
         context,
         secrets=context.secrets | variable,

@@ -120,7 +120,7 @@ class SourceRenderer:
                 self.secrets[name] = self.secrets.get(name) or name != template
                 return {"secret": name}
             return {key: self._render_value(item, (*path, key)) for key, item in value.items()}
-        if isinstance(value, str) and _MISSPELLED.search(value):
+        if isinstance(value, str) and _MISSPELLED.search(value):  # it matches correct placeholders too
             return self._render_text(value, path, self._choose_rule(path))
         return value
 
@@ -149,6 +149,7 @@ class SourceRenderer:
             case ["query"] if self._traits.has_dialect:
                 rule = str  # it is bound when the address, and so the dialect, is known
             case ["headers", name]:
+                # A header such as Host tells a proxy where to send the request.
                 self.has_variable_host |= bool(list_routed_hosts({name: ""}))
                 return lambda template: to_text(self._render_scalar(template, _LINE, is_request=is_request))
             case ["user" | "client_id"]:

@@ -134,6 +134,7 @@ class FollowedTarget:
             assert self._job is not None
             notices = self._job.plugins.notices
             self.status = replace(self.status, error=notices.mask_text(error), fault=fault.mask(notices.mask_text))
+        # The copy has every transaction from before this attempt began, so an earlier error no longer applies.
         elif position.synced_at >= self._began_at:
             self.status = replace(self.status, error="", fault=None)
             if not is_loading:
@@ -267,6 +268,7 @@ class FollowingShard:
     async def _sync_store(self) -> None:
         """Read the stored list, and save the statuses that have changed."""
         stored = await self._store.read_targets(*self._job.key.shard.split("-"))
+        # A command follows only its own list, because other commands may store theirs in the same place.
         if own := self._own_list:
             stored = [
                 (ListedTarget(own[listed.target.id], listed.listed_ms), status)
@@ -276,6 +278,7 @@ class FollowingShard:
         self._listed = {listed.target.id: listed for listed, _ in stored}
         self._saved = {listed.target.id: status for listed, status in stored}
 
+        # A run without an end follows all targets, even if the user has named some, because no other run would.
         chosen = self._listed if self._is_endless else self._job.targets or self._listed
         for listed, status in stored:
             name = listed.target.id

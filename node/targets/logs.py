@@ -60,10 +60,12 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
         generation = identity.generation
         if _starts_over(scoped, identity, state):
             generation += 1
+        # The transforms name or hide fields, so restore the names that the checkpoint has bound and accepted.
         if scoped.binder.needs_sample:
             position = await read_checkpoint(scoped, identity)
             names = add_saved_names(names, position)
             is_earlier = position and position.at * 1000 < job.load_ms  # a retry must not accept what is newer
+            # The user accepts the new tables and columns, so those that were held back become known ones.
             if names and is_earlier and ACCEPT_NEW_HINT in task.facts.job.hints:
                 names = replace(names.add(BoundNames(names.held_back)), held_back={})
         if job.is_command and identity.is_command:  # the name of its slot depends on this time

@@ -51,6 +51,8 @@ async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str]:
     for target in targets:
         entries[target.id] = ListedTarget(target, stored[target.id].listed_ms if target.id in stored else now_ms)
 
+    # A label such as "(row 7)" stands for an entry without a valid id. It never has rows, so once the entry is
+    # corrected it is removed, and not kept as a missing target.
     corrected = [name for name, listed in entries.items() if listed.is_missing and ROW_LABEL.fullmatch(name)]
     await store.remove_target(*(entries.pop(name).target.id for name in corrected))
     if changed := [listed for name, listed in entries.items() if listed != stored.get(name)]:

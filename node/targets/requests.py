@@ -26,6 +26,7 @@ MAX_PAGE_BYTES = 700 << 10
 
 
 async def list_targets(plugins: JobPlugins) -> TargetPage:
+    """Return a page of the targets that the sink knows. Raises Permanent if a `required` one is not in the list."""
     call = ListTargetsJob.from_job(plugins.facts.job)
     targets = [
         _describe_target(plugins.facts, listed, status)

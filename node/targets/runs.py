@@ -223,11 +223,13 @@ class TargetRun:
     async def _copy_table(self, table: PlannedTable) -> Checkpoint:
         """Read and publish a table, and return where it has ended. Raises _JobEnded."""
         facts = table.plugins.facts
+        # `origin` is set if the table continues an interrupted run, whose plan may be in the sink already.
         is_new = self.attempt == 1 and not facts.job.origin
         if table.plan and len(table.plan.shards) == 1 and is_new and may_commit_at_once(facts):
             try:
                 return await self._run_solo(table, is_unplanned=True)
             except _JobEnded as ended:
+                # If another attempt has stored its plan first, `table.plan` is now that one, and is run below.
                 if ended.report.code != _OTHER_PLAN:
                     raise
         elif table.plan:

@@ -70,6 +70,7 @@ class TargetShard:
         self._ended = 0
 
     async def run(self) -> dict[str, Any]:
+        """Run the targets until all have ended or the job must stop. Returns the fields of its last report."""
         await self._queue_targets()
         self._control.shielded = True  # the loop passes a request to stop on to the targets
         saving = asyncio.create_task(self._save_statuses())
@@ -89,6 +90,7 @@ class TargetShard:
             await saving
 
         await self._save_statuses()
+        # The plan passes an error in reading the list of targets as the `snapshot` of its first shard.
         list_error = (self._job.plan and self._job.plan.snapshot) or ""
         fields = self._build_fields(count_targets(self._listed, self._statuses, list_error))
         return {"state": "stopped" if self._queue or self._retries else "done", **fields}
@@ -164,7 +166,9 @@ class TargetShard:
             self._record_attempt(run)
 
     def _record_attempt(self, run: TargetRun) -> None:
+        """Add an attempt that has ended to the totals and to the status of its target, and retry it if possible."""
         name = run.target.id
+        # `_count_end` adds the written rows once for each target, after its last attempt.
         self._totals = self._totals.add(replace(run.totals, written=0, warnings=()))
         for text in run.totals.warnings:
             if text in self._warnings or len(self._warnings) < MAX_WARNINGS:
@@ -183,6 +187,7 @@ class TargetShard:
 
         if not self._has_hung(run):
             status = replace(status, hung_ms=0)
+        # An attempt that was cut short at its deadline does not renew the time, so that `HANG_MEMORY` can expire.
         elif self._now() < run.first_row_deadline:
             status = replace(status, hung_ms=int(self._plugins.process_host.clock() * 1000))
 

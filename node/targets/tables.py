@@ -117,6 +117,7 @@ class TablePlanner(planning.RunPlanner):
             chosen = await self.choose_streams(source)
             self._hints["full_streams"] = sum(stream.mode == "full" and not stream.status for stream in chosen)
             self.failed += [stream for stream in chosen if stream.status == "failed"]
+            # A table has a status only if this run does not collect it: it is skipped, missing or has failed.
             for stream in (stream for stream in chosen if not stream.status):
                 try:
                     await self._plan_table(source, stream)
@@ -188,6 +189,7 @@ class TablePlanner(planning.RunPlanner):
         return stream if cursor is None or source.sharded else replace(stream, since=(cursor, False))
 
     async def _plan_table(self, source: Source, stream: StreamPlan) -> None:
+        """Add a table to `tables`, or to `finished` if an earlier attempt at this run has published it."""
         *_, state = self._stored[stream.name]
         if state and state.stream.run == self._run:
             await self._repeat_publication(state.stream)
@@ -212,6 +214,7 @@ class TablePlanner(planning.RunPlanner):
         _warn_of_settings(plugins, stream, state if job.is_command else None)
 
         assert job.past is not None
+        # The ids differ if the table continues an interrupted run, whose plan or cursor may not reach the newest rows.
         is_outdated = job.sink_run != job.key.run and (plan or stream.cursor_field)  # a run for newer rows follows
         before = StreamState(
             replace(stream, cursor=None, since=None),
@@ -253,11 +256,13 @@ class TablePlanner(planning.RunPlanner):
     def _require_own_rows(self, table: JobFacts, name: str, state: TargetTableState) -> None:
         """Check what a command cannot ask about before it starts: other lists, and tables that its own list lacks."""
         _, identity, _ = self._stored[name]
+        # With an explicit write mode, the user has said what happens to the existing rows.
         if identity is None or find_stated_mode(self._spec, name, 0):
             return
 
         is_refreshed = bool(self._facts.job.stream_resets)
         has_other_list = state.listing != self._listing and state.address != self._address and not is_refreshed
+        # The earlier copy has kept deleted rows or used another filter, so replacing its rows may lose some.
         has_more_rows = identity.keeps_rows or identity.row_filter != hash_filter(table.spec)
         drops_rows = has_more_rows and table.job.mode == "full" and not is_refreshed
         is_other_copy = name not in self._known and (identity.request != self._past.request or drops_rows)
@@ -298,7 +303,10 @@ class TablePlanner(planning.RunPlanner):
         if history.run >= run:
             raise build_superseded_error(whole.key.run, history.run)
 
+        # `identity.run` began last. It can be continued if it is unpublished, and its positions mean the same
+        # (`digest`).
         begun = identity.run if identity and history.run < identity.run <= run and identity.run.endswith(digest) else ""
+        # Each call of a command is a new task. Adopt the identity of the earlier call, so that the sink is not foreign.
         if identity and identity.is_command and job.is_command and not identity.belongs_to_task(past):
             past = replace(past, created_ms=(*past.created_ms, identity.created_ms))
             if self._facts.needs_encryption:  # the key of its positions is gone
@@ -341,6 +349,8 @@ def hash_source(facts: JobFacts, template: JobFacts | None = None) -> str:
     options = {name: value for name, value in options.items() if name not in facts.source_class.stream_filters}
     if not facts.job.is_command:
         return hash_parts(options)
+    # Leave out a table or schema that is the same for all targets, so that the digest does not depend on whether a
+    # table is copied alone or with others.
     if template and facts.job.past and options.keys() & _SELECTORS:  # the request is the same for one table and for all
         fixed = {name for name in _SELECTORS if options.get(name) == template.spec.source.get(name)}
         options = {name: options[name] for name in options.keys() - fixed} | {"request": facts.job.past.request}

@@ -299,7 +299,7 @@ def _select_tasks_to_restore(
     patterns = [str(task._replace(group_index=0)) if (task := parse_task_id(text)) else text for text in patterns]
     for original in replay.iter_histories():
         name = original.group.name or ""
-        names = (str(original.id), name, name.partition(".")[0])
+        names = (str(original.id), name, name.partition(".")[0])  # a task with `sinks` is stored as NAME.SINK
         matches = not patterns or any(fnmatchcase(text, pattern) for text in names for pattern in patterns)
         if not matches or tenant not in (None, original.group.tenant) or (prefix and not name):
             continue

@@ -67,7 +67,7 @@ async def _wait_until_node_empty(client: AsyncClient, node: Node, display: "Drai
     """Show the progress of a drain until it is done. Raises CommandError if the node disappears or the drain stops."""
     last_answer = monotonic()
     while node.drain is None or not node.drain.done:
-        if node.drain is not None:
+        if node.drain is not None:  # it is None if the node has not answered
             last_answer = monotonic()
             display.update(sanitize_text(node.name), node.drain)
             if node.drain.problem:

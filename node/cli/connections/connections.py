@@ -132,7 +132,7 @@ def _complete_password(given: ConnectionSpec, spec: ConnectionSpec, *, uses_file
         return spec
 
     store = get_store_option(spec.url)
-    if uses_file and store in ("s3", "azure", "gcs") and "sig=" not in given.url:
+    if uses_file and store in ("s3", "azure", "gcs") and "sig=" not in given.url:  # sig: an Azure SAS token
         return _drop_found_keys(given, spec, store)
     if store == "s3" and not spec.options["s3"].get("access_key"):
         print(

@@ -87,6 +87,7 @@ def _summarize_option(schema: Any) -> str:
 
 
 def list_option_rows(schema: Any, prefix: str = "") -> Iterator[dict[str, Any]]:
+    """Yield a row for each option of a JSON Schema, and for its nested options. Alternative forms are numbered."""
     for name, part in _list_options(schema).items():
         kind = " | ".join(map(str, list_choices(part) or (kind for kind in list_types(part) if kind != "null")))
         yield {

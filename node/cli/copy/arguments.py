@@ -136,6 +136,7 @@ def split_by_table(arguments: CopyArguments) -> dict[str, CopyArguments]:
             raise explain_folder(arguments.source)
         _name_destination(sink, STREAM_PLACEHOLDER, arguments, address=arguments.sink)  # refuses a sink for one table
 
+    # A lake sink that ends with "/" gets a subfolder for each table; see `_name_destination`.
     has_lake_format = arguments.sink_format in addresses.LAKE_FORMATS
     names_one_table = len(names) == 1 and not arguments.sink.endswith("/")
     is_lake = has_lake_format and STREAM_PLACEHOLDER not in arguments.sink and not names_one_table
@@ -208,6 +209,7 @@ def build_task(
     source = _build_endpoint("source", connections["source"], source_format)
     sink = _build_endpoint("sink", connections["sink"], arguments.sink_format)
     stem = _name_source(connections["source"].url)
+    # `MARK` begins a placeholder such as {target.db}.
     name = "targets" if MARK in arguments.source else to_task_name(stem)  # a table of targets belongs to one name
     task: Table = {"name": name, "source": source, "sink": sink}
     named = _add_targets(task, arguments.targets) + [
@@ -217,6 +219,7 @@ def build_task(
     ]
 
     sink_url = connections["sink"].url
+    # A source that `ReadsOffsets` is a queue such as Kafka. It continues from its offsets, not from a cursor column.
     reads_offsets = issubclass(registry.find_source(source["plugin"]) or Source, ReadsOffsets)
     if reads_offsets:
         _choose_offset_mode(task, arguments, address=sink_url)
@@ -551,6 +554,7 @@ def _name_source(address: str) -> str:
 
     if addresses.find_system(address):
         url = urlsplit(address)
+        # A path of only digits, such as the number of a Redis database, makes no useful name.
         address = unquote(url.path).strip("/") if url.path.strip("/0123456789") else url.scheme
     if is_pattern(address.rpartition("/")[2]) and not os.path.exists(address):  # noqa: PTH110 -- never raises
         address = os.path.abspath(get_fixed_prefix(address))  # noqa: PTH100 -- links keep their names
@@ -639,12 +643,12 @@ def _choose_schema(source: Table, arguments: CopyArguments) -> tuple[str, tuple[
         return arguments.schema, tables
 
     schemas = {name.partition(".")[0] if "." in name else "" for name in tables}
-    if has_schemas(source):
+    if has_schemas(source):  # PostgreSQL or DuckDB, where one copy can read several schemas
         default = find_default_schema(source)
         is_renamed = bool(arguments.sink_table) and len(schemas) == 1 and not is_stream_pattern(min(schemas))
         if arguments.schema or not (schemas in ({""}, {default}) or is_renamed):
             return ALL_SCHEMAS, tuple(_shorten_name(name, default) for name in tables)
-    elif "url" not in source or "" in schemas or not tables:
+    elif "url" not in source or "" in schemas or not tables:  # a database file, or not all tables name a schema
         return "", tables
     elif len(schemas) > 1:
         raise UsageError(f"--table names the schemas {', '.join(sorted(schemas))}; copy one schema at a time")
@@ -699,7 +703,7 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
         if STREAM_PLACEHOLDER not in address:
             folder = name if STREAM_PLACEHOLDER in name else name_stream_folder(sink, name)
             sink["path"] = f"{sink['path'].rstrip('/')}/{folder}"
-    elif arguments.sink_table and not get_traits(sink).has_hashes:
+    elif arguments.sink_table and not get_traits(sink).has_hashes:  # Redis uses the name for its keys
         raise UsageError("--sink-table needs a database or a folder as the sink")
 
 

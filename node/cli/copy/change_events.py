@@ -44,4 +44,4 @@ def choose_event_source(task: dict[str, Any], registry: Registry, *, has_events:
         if follows:  # the mirror itself keeps running
             task.pop("schedule", None)
     elif given <= mirror_options and task.get("mode") == "incremental" and can_sink_mirror:
-        source[CHANGE_EVENTS_OPTION] = True
+        source[CHANGE_EVENTS_OPTION] = True  # the plain source then stops at a change event

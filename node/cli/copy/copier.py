@@ -249,6 +249,7 @@ class Copier:
         if self.result.resumed:
             task, code = await self._follow_up_resumed_run(task, code)
 
+        # The state stays if the next call adds to this result, or can continue after this error.
         self._keeps_state = self._job.adds_records or code.startswith((*TEMPORARY_CODES, STEP_FAILED))
         self._is_abandoned = bool(code) and not self._keeps_state
         next_call_needs_state = self._compares_runs or self._hides_fields
@@ -390,6 +391,7 @@ class Copier:
         # Without a state folder, only the sinks can tell that an earlier call has copied a stream.
         request = self._node.request
         identities = [sink.identity for sink in self._list_sinks() if sink.identity]
+        # An identity has a `run` only if an incremental run has begun there.
         has_added = any(identity.run if self._is_incremental else identity.keeps_rows for identity in identities)
         if self._job.adds_records and not has_added:
             return {}
@@ -431,6 +433,7 @@ class Copier:
             await self._replace_settings()
             reader = self._node.open_task()
 
+        # `is_foreign`: the destination belongs to another task, or has rows that this copy has not written.
         written = [sink for sink in self._list_sinks() if sink.content.has_records or sink.content.history.run]
         is_edited = not job.adds_records and any(
             sink.content.is_foreign and sink.content.has_records for sink in written
@@ -444,6 +447,7 @@ class Copier:
         elif reader is None or must_start_over or not (has_bookmarks or self._owns_all(written)):
             await self._start_over()
         elif self._options.accept_new and collect_bound_names(reader.live_task).held_back:
+            # The tables and columns that a mask has held back are accepted by a new run.
             if job.adds_records:
                 await self._start_run()
             else:
@@ -497,9 +501,10 @@ class Copier:
                 continue
 
             self._shown_warnings.setdefault(stream.name, None if saved.run else [])
-            is_superseded = saved.run and saved.generation < sink.generation
+            is_superseded = saved.run and saved.generation < sink.generation  # the sink has started over since
             if is_copy_gone(self._job, stream) or is_superseded:
                 agrees = False
+            # `places` identify the address and the running server of the source. Both differ for a clone.
             if saved.places and stream.draft and set(saved.places).isdisjoint(stream.draft.places):
                 self.result.warnings.append(CLONE_WARNING)
         return agrees
@@ -513,9 +518,10 @@ class Copier:
         for stream in self._streams:
             sink = stream.sinks[0]
             stream.saved = saved = choose_start(self._job, stream, reloads=self._options.reload)
-            sink.has_cursor = not saved.is_lost
+            sink.has_cursor = not saved.is_lost  # `is_lost`: the cursor is unknown
             if sink.upserts and saved.cursor is not None and self._job.task.spec.incremental:
-                self.result.overlaps = True
+                self.result.overlaps = True  # the rows at the cursor are read again
+            # `sink.generation` also counts a start-over that has begun, but `history` only what was published.
             is_pending = sink.content.history.run and sink.content.history.generation < sink.generation
             if is_pending and saved.is_lost and sink.keeps_rows:
                 obstacle = "an earlier copy has begun to replace them, and has not finished"
@@ -629,7 +635,7 @@ class Copier:
             self.result.resumed = continues_run and task.state == "failed"  # the node continues that run
             await self._start_run(refreshed=self._find_lost_streams(describe_with_streams(reader)))
         elif self._compares_runs and has_ended and not _can_continue(reader):
-            await self._start_run()
+            await self._start_run()  # a source such as a crawl compares its rows with those of the last run
         elif is_changed or (has_ended and not self._retries_run(reader)):
             if not has_ended and not job.is_piped:
                 self.result.warnings.append("the source has changed since the interruption, so the copy started over")
@@ -685,6 +691,7 @@ class Copier:
         if not self._hides_fields or evolves or self._options.accept_new:
             return
 
+        # `saved` is the state in the bookmark of a stream, and `columns` are those of its destination.
         unknown = [stream for stream in self._streams if not (stream.saved or stream.columns)]
         for sink in (sink for stream in unknown for sink in stream.sinks):
             identity = sink.identity
@@ -714,6 +721,7 @@ class Copier:
 
     def _find_lost_streams(self, task: Task) -> list[str]:
         """Find the streams whose destination was deleted or emptied, although their cursor has moved."""
+        # Standard output (`spool`) and a sink whose rows another program removes (`consumed`) are empty on purpose.
         if not self._is_incremental or self._job.spool or self._job.task.spec.expect.consumed:
             return []
 
@@ -768,7 +776,7 @@ class Copier:
         generation = max(current, *generations) + replaces
         spec = ReplaceSpec(job.task.data, added_generations=generation - current)
         if (self._options.reload or self._is_incremental) and not replaces:
-            spec = msgspec.structs.replace(spec, cursor=None)
+            spec = msgspec.structs.replace(spec, cursor=None)  # unlike the default, None clears the cursor
         run = StartRun(self._name_run("run"), accept_sink=True, refreshes=generation if replaces else None)
         await node.write_commands([*self._abandon_open_run(), spec, self._accept_new_names(run)])
 
@@ -851,6 +859,7 @@ class Copier:
         if not replaces:
             replaced = [sink for sink in replaced if sink.is_always_replaced and not sink.has_cursor]
         await self._protect_cursors(replaced)
+        # The rows of a foreign destination can be replaced only after the task has become its owner.
         if not only and any(sink.content.is_foreign for sink in replaced):
             await self._inspect_task(InspectJob(take_over=True, keeps_rows=not replaces))
         return decisions
@@ -892,7 +901,7 @@ class Copier:
                 task = describe_with_streams(reader)
                 errors = [error for error in reader.list_errors() if error.step in ("shard", "plan", "publish", "run")]
                 if run := reader.live_run:
-                    self._run = run.origin or run.name
+                    self._run = run.origin or run.name  # a retry writes under the id of the run that it continues
                 retried = run.find_retried_shard() if run else None
                 fatal = None if task.state in TERMINAL else self._find_fatal_error(task, errors)
 
@@ -1011,6 +1020,7 @@ class Copier:
     async def _note_differences(self, task: Task) -> None:
         """Add to the result what the destinations lack besides rows. The copy does not fail because of that."""
         spec = self._job.task.spec
+        # An embedded job is a step of another command, which reports the result.
         if self._job.is_embedded or not issubclass(self._registry.get_source(spec.source["plugin"]), ReadsDefinitions):
             return
 

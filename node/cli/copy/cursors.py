@@ -65,6 +65,7 @@ class FolderState:
                 return False
             return stored.run in (local.run, *self._open_runs)
 
+        # No bookmark applies. A sink without an identity agrees with the folder only if both are empty.
         if sink.identity is None:
             stream.saved = None if sink.content.has_records else local
             return not (local.run or sink.content.has_records)
@@ -99,13 +100,16 @@ def choose_start(job: CopyJob, stream: InspectedStream, *, reloads: bool) -> Sav
     """Return the state to restore. Without a cursor, it begins a new generation only if that loses no row."""
     sink = stream.sinks[0]
     history = sink.content.history
-    saved = stream.saved or SavedState(is_lost=True)
+    saved = stream.saved or SavedState(is_lost=True)  # `is_lost`: the cursor is unknown
     fresh = SavedState(names=saved.names, generation=sink.generation)
 
+    # Each run replaces this table anyway. If it has rows, the next run gets a new generation.
     if sink.mode == "replace" and (saved.is_lost or saved.generation != sink.generation):
         return replace(fresh, generation=sink.generation + sink.content.has_records, is_lost=True)
+    # The destination has no rows that must be kept, so the copy starts over above the last published run.
     if is_copy_gone(job, stream) or (saved.is_lost and sink.can_replace and is_expendable(job, sink)):
         return replace(fresh, generation=max(sink.generation, history.generation + bool(history.run)))
+    # The cursor is unknown, or from before the sink's last start-over. All rows are read, in the sink's generation.
     if saved.generation < sink.generation and (saved.run or saved.is_lost):
         return replace(fresh, is_lost=True)
 

@@ -52,6 +52,7 @@ def _classify_content(job: CopyJob, sink: InspectedSink) -> Content:
     """Say what a destination holds. The messages of others in a log are never touched, so they do not count."""
     if target := _find_unbuilt_file(job, sink):
         return _classify_file(job, target)
+    # The files of a `spool` are only a buffer for standard output.
     if not sink.content.has_records or (job.spool and sink.table.get("path")):
         return Content.NOTHING
 
@@ -69,7 +70,7 @@ def _classify_content(job: CopyJob, sink: InspectedSink) -> Content:
         return Content.COMPLETE_COPY
     if sink.has_other_filter and not is_sample:
         return Content.OTHER_FILTER
-    if identity.keeps_rows:
+    if identity.keeps_rows:  # it may have rows that the source no longer has
         return Content.HISTORY
     if sink.is_edited or sink.content.is_foreign:
         return Content.EDITED
@@ -123,6 +124,8 @@ class Destinations:
 
         for sink, write in self._list_writes([stream for stream in streams if stream.saved is None]):
             if sink.identity and sink.upserts and write.content.is_of_other_job:
+                # An upsert deletes the rows that no longer pass its filter, and with `on_delete` those that the source
+                # lacks.
                 other_job_deletes = sink.identity.row_filter or not sink.identity.keeps_rows
                 if write.deletes or other_job_deletes:
                     return True
@@ -175,6 +178,7 @@ class Destinations:
 
     def _describe_write(self, sink: InspectedSink, stated_mode: str) -> PlannedWrite:
         """Return what `decide_write` needs to know about one destination."""
+        # `has_cursor`: the job can continue there, from a bookmark or from its state folder.
         continues = sink.has_cursor and not (self.replaces or _find_unbuilt_file(self.job, sink))
         content = self._judge_content(sink, continues=continues)
 
@@ -250,6 +254,7 @@ class Destinations:
             Decision.ASK_DELETES: "to keep them, add --set sink.on_delete=keep, or another name with --set name=NAME",
         }
 
+        # A copy that adds rows falls back to replacing one of its tables only if it cannot add to that table.
         if write.mode == "replace" and self.job.adds_records and stream:
             option = suggest_stream_option(stream, "mode", "replace")
             return f"it lacks the key or the cursor column; to say what you mean, {option} (or {choices})"

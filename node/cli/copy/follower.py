@@ -149,7 +149,7 @@ class FollowDisplay(StatusDisplay):
         age = time.time() - self.position.at
         lag = self.position.lag
         if age > STALE_SECONDS or is_retrying:
-            lag += age
+            lag += age  # the last position may be out of date
         if is_waiting and task.changes:
             lag = max(lag, task.changes.lag_s or 0)
 
@@ -174,6 +174,7 @@ class FollowDisplay(StatusDisplay):
     def _report_loads(self, written: int) -> None:
         """Print which tables have stopped, have begun to load or have been loaded since the last update."""
         tables = self.position.tables
+        # `code`: an error has stopped the table. It stays set while a new load tries whether the cause is gone.
         loading = {name for name, state in tables.items() if state.load and not state.code}
         stopped = {name for name, state in tables.items() if state.shown_status == "stopped"}
         for name in sorted(stopped - self._stopped):
@@ -211,7 +212,7 @@ class Follower(Copier):
         try:
             await super().copy()
         except asyncio.CancelledError:
-            if self._display is None:
+            if self._display is None:  # the run has not begun
                 raise
             if self._display.loaded is None:
                 self._save_dead_letters()
@@ -221,6 +222,7 @@ class Follower(Copier):
                 raise CopyFailed(reason, "interrupted", INTERRUPTED) from None
             self._finish_run(describe_with_streams(self._node.open_task()), "")
         finally:
+            # That warning is about a resumed full copy. A change stream catches up with the source by itself.
             self.result.warnings = [text for text in self.result.warnings if text != RESUMED_WARNING]
             if self._display is not None and self._keeps_slot:
                 self.result.warnings.append(self._display.slot_warning or UNKNOWN_SLOT_WARNING)
@@ -337,6 +339,7 @@ class Follower(Copier):
 
         for sink in self._list_sinks():
             sink.has_cursor = True
+        # A later load of a table has a `reason`.
         is_in_first_load = any(table.load and not table.reason for table in saved.position.tables.values())
         if not is_in_first_load:
             self._loaded_mark.touch()
@@ -358,7 +361,8 @@ class Follower(Copier):
         """Check that the position is that of these tables, and that their mirror was not dropped or emptied."""
         spec = self._job.task.spec
         names = {stream.name for stream in self._streams}
-        tables = [table for name, table in position.tables.items() if names & {"", name}]
+        tables = [table for name, table in position.tables.items() if names & {"", name}]  # "": one destination for all
+        # The mirror may rightly be empty: another program removes its rows, or the existing rows were never loaded.
         if spec.expect.consumed or self._job.skips_existing_rows:
             return bool(tables)
 

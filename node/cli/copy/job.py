@@ -192,6 +192,7 @@ def prepare_jobs(
     lasting = files.locate_state_folder() / "copies" / _hash_task(table, config, registry)
     printed = [sink for sink in sinks if sink.get("path") == addresses.STANDARD_STREAM]
     continues = _continues_output(table, registry)
+    # The rows go to the calling Python program (`CALLER`), or to standard output.
     is_delivered = any(sink.get("plugin") == CALLER for sink in sinks) or (printed and not continues)
     folder = scratch / lasting.name if is_delivered else lasting  # what was delivered cannot be continued
 
@@ -404,7 +405,7 @@ def _resolve_path(section: Table, config: Config, *, is_moved: bool, has_roots: 
         is_single = False
 
     root, relative = split_path(path)
-    if has_roots and root in config.roots:
+    if has_roots and root in config.roots:  # a task file may write ROOT:PATH
         path = str(config.roots[root].path / relative)
     path = os.path.expanduser(path)  # noqa: PTH111 -- never raises
     return files.to_node_path(files.locate_work_file(path) if is_single else path)

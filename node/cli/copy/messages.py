@@ -102,10 +102,10 @@ def format_problems(items: Sequence[ProblemItem], file: str) -> str:
             lines.append(f"{key} is missing; add --set {key}=VALUE")
             continue
 
-        if item.value not in (None, "***"):
+        if item.value not in (None, "***"):  # "***" stands for a hidden credential
             label += f" {shown}"
         parts = [f"{label}: {item.message}"]
-        if not file and item.code == "structure":
+        if not file and item.code == "structure":  # a table or a list was expected, which --set takes as JSON
             parts.append(JSON_REMEDY)
         elif item.allowed not in (None, []):
             values = item.allowed if isinstance(item.allowed, list) else [item.allowed]

@@ -296,7 +296,7 @@ def _attach_drafts(job: Job, drafts: Mapping[str, BookmarkDraft], reader: TaskRe
     """Let a job leave bookmarks. One that only publishes also gets what the plan and the shards have found."""
     name = job.stream.name if job.stream else ""
     run = reader.live_run
-    if job.key.kind in ("solo", "publish") and name in drafts:
+    if job.key.kind in ("solo", "publish") and name in drafts:  # a solo job runs and publishes the only shard
         letters = _count_run_letters(job, name, reader)
         if letters:
             drafts = {**drafts, name: replace(drafts[name], run_letters=letters)}
@@ -305,6 +305,7 @@ def _attach_drafts(job: Job, drafts: Mapping[str, BookmarkDraft], reader: TaskRe
     if run is None or name not in drafts:
         return job
 
+    # Several streams have a plan and a cursor each. A single stream has those of the run.
     if streams := run.stream_runs:
         cursor = streams.compute_cursor(name)
         planned = streams.plans[name]

@@ -30,6 +30,7 @@ def recount_rejected_rows(job: CopyJob, streams: Sequence[InspectedStream], read
 
         history = stream.sinks[0].content.history
         bookmark = decode_bookmarks(history.bookmarks).get(stream.draft.source)
+        # The run begins without a cursor, or has started over, or (`after` is None) reads all rows each time.
         reads_all = saved.is_lost or saved.generation != history.generation or (bookmark and bookmark.after is None)
         if reads_all or dismisses_rejected_rows(job.task.spec):
             count = 0

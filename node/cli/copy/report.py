@@ -145,7 +145,7 @@ def describe_sink(table: Mapping[str, Any]) -> str:
     if table["plugin"] == CALLER:
         return "an Arrow stream"
     address = re.sub(r"\?.*", "", table.get("url") or "") or shorten_paths(table.get("path") or "")
-    if find_url_table(address):
+    if find_url_table(address):  # the URL itself names the table or topic
         return address
     for option in (find_table_option(table["plugin"]) or "table", "hash", "list", "stream", "routing_key"):
         if name := table.get(option):
@@ -186,7 +186,7 @@ def add_run(
         table.error = error and format_message(error)
         changed_values.update(_prefix_reasons(records.changed_values, stream))
 
-    result.changed_values = dict(+changed_values)
+    result.changed_values = dict(+changed_values)  # the unary plus drops counts of zero
     result.rows = sum(table.rows for table in result.tables)
     result.dead_letters = sum(table.dead_letters for table in result.tables)
 
@@ -269,6 +269,7 @@ def _describe_failed_targets(errors: Mapping[str, str]) -> list[str]:
 
 
 def _describe_totals(result: CopyResult) -> list[str]:
+    """Return the closing lines of the report: how many rows were copied or followed, where to, and in what time."""
     lines = []
     tables = result.tables
     if result.overlaps and result.rows:

@@ -76,6 +76,8 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path, takeov
         host = find_host(table)
         if private := list_private_addresses(host):
             private_hosts[str(host)] = private
+
+        # A Python function gets no secret that is bound to a host.
         binding = "" if get_function_name(table) else f" --host {shlex.quote(host or 'HOST')}"
         credentials += [f"collect secrets set {secret}{binding}" for secret in sorted(find_secret_names([table]))]
 
@@ -126,6 +128,7 @@ def list_takeover_steps(job: CopyJob, registry: Registry, name: str, tenant: str
         ]
     if tenant not in (None, job.task.tenant):
         return [f"Give the task a sink of its own: the tenant {tenant} cannot take over the rows of a command"]
+    # The mark names the state folder of the last call that has succeeded, and that name is a digest of its options.
     if job.name_mark.read_text() != job.folder.name:
         return [
             (
@@ -141,7 +144,7 @@ def list_takeover_steps(job: CopyJob, registry: Registry, name: str, tenant: str
                 return []
             return [f"Move {target} away, because a task replaces only a file that it has written"]
         steps.append(f"Give the task the parts of the file: move {locate_parts(work)} to {locate_parts(target)}")
-    if "://" not in spec.sink[0].get("path", "://"):
+    if "://" not in spec.sink[0].get("path", "://"):  # the sink is a local path
         steps.append("If the node is on another host, first copy the sink there, including its hidden files")
 
     effect = "continues where the command ended"

@@ -377,6 +377,7 @@ def _run_jobs(
         if options.streams and not follows:
             raise UsageError("--stream needs --follow, or a task file with a source of changes; leave it out")
 
+        # With a temporary slot, each call loads all tables again, so messages must not suggest --stream.
         loads_singly = follows and not job.task.spec.source.get("temporary_slot")
         with lock_job(job), use_wording(STREAM_WORDING if loads_singly else {}), start_workers(job, registry):
             result.warnings += job.task.hints
@@ -391,7 +392,7 @@ def _run_jobs(
                 from node.cli.copy.target_copier import TargetCopier
 
                 copier = TargetCopier
-            elif job.channel:
+            elif job.channel:  # the calling Python program sends or receives the rows
                 from node.cli.copy.caller import ReceivingCopier, SendingCopier
 
                 copier = ReceivingCopier if job.task.spec.source["plugin"] == CALLER else SendingCopier
@@ -442,7 +443,7 @@ def _prepare_saved_task(
 @use_wording(ARGUMENT_WORDING)
 def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
     """Check the task, write it without its credentials, and say what a mesh needs for it. Raises CommandError."""
-    if arguments.channel:
+    if arguments.channel:  # the calling Python program sends or receives the rows
         raise UsageError("save= needs a source that a node can reach; copy the data into a file or a table first")
     if not arguments.sink or STANDARD_STREAM in (arguments.source, arguments.sink):
         raise UsageError("--save needs a source and a sink that a node can reach, so neither can be - or a task file")

@@ -34,6 +34,7 @@ class TargetsDisplay(StatusDisplay):
         self.has_caught_up = False
 
     def update(self, task: Task, retried: str) -> None:
+        """Print each new problem once, announce when all targets have loaded or failed, and update the status line."""
         self.print_retry(retried)
         run = self._node.open_task().live_run
         totals = self.totals = (run and run.shards.sum_totals().targets) or self.totals

@@ -96,6 +96,7 @@ class TableComparer:
                 return None
 
         values = [[key[field] for field in rows.key] for key in keys]
+        # A side that cannot seek reads its whole table for each selection, so it gets all keys at once.
         size = MAX_SOUGHT_KEYS if rows.seeks and rows.copy.seeks else len(values)
         total = ComparisonResult()
         for start in range(0, len(values), size):

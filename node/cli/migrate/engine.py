@@ -147,6 +147,7 @@ class MirrorProgress:
         self.position = max(positions, key=lambda position: position.at, default=self.position)
         tables = self.position.tables
 
+        # A table that is `WAITING`, as for a lock, may continue by itself.
         stopped = [
             f"table {name}: {state.reason}"
             for name, state in tables.items()

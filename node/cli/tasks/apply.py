@@ -225,6 +225,7 @@ async def _report_other_tasks(client: AsyncClient, specs: Specs, *, has_folder: 
     known = {_identify_task(spec) for _, spec in specs}
     for tenant in sorted({tenant for tenant, _ in known}):
         page = await client.list_tasks(name="?*", tenant=tenant, sort="name", limit=1000)
+        # A file with `sinks` makes tasks named NAME.SINK.
         names = dict.fromkeys((task.name or "").partition(".")[0] for task in page.items)
         if others := [name for name in names if (tenant, name) not in known]:
             text = (

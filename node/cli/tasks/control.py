@@ -267,6 +267,7 @@ def delete_tasks(
 
 
 def _control_tasks(ids: tuple[str, ...], request: ControlRequest) -> int:
+    """Check how the tasks were chosen, and apply the request to those that are named or match the filter."""
     selection = request.selection
     filtered = selection.state or selection.name or selection.last_run or selection.all
     if ids and filtered:
@@ -288,7 +289,7 @@ def _control_by_ids(ids: tuple[str, ...], request: ControlRequest) -> int:
     if request.action == "delete" and request.output == "table":
         for task in done:
             print(f"{get_task_label(task)} deleted")
-    elif done and request.deadline is None:
+    elif done and request.deadline is None:  # with --wait, `follow_runs` prints them
         _print_changed_tasks(done, request)
     if done:
         _note_changed_policy(request)

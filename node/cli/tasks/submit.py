@@ -109,6 +109,7 @@ def submit_tasks(
 
     code = report_refusals(refused, len(specs))
     ended = follow_runs(endpoint, tasks, output, timeout=limit) if wait and tasks else OK
+    # PARTLY: some files were refused. That outranks the outcome of the runs of the others.
     return code if ended == OK or code == PARTLY else ended
 
 

@@ -61,6 +61,7 @@ def _count_failed_attempts(run: RunFacts) -> int:
 def select_run_samples(old_runs: TaskFacts, desired: merge.DesiredState) -> list[RunSample]:
     """Return the samples to keep from these runs and summaries, oldest first."""
     by_time = {item.scheduled_ms: item for summary in old_runs.summaries for item in summary.samples}
+    # Retries, replays of dead letters and runs of only some targets do a part of the work, so they are not typical.
     not_whole = {request.run for request in desired.requests if request.kind != "run" or request.targets}
     for name, run in old_runs.runs.items():
         fact = merge.pick_run_fact(run.facts)
@@ -166,6 +167,7 @@ class PastRuns:
         self.metrics = measure_run(fact, errors)
         self.last_good = fact
         anomalies = list(self._schemas.detect_changes(fact.streams))
+        # All fields are new in the first run. Later, this finds the new fields that the sampled profiles have missed.
         if not anomalies and not first:
             anomalies = list(_report_new_fields(fact))
 
@@ -211,6 +213,8 @@ class PastRuns:
             for stream in fact.streams:
                 if stream not in self._streams and len(self._streams) < MAX_STREAMS:
                     self._streams[stream] = RUN_METRICS["records"].create_baseline()
+        # A run may have no profiles at all, as after a retry. If it has some, a stream without one has delivered
+        # nothing.
         if fact.streams:
             for stream, baseline in self._streams.items():
                 profile = fact.streams.get(stream)

@@ -144,6 +144,7 @@ class Electorates:
         if self.active:
             for candidate in self.active[-1].candidates:
                 candidates.setdefault(candidate.id, candidate)
+        # A node with weight 0 is drained or stores no slots, so it does not vote.
         eligible = sorted(c for c in candidates.values() if c.weight > 0 and c.id not in removed)
 
         staying = [candidate for candidate in eligible if candidate.id not in resigning]

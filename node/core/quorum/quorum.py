@@ -394,6 +394,7 @@ class QuorumLeases:
         )
 
     def _handle_sync(self, sender: NodeId, message: messages.ElectorateSync) -> None:
+        """Merge what another node knows about the electorates. Then answer its query, or record its confirmation."""
         electorates = [self.electorates.build_electorate(plain) for plain in message.maps]
         before = len(self.electorates.forgotten)
         self.electorates.merge_peer_view(electorates, {NodeId(node) for node in message.forgotten} - self.live)
@@ -415,6 +416,7 @@ class QuorumLeases:
         self.electorates.record_confirmation(sender, electorates, message.number, settled=message.settled)
         self._settle_electorates()
 
+        # A stopping node gives up its grants once all members use only an electorate in which it does not vote.
         if self._is_stopping and self.electorates.settled and message.settled:
             self._peer_versions[sender] = b"".join(electorate.version for electorate in electorates)
             if self.me not in self.electorates.members and self._is_electorate_agreed():

@@ -31,11 +31,13 @@ def may_have_begun_unrecorded(task: LiveTask, request: RunRequest, *, adopted_ms
     facts = task.facts.runs.get(request.run)
     if (facts and facts.facts) or request.kind == "letters" or count_restarts(request.run):
         return False
+    # The fingerprint is empty for the definition that was submitted, so there is no older one.
     if not task.effective.compute_fingerprint():
         return False
 
     if request.run == FIRST_RUN:
         submitted = decode_spec(task.effective.submitted)
+        # A task that was submitted with `schedule` or `after` did not start the run of its submit.
         return submitted.schedule is None and not submitted.after
     if request.kind != "schedule":
         return request.revision < task.effective.revision
@@ -48,10 +50,13 @@ def explain_restart(task: LiveTask, run: LiveRun, captures_changes: Callable[[st
     facts = task.facts.runs.get(run.name)
     if facts is not None and collect_fingerprints(facts) - {run.fingerprint}:
         return "both sides of a network partition began it, with different definitions of the task"
+    # Conflicting submits both have the empty fingerprint, so only a fact of another steward shows that the run may have
+    # begun under the other one.
     if facts is not None and task.group.conflicting_submits and not (run.fingerprint or count_restarts(run.name)):
         is_shared = any(fact.token != run.token for fact in facts.facts.values())
         return "two different tasks were submitted under its name or key" if is_shared else ""
 
+    # `loaded` is set once the run is published and only its steps remain.
     if run.effective is task.effective or run.request.kind == "letters" or run.loaded is not None:
         return ""
 

@@ -65,6 +65,7 @@ def list_awaited_tasks(
     group: TaskGroup, facts: TaskFacts, desired: DesiredState, upstream: UpstreamState
 ) -> list[UpstreamTask]:
     """List the upstream tasks that have not succeeded since the last run began."""
+    # Retries, replays of dead letters and runs of only some targets complete an earlier run, so they do not count.
     repeats = {request.run for request in desired.requests if request.kind != "run" or request.targets}
     if not (runs := list_current_runs(group, facts)):
         return [task for task in upstream.tasks if not task.run]

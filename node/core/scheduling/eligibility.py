@@ -52,6 +52,7 @@ def explain_ineligible_node(
         reasons += [_explain_missing_plugin(name, facts) for name in sorted(missing)]
     if needs.secrets:
         reasons += [
+            # A connection is stored as a secret with the name NAME@TENANT.
             f"has no connection {name.partition('@')[0]}" if "@" in name else f"has no secret {name}"
             for name in sorted(needs.secrets.difference(facts.secrets))
         ]

@@ -235,6 +235,8 @@ class Executor:
             self._leases[job.key] = _JobLease(job, owner, now)
             self._short_jobs += job.key.kind in SHORT_KINDS
             self._continuous_jobs += job.key.kind == "solo" and CONTINUOUS_OPTION in job.spec
+            # With `on_partition = "pause"`, the job starts only when its steward confirms the majority lease of its
+            # slot.
             if job.pause:
                 self.permits.add(job, owner, now)
             else:

@@ -75,6 +75,7 @@ class Flows:
                 if item.queued and item.is_short:
                     self._index_leases()
                     missing = share - self._count_jobs(key.flow, share)
+                    # A job that publishes (`is_urgent`) is exempt from the limit on the number of flows.
                     is_admitted = item.is_urgent or key.flow in self._leased or len(self._leased) < max_flows
                     if missing <= 0 or not is_admitted or not backlog.can_serve_item(item):
                         break
@@ -117,6 +118,7 @@ class Flows:
         if not self._is_stewarded(item):
             return None
 
+        # The needs of a bulk group are derived on first use, from its first waiting task.
         if isinstance(item, BulkGroup) and item.needs is None and item.pending:
             ledger = self._scheduler.replicator.ensure_ledger(item.slot)
             batch = ledger.batches[item.batch]

@@ -93,6 +93,7 @@ class Handovers:
         scheduler = self._scheduler
         if scheduler.is_slot_closing(slot) or scheduler.me not in scheduler.ownership.placement.get_replicas(slot):
             return False
+        # A leased bulk task has no position, and `outcomes` are successes that are not in the ledger yet.
         if any(group.leased or group.outcomes for group in self._list_bulk_groups(slot)):
             return True
 

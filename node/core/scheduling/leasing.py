@@ -139,6 +139,7 @@ class Leasing:
         wanted = {key[0] for key in self._awaiting_catch_up & self.quorum_tasks}
         for key in self.quorum_tasks:
             run = tasks[key].run
+            # In the phase "wait", no job runs, because the plan is not durable yet. `key[0]` is the slot of the task.
             if run is not None and run.phase != "wait":
                 wanted.add(key[0])
         self._slot_leases.wanted = frozenset(wanted & self.scheduler.owned_slots.keys())
@@ -302,6 +303,7 @@ class Leasing:
 
         Another node gets one small lease until it answers, because its credit may stem from quick jobs.
         """
+        # A starved flow gets its jobs regardless of how busy the nodes are.
         if self._flow_credit:
             return self._pick_short_job_node(eligible, speeds)
 
@@ -352,6 +354,7 @@ class Leasing:
         speeds = task.get_node_speeds(shard)
         if not task.is_short:
             return self._pick_long_job_node(task, shard, eligible, speeds)
+        # The run only needs to be published, so it is not kept back for a less busy node.
         if task.is_urgent:
             return self._pick_short_job_node(eligible, speeds)
         return self._pick_least_busy_node(eligible, speeds)
@@ -501,6 +504,7 @@ class Leasing:
 
         ledger = self.scheduler.replicator.ensure_ledger(group.slot)
         task_group = ledger.batches[group.batch]
+        # If different submits have used the same name, another spec may count than when the needs were derived.
         if group.needs is None or task_group.conflicting_submits:
             spec = effective.decode_spec(ledger.get_spec(group.batch, group.pending[0]))
             group.needs = derive_requirements(spec, task_group.roots, task_group.origin)

@@ -24,6 +24,7 @@ def hash_request(mesh_id: str, key: str) -> str:
 
 def summarize_earlier_runs(task: LiveTask, run: LiveRun, mesh_id: str) -> TaskPast:
     """Describe the runs before `run`, in its generation, by the ids under which the sinks know them."""
+    # A retry continues under the id of the run that it retries, which is its `origin`.
     own = run.origin or run.name
     published = {
         old.published: True  # run -> whether it has records
@@ -40,6 +41,7 @@ def summarize_earlier_runs(task: LiveTask, run: LiveRun, mesh_id: str) -> TaskPa
             continue
         if fact.published:
             published[fact.origin or name] = fact.totals.written > 0
+        # A run that has got this far may have been published in a sink, even if the mesh never heard of that.
         if fact.published or fact.totals.written or fact.shards.get("succeeded"):
             attempted.add(fact.origin or name)
 

@@ -154,6 +154,7 @@ def _merge_carried_state(task: LiveTask, old: TaskFacts) -> Iterator[CarriedStat
         )
         parts = []  # only the first entry carries them
 
+    # A summary may be from a newer generation than this node knows so far. Pass its state on unchanged.
     yield from (
         carried for summary in old.summaries for carried in summary.collected if carried.generation > generation
     )
@@ -167,5 +168,6 @@ def _attach_letters(live_task: LiveTask, summary: PrunedRunsSummary) -> PrunedRu
     past = {letter for run, letter in task_facts.collect_letters() if run <= summary.last}
     stored = {letter for run, letter in task_facts.collect_letters() if run in runs or run > summary.last}
     stored.update(item.get("id", "") for request in live_task.desired.requests for item in request.letters)
+    # Record the ids that are no longer listed but are still stored in a kept fact or a request, or they would reappear.
     unlisted = (task_facts.erased | past) - {letter.id for _, letter in listed}
     return replace(summary, with_letters=runs, erased=sorted(unlisted & stored))

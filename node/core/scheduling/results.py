@@ -199,6 +199,7 @@ class ResultRecorder:
             self.single_reports.append((group.slot, group.batch, index, report, sender))
 
     def _apply_report(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
+        """Update the shard and its run from a report that `handle_report` has accepted."""
         self.scheduler.unrecorded[task.id] = task
         self._store_dead_letters(task, run, shard, report)
         if report.state in ("failed", "stopped"):
@@ -218,6 +219,8 @@ class ResultRecorder:
                 self._update_progress(task, run, shard, report)
                 run.streams = streams.merge_profiles(run.streams, report.streams)
                 self._handle_shard_success(task, run, shard)
+            # The job that publishes has found that a sink lost finished shards. That job is `run.step`, or in a run of
+            # several streams, the publishing shard of one stream.
             case "failed" if report.lost_shards and shard is run.step:
                 self._rerun_lost_shards(task, run, report)
             case "failed" if report.lost_shards and run.stream_runs and shard.attempt <= MAX_REPEATS:
@@ -311,9 +314,11 @@ class ResultRecorder:
     # ---- steps of a run
 
     def _store_plan(self, task: LiveTask, run: LiveRun, report: JobReport) -> None:
+        """Write the plan to the ledger. The run then waits until that write is durable."""
         if run.phase != "plan":
             return
 
+        # A pinned shard must run on the node that planned it, which holds its snapshot.
         pinned = (msgspec.structs.replace(p, affinity=run.step.node) if p.pinned else p for p in report.plans)
         shards = [PlannedShard(*msgspec.structs.astuple(plan)) for plan in pinned]
         node = run.step.node or ""
@@ -332,8 +337,10 @@ class ResultRecorder:
         self.scheduler.queue_plan(task, run.name, plan)
 
         for stream in report.stream_plans:
+            # The job that planned has copied this small stream itself, so no shard will report its records.
             if stream.copied is not None:
                 self.counters.add_progress(task.tenant, Totals(), stream.copied)
+        # If that job has published the whole run, `finish_published_plan` applies the report, including its profiles.
         if not report.published:
             run.streams = streams.merge_profiles(run.streams, report.streams)
         if report.since is not None:
@@ -507,6 +514,7 @@ class ResultRecorder:
         errors = sorted(error[:2] for part in parts for error in part.errors)  # (target, message)
         if chosen:
             errors = [error for error in errors if error[0] in chosen]
+        # Only the list has failed, or only targets that the user has not chosen for this run.
         if not errors:
             self.finish_run(task, run, "partial" if targets.list_error else _pick_success_state(task, run))
             return
@@ -521,11 +529,13 @@ class ResultRecorder:
 
         `restart`: a successor takes its place, for the reason in `error`.
         """
+        # A run that is "partial" without an error only has dead letters.
         has_failed = state in ("failed", "partial") and bool(error)
         restarts = restart or (has_failed and should_restart_run(run))
         if restarts:
             state = "cancelled"
 
+        # `loaded` is set when the steps begin. If it is set, it is the steps that have ended now.
         if run.loaded is None:
             self._finish_load(task, run, state)
             is_good_load = state in GOOD_STATES and not error
@@ -708,6 +718,7 @@ def _list_restarted_streams(task: LiveTask, run: LiveRun) -> set[str]:
         return {""} if run.effective.spec.incremental and is_starting_over(task, run.generation) else set()
 
     states = run.stream_runs.states
+    # No earlier run has planned a stream, so none has started again.
     if not states:
         return set()
     published = {(name, state.plan.generation) for name, state in states.items() if state.published}

@@ -84,6 +84,7 @@ def create_run(
     replay = request.kind == "letters"
     solo = not (replay or spec.mode == "range" or sharded or spec.targets)
     earlier_facts = (fact for past in task.facts.runs.values() for fact in past.facts.values())
+    # The load time must increase with each run, even if the clock of an earlier steward was ahead.
     load_ms = max([now_ms, *(fact.load_ms + 1 for fact in earlier_facts)])
     min_records = 0 if replay else spec.expect.records or 0
     upstream = task.upstream.runs if task.upstream and is_triggered_run(request.run) else {}
@@ -133,6 +134,7 @@ def _plan_replay(
     streams = []
     for name in sorted(names):
         if name in current:
+            # Because of foreign keys, a stream waits for those in its `after`, but only if they are replayed too.
             parents = list(names & current.keys() & set(current[name].after))
             stream = structs.replace(
                 current[name], status="", error="", fault=None, since=None, source_state={}, after=parents
@@ -287,6 +289,7 @@ def _is_retry_obsolete(task: LiveTask, run: LiveRun) -> bool:
     if plan and any(stream.name for stream in plan.streams):  # the failed run had several streams
         has_unplanned_stream = any(stream.status == "failed" for stream in plan.streams)
         was_edited = failed.revision != run.effective.revision or failed.fingerprint != run.fingerprint
+        # A retry reuses the plan, in which a stream that failed during planning has no shards.
         return has_unplanned_stream or was_edited or any(name < other < run.name for other in facts)
 
     if failed.generation != run.generation:
@@ -321,6 +324,7 @@ def _resume_from_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun, or
     """Take over the plan and the positions of the run `origin`. Its finished shards stay finished."""
     before = task.facts.runs.get(origin)
     fact = merge.pick_run_fact(before.facts) if before is not None else None
+    # After several retries, the sinks still know the run by the id of the first one.
     run.origin = (fact.origin if fact is not None else "") or origin
     if before is None or fact is None:
         return
@@ -359,6 +363,7 @@ def list_covered_range_parts(task: LiveTask, generation: int) -> list[tuple[obje
 
 def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mesh_id: str) -> Job:
     """Build the job for a shard that is leased now. `nodes`: how many nodes are alive."""
+    # The run is published, and only the task's steps remain.
     if run.loaded is not None:
         return _build_steps_job(task, run, run.loaded, mesh_id)
 
@@ -369,6 +374,7 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
 
     if run.stream_runs is not None:
         narrow = functools.partial(_build_stream_job, task, run, run.stream_runs, mesh_id=mesh_id)
+        # Streams that foreign keys tie together are published by one job, which carries the jobs of the others.
         if not (related := run.stream_runs.list_related_shards(shard)):
             return narrow(job)
         jobs = (structs.replace(job, key=run.make_job_key(str(task.id), other)) for other in related)
@@ -380,6 +386,7 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
         states = apply_given_cursors(collect_stream_states(task.facts, without=job.sink_run), task.desired)
         reload = _find_last_reload(task, run)
         return structs.replace(job, stream_states=states, stream_resets=_collect_stream_resets(task), reload=reload)
+    # A change stream has no plan, so its only job must learn which tables the user has refreshed.
     if run.resumes_by_position and (resets := _collect_stream_resets(task)):
         job = structs.replace(job, stream_resets=resets)
     return job if run.only_stream is None else structs.replace(job, stream=run.only_stream)
@@ -480,6 +487,7 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
     """
     spec = run.effective.spec
     limits = task.effective.limits
+    # `run.step` is the job that plans or publishes. A solo run has none of these: its only shard does everything.
     is_step = shard is run.step
     covers_whole_run = is_step or run.solo
     publishes = run.solo or (is_step and run.phase == "publish")
@@ -625,18 +633,21 @@ def _find_replaced_positions(task: LiveTask, run: LiveRun) -> dict[str, Any] | N
     was_edited = bool(task.desired.spec_revision)
     if mode == "range":
         return None
+    # An incremental task, or one with several streams, needs them only after an edit.
     if not was_edited and (has_streams or mode != "full"):
         return None
     if has_streams:
         return _find_stream_positions(task) or None
 
     runs = task.facts.runs
+    # The last generation that the user has begun by starting the task over. Runs before it do not count.
     reset = task.desired.reset_generation
     for name in sorted(runs.keys() - task.replay_runs, reverse=True):
         fact = merge.pick_run_fact(runs[name].facts)
         if fact is not None and fact.published:
             if fact.generation < reset:
                 return None
+            # A retry completes the shards of its `origin`.
             ended = (runs[fact.origin].ended if fact.origin in runs else {}) | runs[name].ended
             return {key: shard.position for key, shard in ended.items()}
 

@@ -56,6 +56,7 @@ def derive_sides(
         derive_side(table, [use], source=bare, sink=[table], transform=[], streams={})
         for table, use in zip(spec.sink, uses, strict=True)
     ]
+    # These are the needs of the job that runs the task's `[[steps]]`. It runs on one node, and reads no source.
     if needs.steps is not None:
         return [_derive_step_side(needs.steps, sinks, uses, has_sql=any(step.sql for step in spec.steps))]
     reading = [inspect("source", spec.source), *(inspect("transform", table) for table in list_all_transforms(spec))]

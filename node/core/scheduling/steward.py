@@ -105,6 +105,7 @@ class Steward:
             kind, _, rest = key.partition("|")
             batch = rest.partition("|")[0]
             if isinstance(fact, SubmitPart | CommandFact):
+                # No run of the batch starts until this request of a user is durable here; see `on_log_appended`.
                 self.scheduler.unsaved[slot, batch] = self.scheduler.replicator.add_barrier()
             if isinstance(fact, SubmitPart):
                 self._dirty_batches.add((slot, batch))
@@ -459,6 +460,7 @@ class Steward:
         if task.id not in self.scheduler.tasks:
             return
 
+        # Register the task with the parts that watch it: for the lease of its slot, its upstream tasks, or its sites.
         if task.needs_quorum:
             self.leasing.quorum_tasks.add(task.id)
         if task.effective.spec.after:
@@ -556,6 +558,8 @@ class Steward:
         token = self.scheduler.ensure_claim(task.id.slot)
         spec = definition.spec
         source = str(spec.source["plugin"])
+        # A source that resumes its last run has one shard for each stream, and so only one if the streams are combined.
+        # A comparison (a companion task) is always planned.
         sharded = self._sharded(source) and not (self._resumes(source) and spec.combine_streams)
         run = create_run(
             task, request, token, self.scheduler.wall_ms, definition=definition, sharded=sharded or is_companion(spec)

@@ -62,6 +62,8 @@ def _list_run_states(name: str, run: RunFacts) -> Iterator[StreamState]:
     for planned in plan.streams:
         stream = replace(planned, copied=None)  # later plans are made from this one
         ended = run.ended.get(make_publish_key(stream.name))
+        # A stream with a status was skipped, missing or failed during planning, so the run has not written to its
+        # sinks.
         state = StreamState(stream, name, attempted=[] if stream.status else [sink_run])
         # A task's only stream has no publishing shard. It is published with the run.
         is_published = ended.state == "succeeded" if ended else fact.published and not stream.name

@@ -56,6 +56,7 @@ class RunStreams:
                 self._readers[stream].append(shard)
 
         self.concurrency = max(MIN_CONCURRENCY, max(map(len, self._readers.values()), default=0))
+        # Each such stream starts a program that calls the same API, so by default they run one at a time.
         if any(plan.serial for plan in plans):
             self.concurrency = 1
         self._may_restart = any(shard.plan.restarts for shard in shards.values())

@@ -268,6 +268,7 @@ class LiveTask:
         """Return the runs to do, in order: the submit, what users asked for later, runs that an earlier steward began,
         and what is due by schedule.
         """
+        # A task with `sites` runs at the sites, not in this mesh.
         if self.effective.spec.sites is not None:
             return []
 
@@ -417,6 +418,8 @@ class LiveTask:
         # A user's action between an instant and its delayed start must not take the place of that run.
         valid = [ms - delay for ms in since if 0 < ms <= wall_ms + MAX_CLOCK_SKEW_MS]
         valid += [ms - delay if ms in requested_ms else ms for ms in self._iter_run_times() if ms <= wall_ms]
+        # `seen_ms` is the last time that `queue_due_runs` has dealt with. A new steward has none, and consults the
+        # summaries of the pruned runs instead.
         if 0 < self.seen_ms <= wall_ms + MAX_CLOCK_SKEW_MS:
             valid.append(self.seen_ms)
         else:
@@ -501,6 +504,7 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
 
     transforms = list_all_transforms(spec)
     plugins = [f"source:{spec.source['plugin']}"]
+    # The buffer of a site is part of the node, not a plugin that it offers.
     plugins += [f"sink:{sink['plugin']}" for sink in spec.sink if sink["plugin"] != BUFFER_SINK]
     plugins += [f"transform:{transform['plugin']}" for transform in transforms]
     plugins += [PROGRAM_PREFIX + name for table in (spec.source, *spec.sink) if (name := get_program_name(table))]

@@ -119,6 +119,8 @@ class NodeSpeeds:
         """Return the nodes for the next shard: those that were not slow, or now and then the least known node."""
         costs = {node: cost for node, cost in self._costs.items() if node in nodes}
         best = min(costs.values(), default=math.inf)
+        # No node has succeeded yet, since a failure costs infinity. Try the unknown ones, or else the one that failed
+        # first.
         if best == math.inf:
             return [node for node in nodes if node not in costs] or list(costs)[:1]
 

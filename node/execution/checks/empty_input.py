@@ -85,6 +85,7 @@ async def _would_lose_rows(plugins: JobPlugins, index: int) -> bool:
     table = facts.spec.sink[index]
     sink = facts.get_sink_traits(index)
     replaces = replaces_rows(facts, index)
+    # After a task has started over, its first published run replaces the earlier rows, even if it only appends.
     begins_generation = job.generation > 0 and job.past is not None and not job.past.last_run
     if "replace" not in sink.modes or facts.captures_changes or not (replaces or begins_generation):
         return False

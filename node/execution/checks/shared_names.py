@@ -103,12 +103,14 @@ class _NameSearch:
         if not source.captures_changes:
             return
         wanted, _ = streams.list_stream_filters(binder.spec.source, source)
+        # An explicit `skip = false` selects tables too. `collect copy --table` writes its patterns that way.
         wanted += [name for name, rule in binder.spec.streams.items() if rule.skip is False]
         unbound = [name for name in wanted if streams.is_stream_pattern(name) and not binder.is_bound(_TABLES, name)]
         if not unbound:
             return
         plugin = await self._open_source()
         existing = await plugin.list_all_streams()
+        # The source cannot tell which tables exist.
         if existing is None:
             return
 
@@ -261,6 +263,7 @@ async def bind_sampled_names(plugins: JobPlugins, shards: Sequence[ShardPlan], s
             if not missing:
                 return
 
+    # An empty source does not prove that a field is absent. Otherwise this raises for the names that must match.
     if has_records:
         for use, seen in missing.items():
             binder.bind_field(stream, use, seen)

@@ -188,6 +188,7 @@ def explain_missing_field(use: FieldUse, place: str, fields: Collection[str], st
         hint += f" If you mean a text, put it in single quotes: '{use.name}'."
     if use.option in _EXPRESSION_OPTIONS and stream:  # `optional` would let a filter drop all rows of the table
         hint += " If it is meant for other tables, choose them with --table, or put it under their [streams.NAME]"
+    # `optional` is the wrong remedy for a field that must have a value, or whose name differs only in case.
     elif use.option not in ("key", "required") and use.name.casefold() not in map(str.casefold, fields):
         hint += f' If the field may be absent, add optional = ["{use.name}"] to a transform `fields`'
     return Permanent(message, code="field", remedy=hint, fault=Fault(column=use.name))
@@ -304,6 +305,9 @@ class NameBinder:
                 continue
 
             is_closed = self.has_closed_schema(stream, use, source.schema)
+            # Decide whether this batch settles the question: its schema has the field, its schema is known to be
+            # complete, or its records are a sufficient sample. A single row that may have a renamed field only causes a
+            # warning.
             is_proof = use.name in declared or is_closed or self._is_sample(stream, use, source, batch)
             is_single_row = len(batch.records) == 1 and _has_rows(batch)
             if not (is_proof or (is_single_row and self._may_be_renamed(stream, use, source))):
@@ -344,6 +348,7 @@ class NameBinder:
             return
 
         was_bound = self.is_bound(stream, use.name)
+        # A name that is given for several tables may be absent from this one, unless it has matched here before.
         if was_bound or not use.is_shared or self._is_misspelt(stream, use, fields):
             subject = f"the table {stream!r}" if stream else "the source"
             place = f"{subject} {'no longer has any' if was_bound else 'has no'}"
@@ -392,6 +397,7 @@ class NameBinder:
         """
         if not (self.needs_sample and self.has_several_streams):
             return True
+        # An admitted table has an entry in `columns`, which is empty until its first columns are recorded.
         if name in self._earlier.columns or name in self.found.columns:
             return True
 
@@ -415,6 +421,7 @@ class NameBinder:
         exposed = self._list_known_fields(stream) - _MARKERS - names.hidden
         if renames.former_name and self._hides_more(renames.former_name, stream, exposed):
             return f"it was called {renames.former_name}, which has other transforms"
+        # Another table may have taken this name. Its former name is unknown, so it may be any of the known tables.
         if renames.is_replaced and not renames.former_name:
             for other in sorted({*self._earlier.columns, *self.found.columns} - {stream}):
                 if self._hides_more(other, stream, exposed):
@@ -438,6 +445,7 @@ class NameBinder:
         """Return the transformed batch without what is held back. Raises Permanent if it cannot be left out."""
         if not self.needs_sample or not (_has_rows(source) or self._source.declares_fields):
             return result
+        # If several tables are collected as one stream, a new table first shows up here, as the label of a batch.
         is_combined = self._job.stream is None and not self._source.captures_changes and not self._job.letters
         if is_combined and stream and not self.admit_table(stream, is_first_look=True):
             return replace(result, records=[], schema=Schema())
@@ -457,6 +465,8 @@ class NameBinder:
     def _check_column_order(self, stream: str, schema: Schema) -> None:
         """Raise Permanent if a hidden and a copied column of a table have changed places since an earlier run."""
         source = self._source
+        # Only the columns of a database table have a stable order. A change stream needs no check: its log reports
+        # renames.
         has_order = source.reads_tables and source.declares_fields and not source.captures_changes
         columns = [field.name for field in schema.fields]
         if not (has_order and self._holds_columns(stream)) or (stream, *columns) in self._checked_orders:
@@ -530,6 +540,8 @@ class NameBinder:
             )
 
         batch = remove_fields(batch, new)
+        # An update lists in `UNCHANGED` the columns whose values the log has omitted. Remove the held-back names there
+        # too.
         if batch.change is not None and not isinstance(batch.records, Columns):
             for record in batch.records:
                 if kept := [name for name in record.pop(UNCHANGED, ()) if name not in new]:
@@ -564,6 +576,7 @@ class NameBinder:
         objects = [name for name, value in record.items() if isinstance(value, dict | list)]
         hidden += [name for name in objects if any(_is_outer_name(name, path) for path in paths)]
         hidden += self._iter_unknown_fields(stream, record)
+        # The old key of an update may contain the value of a hidden field.
         if hidden and PREVIOUS_KEY in record:
             hidden.append(PREVIOUS_KEY)
         return list(dict.fromkeys(hidden))

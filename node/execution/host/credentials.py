@@ -124,6 +124,7 @@ class JobCredentials:
             reason = None if hosts is None else check_recipients(name, hosts, list_recipients(plugin_class, options))
             if reason:
                 raise Permanent(f"{reason}; {HOST_REMEDY}", code="secret")
+            # None stands for any host. If the same value is restricted to some hosts already, keep that restriction.
             secrets[value] = secrets.get(value) or hosts
 
         user = _URL_USER.match(str(table["url"])) if "url" in table else None

@@ -73,6 +73,7 @@ def _find_refusal(connection: Connection, name: str, section: CredentialsConfig 
     """Say what keeps a connection from using the credentials `name`; "" if it may use them."""
     info = connection.info
     where = f"[credentials.{name}] in node.toml"
+    # `granted` is false for a connection that the admin of a tenant has added.
     if not info.granted:
         return "only an admin of the whole mesh can add such a connection"
     if section is None:
@@ -84,6 +85,7 @@ def _find_refusal(connection: Connection, name: str, section: CredentialsConfig 
     is_bucket = get_store_option(info.url) == "s3"
     if section.role and not is_bucket:
         return f"a role serves only S3; for a token of RDS, set command of {where}"
+    # Without an endpoint the bucket is at AWS itself, so the keys cannot be sent to another server.
     if is_bucket and not connection.spec.options["s3"].get("endpoint"):
         return ""
     foreign = [host for host, _ in list_endpoints(connection.spec) if not is_allowed_host(host, section.hosts)]

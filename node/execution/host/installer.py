@@ -92,6 +92,7 @@ class Installer:
 
         `allow_components`: the owner of the host lets manifests bring code. A local installation records it.
         """
+        # The mesh has requested this release. Reuse an environment that an earlier request has built for it.
         if self._from_mesh:
             for folder in self._list_environments():
                 with contextlib.suppress(OSError, ValueError):
@@ -104,6 +105,7 @@ class Installer:
         try:
             pins = await self._install_packages(folder, release)
             command, versions = await asyncio.to_thread(self._find_command, folder, release)
+            # This command runs Airbyte manifests. Unless the owner allows it, a manifest must not be able to run code.
             if command == MANIFEST_COMMAND and self._from_mesh and not allow_components:
                 await _check_code_refused(folder / "bin" / command, versions)
             record = Installation(

@@ -23,11 +23,13 @@ def mask_reason(reason: str, record: Any, hidden: Sequence[str]) -> str:
     if not hidden:
         return reason
 
+    # `WHOLE_RECORD` in `hidden` means that no part of the record may be shown.
     fields = record if isinstance(record, dict) and WHOLE_RECORD not in hidden else {}
     visible = {*fields, *(text for name in fields if name not in hidden for text in _iter_texts(fields[name]))}
     values = set(_iter_texts([fields.get(name) for name in hidden] if fields else record))
 
     reason = _QUOTED.sub(lambda match: match[0] if match[0][1:-1] in visible else repr(HIDDEN_VALUE), reason)
+    # Also replace unquoted values, longest first, because one may contain another. The names of fields stay.
     for value in sorted(values - fields.keys(), key=len, reverse=True):
         if len(value) >= MIN_UNQUOTED_LENGTH:
             reason = reason.replace(value, HIDDEN_VALUE)

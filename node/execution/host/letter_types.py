@@ -41,6 +41,7 @@ def _iter_lost_kinds(value: Any, path: _Path) -> Iterator[tuple[_Path, str]]:
         if value is None:
             yield path, "null"
 
+    # The MongoDB source attaches the `original` BSON value, such as an ObjectId, to its plain form.
     if hasattr(value, "original"):
         yield path, "bson"
     elif isinstance(value, dict | list):
@@ -48,6 +49,7 @@ def _iter_lost_kinds(value: Any, path: _Path) -> Iterator[tuple[_Path, str]]:
             yield from _iter_lost_kinds(item, (*path, step))
     elif isinstance(value, Decimal):
         yield path, "decimal"
+    # An integer that does not fit into 64 bits becomes text in the JSON form.
     elif isinstance(value, int) and not -(1 << 63) <= value < 1 << 64:
         yield path, "integer"
     elif isinstance(value, dt.date | bytes | uuid.UUID):

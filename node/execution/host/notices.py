@@ -68,12 +68,16 @@ class JobNotices:
         # Another shard or an earlier attempt may have seen only nulls in a field that has a value here.
         reads_part = job.key.kind != "solo" or job.attempt > 1 or bool(job.origin)
         self._empty_fields.update(missing)
+        # A field with a column must be reported only if it may have been reported as missing before. In a job that
+        # reads everything, or whose source declares all fields, only this job can have done that.
         if not reads_part or (self._facts.source_class.declares_fields and not self._facts.spec.transform):
             present = [name for name in present if name in self._empty_fields]
         if not (missing or present):
             return
 
         stream = self._facts.stream_name
+        # `job.known` has what earlier runs have reported, under the name of the stream with one of these suffixes. For
+        # `collect copy`, the bookmark in the sink has it.
         known = {*job.known.get(stream + EMPTY, ()), *job.known.get(stream + FILLED, ())}
         if draft := (job.bookmarks or {}).get(stream):
             known.update(draft.empty_fields)

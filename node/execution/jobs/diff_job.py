@@ -222,6 +222,8 @@ class DiffJob:
         first = await checker.compare_shard()
         self._is_counting = False
         confirmed, unsettled = await checker.confirm_differences(first.differences)
+        # Find out what a repair would destroy, unless none is possible or the user has agreed already
+        # (`comparison.confirmed`). The local `confirmed` holds the differences that have lasted.
         if confirmed and not (rows.copy.repair_obstacle or subject.comparison.confirmed):
             result.losses = await _list_repair_losses(subject, rows, result.name, result.sink, first)
 
@@ -295,6 +297,7 @@ async def _select_streams(subject: Subject) -> list[str]:
     """List the streams that the comparison is about. Raises Permanent for a pattern without a match."""
     plugins = subject.build_plugins()
     patterns = subject.comparison.streams
+    # The only stream of a task has the name "", so patterns are matched against its label.
     label = plugins.facts.stream_label
     names = [
         name for name in await subject.list_streams() if not streams.merge_stream_rules(plugins.facts.spec, name).skip
@@ -388,6 +391,7 @@ def _explain_result(subject: Subject, rows: StreamRows, result: StreamDiff, reje
             when = f" ({task.copied_at[:19]}Z)" if task.copied_at else ""
             yield f"changes of the source since the last copy{when} count as differences"
         elif not subject.can_catch_up:
+            # A scheduled task is unable to catch up only if its last run has failed.
             state = "failing" if task.state == "scheduled" else task.state
             yield f"the task is {state}, so changes that it has not applied yet count as differences"
 

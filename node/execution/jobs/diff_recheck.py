@@ -165,7 +165,9 @@ class RowChecker:
             candidate.has_changed = False
 
         while pending:
+            # `seeks`: that side can read single rows by key. Otherwise each sample reads the whole shard.
             is_cheap = rows.seeks and rows.copy.seeks and len(pending) <= MAX_SAMPLED_KEYS
+            # In a change stream, a candidate that has not changed yet must outlast several catch-ups to be confirmed.
             repeats = rows.plugins.facts.captures_changes and not all(
                 candidate.has_changed for candidate in pending.values()
             )
@@ -178,6 +180,7 @@ class RowChecker:
             if samples >= max_samples:
                 return
 
+            # Cheap samples have a catch-up in the middle of each series. An expensive sample always follows one.
             if rows.plugins.facts.captures_changes and (samples % SAMPLES == SAMPLES // 2 or not is_cheap):
                 is_live = is_busy or self._subject.task.state == "running"  # an idle task would need a further run
                 await self._subject.catch_up(time.time() if is_live else began)

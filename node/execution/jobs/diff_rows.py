@@ -140,6 +140,8 @@ class StreamRows:
             own = plugins.facts.spec.sink[self._index].get("key", ())
 
         traced, _ = streams.trace_source_key(described, self._steps)
+        # `traced` is the primary key under its names after the transforms. If the sink's key has the same fields, use
+        # the order of the source.
         self.key = traced if set(own) in (set(traced), set()) else own
 
         # A function keeps the key only if the task upserts by it, so its rows cannot be looked up in the source.
@@ -226,6 +228,7 @@ class StreamRows:
         cursor = state.cursor if state else task.cursor
         if is_wide:
             key = ordering.to_sort_key(cursor)
+            # The sort key of an instant counts nanoseconds, so this is a time without a fraction of a second.
             is_coarse = key is not None and key[0] == ordering.INSTANT and key[1] % 10**9 == 0
             if key is None or not (section.lag or is_coarse):
                 return None

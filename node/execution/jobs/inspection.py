@@ -302,6 +302,7 @@ class TaskInspector:
         grown = await count_grown_mirrors(plugins, self._call.mirrored_rows)
 
         table = locate_change_sink(plugins.facts.spec, shared.table, plugins.facts.registry)
+        # The tables are written to files, each into its own folder.
         is_folder = not (changes.interleaves_tables or changes.publishes)
         has_place_for_each_table = is_folder or (changes.mirrors and has_placeholder(table))
         if not has_place_for_each_table:
@@ -368,6 +369,8 @@ class TaskInspector:
                     content = replace(content, records=await sink.count_copy(CopyContext(task=task)))
             inspected = describe_sink_content(plugins.facts, index, content, is_edited=is_edited)
 
+            # With `keeps_rows`, take over only a destination that has no lasting rows: each run replaces them, or they
+            # were deleted after a run had been published.
             is_emptied = content.history.run and not content.has_records
             takes_over = self._call.take_over and (
                 inspected.is_always_replaced or is_emptied or not self._call.keeps_rows

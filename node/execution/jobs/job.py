@@ -120,6 +120,7 @@ class JobRun:
     async def run(self, task: "asyncio.Task[None] | None" = None) -> None:
         """Run the job to its last report. `task`: the asyncio task that this runs in, if the caller knows it."""
         self.control.attach_task(task)
+        # This callback runs only if the job yields to the event loop, so the list stays empty if the job never waits.
         waited: list[bool] = []
         asyncio.get_running_loop().call_soon(waited.append, True)
 
@@ -170,6 +171,7 @@ class JobRun:
 
     async def _dispatch_job(self) -> dict[str, Any]:
         """Do the work of the job's kind, and return the fields of its last report."""
+        # A companion is the internal task that compares another task with its source (`collect diff`).
         if is_companion(self.plugins.facts.spec) and f"job:{self.job.key.kind}" not in list_extensions():
             return await self._compare_task()
         if self.plugins.facts.spec.targets and self.job.key.kind in ("plan", "shard", "publish", "warm"):
@@ -344,8 +346,10 @@ class JobRun:
         }
 
     async def _run_shard(self, *, publish: bool) -> dict[str, Any]:
+        # This is an incremental solo job at a site, which writes to a buffer. A replay (`letters`) uses no cursor.
         if publish and self.job.since is not None and not self.job.letters and self.plugins.facts.writes_to_buffer:
             await self._agree_on_cursor()
+        # A sink that runs on another node can ask this job to commit and stop.
         if self.job.sink_nodes:
             self.plugins.drain_job = lambda: self.control.request_stop(StopReason.DRAIN)
 
@@ -355,6 +359,7 @@ class JobRun:
         if not pipeline.done:
             return self._describe_early_stop()
 
+        # A small run may have been published together with its only commit.
         if publish and not pipeline.published:
             await pipeline.close()
             progress = pipeline.progress
@@ -453,6 +458,7 @@ class JobRun:
             return fields
 
         progress = self._pipeline.progress
+        # The job has rejected too many records. Report the uncommitted ones too, so that the user can see the reasons.
         if fields["code"] == "dead-letters":
             progress.keep_uncommitted_letters()
         if fields["code"] == "credentials" and self.plugins.facts.captures_changes:
@@ -500,6 +506,7 @@ def _describe_result(result: object) -> dict[str, Any]:
 
 def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins) -> dict[str, Any]:
     """Return the fields of the final report of a job that raised `error`. Also log an unexpected error."""
+    # The error names the side that is down. That may differ from `step`, as when a source asks a sink for a count.
     if isinstance(error, EndpointUnavailable):
         endpoint = plugins.facts.spec.source if error.role == "source" else plugins.facts.spec.sink[0]
         step = f"{error.role} {endpoint['plugin']}"
@@ -512,6 +519,7 @@ def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins) -
             "a job failed unexpectedly", task=key.task, shard=key.shard, error=message, where=where
         )
 
+    # A password that a command has printed may have expired. The next attempt runs the command again.
     is_renewed = failure.code in _LOGIN_CODES and plugins.credentials.discard_command_passwords()
     # A plugin that connects again has the password from the start of its job. The next attempt has the new one.
     is_outdated = failure.code == "credentials" and plugins.credentials.has_outdated_credentials()

@@ -90,6 +90,7 @@ async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differenc
         differences = compare_definitions(original, stored, _locate_copies(plugins, call, index))
         _merge_names(total.left_out, differences.left_out)
         _merge_names(total.replaced_types, differences.replaced_types)
+        # The name "" stands for the only stream of a task, which has no copies of other tables.
         if "" not in call.copied and not source.captures_changes:
             tables = stored.columns if ends[index + 1] else None
             stale = await find_stale_copies(plugins, index, present=names, stored=tables)

@@ -131,11 +131,13 @@ class RunPlanner:
         shards = list[ShardPlan]()
         planned = list[StreamPlan]()
         for stream in chosen:
+            # A stream has a status only if this run does not collect it: it is skipped, missing or has failed.
             if stream.status:
                 plan = FixedPlan((), streams=(stream,))
             else:
                 plan = copied.get(stream.name) or await self._plan_stream(source, stream)
             (agreed,) = plan.streams
+            # The warnings about the whole task are attached once, to the first stream that runs.
             if not agreed.status:
                 agreed = replace(agreed, warnings=[*agreed.warnings, *self._warnings])
                 self._warnings = []
@@ -143,6 +145,7 @@ class RunPlanner:
             shards += [replace(shard, key=make_shard_key(stream.name, shard.key)) for shard in plan.shards]
 
         shards += [ShardPlan(key=make_publish_key(stream.name), weight=0) for stream in planned if not stream.status]
+        # No stream can run, and some errors were temporary, so the whole plan is tried again.
         if self._temporary and not shards:
             raise self._temporary[0]
         return FixedPlan(tuple(shards), streams=tuple(order_by_references(planned, self._references)))
@@ -388,6 +391,7 @@ async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugi
     facts = plugins.facts
     job = facts.job
     spec = facts.spec
+    # At a site, `_site` in a key may mean a column of the source. Only the description of the stream can tell.
     may_name_site_column = facts.names_site_in_key() and not source.captures_changes
     if not (streams.needs_source_key(spec, facts.registry) or may_name_site_column):
         return plugins
@@ -422,6 +426,7 @@ async def choose_stream(facts: JobFacts, source: Source, name: str, label: str, 
     described = await source.describe_stream(name)
     field = streams.choose_cursor_field(spec, streams.merge_stream_rules(spec, name))
     has_cursor = bool(field or source.resumes_last_run) and await source.has_field(described, field)
+    # These sources need no cursor field: they compare each run with the last one, or continue at an offset.
     has_cursor |= source.compares_runs or isinstance(source, ReadsOffsets)
 
     reset = streams.find_last_reset(job.stream_resets, name)
@@ -445,6 +450,7 @@ async def choose_stream(facts: JobFacts, source: Source, name: str, label: str, 
         return replace(stream, warnings=warnings)
 
     cursor = state.cursor if state and continues_stream(stream, state) else None
+    # Without a cursor field, the cursor is the position at which the last run ended.
     if narrowed.incremental is None:
         return replace(stream, cursor=cursor, since=(cursor, False), warnings=warnings)
     if narrowed.incremental.lag and not (source.deduplicates_overlap or has_keys_in_all_sinks(narrowed)):
@@ -455,6 +461,8 @@ async def choose_stream(facts: JobFacts, source: Source, name: str, label: str, 
 def choose_generation(facts: JobFacts, stream: StreamPlan, state: StreamState | None) -> StreamPlan:
     """Continue the generation of the stream, or begin one that is newer than any in its sinks."""
     job = facts.job
+    # `refreshes`: the user has asked for a full refresh, so the new generation replaces whatever the sinks hold. A full
+    # run always `replaces`, so there the flag says nothing about a refresh.
     refreshes = job.replaces and job.mode != "full"
     if state is None:
         return replace(stream, generation=job.generation, refreshes=refreshes or bool(stream.reset))
@@ -462,6 +470,7 @@ def choose_generation(facts: JobFacts, stream: StreamPlan, state: StreamState | 
     before = state.plan
     unchanged = (before.task_generation, before.rules_hash) == (stream.task_generation, stream.rules_hash)
     pending = before.refreshes and not state.published
+    # `reset` is the revision at which the user last refreshed this stream.
     if unchanged and stream.reset <= before.reset:
         keeps_history = before.mode != "full" or any(sink.mode in ("append", "upsert") for sink in before.sinks)
         if state.published and keeps_history:
@@ -470,6 +479,7 @@ def choose_generation(facts: JobFacts, stream: StreamPlan, state: StreamState | 
             return replace(stream, generation=before.generation, refreshes=pending)
 
     refreshes = pending or stream.reset > before.reset or (refreshes and before.task_generation != job.generation)
+    # A refresh must also exceed the generation in a sink that has stopped the stream with a conflict.
     newest = max(before.generation, before.sink_generation if refreshes else 0)
     return replace(stream, generation=max(newest + 1, job.generation), refreshes=refreshes)
 
@@ -537,6 +547,7 @@ def find_unmatched_patterns(facts: JobFacts, names: Sequence[str]) -> list[str]:
     unmatched = [pattern for pattern in facts.spec.streams if not any(matches_name(pattern, name) for name in names)]
     for pattern in unmatched:
         is_needed = not streams.is_stream_pattern(pattern) or facts.spec.streams[pattern].skip is False
+        # An unmatched pattern is itself recorded as a missing stream. That entry does not prove that it ever matched.
         known = [name for name in facts.job.stream_states if name != pattern or not streams.is_stream_pattern(name)]
         if is_needed and not any(matches_name(pattern, name) for name in known):
             hint = suggest_nearest_name(pattern, names, f"check the name; it has: {', '.join(names[:50])}")

@@ -67,6 +67,7 @@ async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
     facts = plugins.facts
     traits = TRAITS[facts.source]
     lists = facts.job.key.shard == LIST
+    # The job has a sink only if the connection is probed as one; see `build_probe_job`.
     if lists and facts.spec.sink:
         raise Permanent("cannot list its tables, because its system has no source", code="options")
     if lists and (traits.is_api or traits.needs_queue):
@@ -142,6 +143,7 @@ async def list_streams(plugins: JobPlugins, *, in_detail: bool) -> tuple[Connect
         elif traits.has_dialect:
             with contextlib.suppress(CollectError):  # a server that only resembles PostgreSQL
                 listing.read_only = await cast("SqlSource", source).explain_read_only()
+        # This source discovers views too, but `list_streams` leaves them out.
         elif in_detail and traits.discovers_views and listing.streams:
             collections = set(await source.list_streams())
             for stream in listing.streams:

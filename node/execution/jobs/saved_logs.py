@@ -59,6 +59,7 @@ async def read_saved_log(plugins: JobPlugins, history: SinkHistory, request: str
         return None
 
     own = build_log_identity(plugins)
+    # `identity.log` describes the change stream of a command. Version 3.0.0 has stored neither that nor `is_command`.
     if identity.log and identity.log.route == own.route:
         is_same = identity.log.options == own.options
     elif identity.request == request and not identity.is_command:
@@ -76,6 +77,7 @@ async def read_saved_log(plugins: JobPlugins, history: SinkHistory, request: str
     stored = None
     async with plugins.open_sink(0) as sink:
         verify_shards = require_capability(sink, Verifiable).verify_shards
+        # The run that began last may have no checkpoint yet. Then the one that it continues (`after`) has the position.
         for run in filter(None, (identity.run, identity.after)):
             stored = stored or (await verify_shards(replace(context, run=run), ["0"], discard=False)).get("0")
 

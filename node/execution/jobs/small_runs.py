@@ -120,7 +120,10 @@ def may_commit_at_once(facts: JobFacts) -> bool:
         return False
 
     source = facts.registry.get_source(facts.source)
+    # A source that `acknowledges` expects a call after each commit. A target is exempt, because its source may be a
+    # Python function, which uses that call only to time its commits.
     is_repeatable = source.replayable and not ((source.acknowledges and not job.target) or facts.captures_changes)
+    # A shared commit can apply `on_delete` only from the second run on, when the sink has its table of keys.
     needs_key_table = deletes_rows(facts.spec.sink[0]) and not job.past.last_run
     return is_repeatable and not (needs_key_table or has_placeholder(facts.spec.sink[0]))
 

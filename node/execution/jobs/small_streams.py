@@ -184,6 +184,7 @@ class SmallStreamCopier:
         plans = [plan for stream in self._streams.values() if (plan := stream.facts.job.stream)]
         self._parents = {plan.name: plan.after for plan in order_by_references(plans, references) if not plan.together}
 
+        # These tables have triggers that write other tables.
         writing = {name for (_, name), table in references.items() if table.written}
         ordered = graphlib.TopologicalSorter(self._parents).static_order()
         return [name for name in ordered if name in self._parents and name not in writing]

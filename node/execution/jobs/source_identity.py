@@ -118,6 +118,8 @@ async def may_reveal_values(stream: JobPlugins, source: Source) -> bool:
         return False
     if hides_cursor(spec, facts.stream_name):
         return True
+    # Besides the cursor, a source that `deduplicates_overlap` may save the keys of the rows near it, so that it does
+    # not deliver them twice. It has no need to if the sink merges rows by key.
     if not source.deduplicates_overlap or (has_keys_in_all_sinks(facts.spec) and not facts.get_sink_traits(0).is_log):
         return False
 

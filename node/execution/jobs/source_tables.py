@@ -53,6 +53,7 @@ async def list_source_tables(plugins: JobPlugins) -> list[SourceTable]:
         table.selected = name == only_table if only_table else streams.selects_stream(spec, name, plugin)
         cursor = streams.choose_cursor_field(spec, streams.merge_stream_rules(spec, name))
         columns = {} if table.missing else discovered[name].schema.index_fields()
+        # A column is known to be absent only if the source declares all its fields, and has listed some.
         if cursor and (cursor in columns or not (columns and plugin.declares_fields)):
             table.task_cursor = cursor
         if pattern := next((pattern for pattern in patterns if matches_name(pattern, name)), None):

@@ -216,6 +216,7 @@ async def _narrow_to_streams(result: Sample, source: Source, plugins: JobPlugins
     ).choose_streams(source)
     result.streams = list(map(describe_stream_plan, chosen))
 
+    # A stream has a status only if a run would not collect it: it is skipped, missing or has failed.
     readable = [stream for stream in chosen if not stream.status and wanted in ("", stream.name)]
     errors = [
         f"table {stream.name}: {stream.error}" for stream in chosen if stream.error and wanted in ("", stream.name)
@@ -317,6 +318,8 @@ async def _fill_sample(
                 result.left_out = dict((+left_out).most_common(MAX_REASONS))
                 left_out = Counter(result.left_out)
 
+                # An empty batch may declare the fields of an empty table, but must not replace the types of earlier
+                # records.
                 if transformed.records or not result.records:
                     result.records += to_json_batch(transformed, None).records
                     _describe_types(result, transformed.schema, plugins)

@@ -86,6 +86,7 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None, *, rejected: int
     """
     facts = plugins.facts
     job = facts.job
+    # The job of a target gets its bookmark from the job that runs it. If `rejected` is None, it is not counted.
     if plugins.build_bookmark is not None:
         bookmark = plugins.build_bookmark(end or Checkpoint())
         if bookmark.rejected is None:
@@ -93,6 +94,7 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None, *, rejected: int
         return replace(bookmark, rejected=bookmark.rejected + rejected)
 
     draft = get_draft(job)
+    # Only `collect copy` has a draft, and only a job that plans or publishes has `past`. `complete`: no shard failed.
     if draft is None or job.past is None or not job.complete:
         return None
 
@@ -131,6 +133,8 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None, *, rejected: int
         return bookmark
 
     rejected = max(rejected, draft.run_letters)  # an attempt that was killed has not reported its count
+    # `draft.rejected` counts the rows up to the run `rejected_until`. If this run continues another one, that number
+    # does not apply, and the sink adds the number that it has stored.
     if job.past.last_run != draft.rejected_until:
         return replace(bookmark, rejected=rejected, adds_rejected=bool(job.past.last_run))
 

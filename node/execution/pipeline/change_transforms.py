@@ -266,11 +266,13 @@ class TableTransforms(TracedTransforms):
             self._require_distinct_keys(rows, result.records)
         elif batch.change and self._may_merge_rows():
             self._warn_of_repeated_keys(rows.stream, result.records)
+        # A remedy means that the log lacks whole old rows. Refuse the table during its load if deletes would not work.
         if batch.change is not None and batch.change.old_rows_remedy:
             self._require_known_keys(rows, result.records)
 
         if not names:  # as in a comparison
             return result
+        # The transforms have dropped or multiplied rows. Spread the marks evenly over the results.
         if count != len(marks):
             marks = take_records(marks, [index * len(marks) // count for index in range(count)])
         return replace(result, records=_add_marks(result.records, marks))
@@ -310,6 +312,7 @@ class TableTransforms(TracedTransforms):
             if len(results) > 1:
                 self._require_distinct_keys(rows, results)
         lacks_old_rows = any(change.old is None and change.kind != "insert" for change in changes)
+        # `old_rows_remedy` is set if the log of this table has only the keys of old rows.
         if lacks_old_rows or (rows.change and rows.change.old_rows_remedy):
             self._require_known_keys(given, traced.batch.records)
 
@@ -352,6 +355,8 @@ class TableTransforms(TracedTransforms):
             schemas.append(traced.batch.schema)
             for number, records in _renumber_groups(traced, partial).items():
                 results[number] = [record for record in records if self._is_deletable(record)]
+                # An opaque transform, such as a Python function, may give no result for a key alone, so that is no
+                # error.
                 if not (results[number] or number in whole or self.is_opaque):
                     raise self._explain_unknown_keys(rows)
         return results, join_schemas(schemas)
@@ -364,6 +369,7 @@ class TableTransforms(TracedTransforms):
     ) -> Iterator[Record]:
         """Yield the deletes and the rows of each change. `old`, `new`: the results by the number of the change."""
         holders: dict[RowKey, RowKey] = {}  # the key of a result -> the row of the source that has made it last
+        # A mirror without a key finds the row to delete by all its values. Leave out those that differ in each run.
         run_fields = () if self._key or not self._mirrors else streams.list_run_fields(stream, self._steps)
         has_unique_key = self._needs_key and bool(self._key)
 

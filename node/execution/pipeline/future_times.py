@@ -28,6 +28,7 @@ def select_present_values(plugins: JobPlugins, batch: Batch, highest: Any) -> li
     if batch.max_cursor is not None and not has_zones and not future.is_ahead(highest, now + future.MAX_UTC_OFFSET):
         return None  # a source reports local times in another layout as if they were in UTC
 
+    # `keyed`: every sink recognises rows by a key. A time that is only ahead by a clock error gets no warning.
     if not since.keyed:
         if has_zones and future.is_ahead(highest, now + future.MAX_CLOCK_SKEW):
             plugins.notices.warn(

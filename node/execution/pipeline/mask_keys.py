@@ -98,6 +98,7 @@ def bind_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], batch: 
     facts = plugins.facts
     job = facts.job
     table = batch.stream if facts.follows_log else facts.stream_name  # a replay cannot name a single stream
+    # A replay has one dead letter in each batch, and its positions count from 1.
     letter_run = job.letter_runs[batch.end - 1] if job.letter_runs else ""
 
     for step, secret, key in _iter_mask_keys(plugins, transforms, table):

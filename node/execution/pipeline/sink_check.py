@@ -166,6 +166,8 @@ def find_sink_conflict(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     # The first run of a newer generation replaces what the sink has. Only a run that starts over may do that.
     replaces = sink.history.run and sink.history.generation < job.generation
     if replaces and past.last_run and job.mode != "full":
+        # Accepting would delete rows that this run does not collect again. So require a full refresh, if one is
+        # possible.
         if sink.replayable:
             return msgspec.structs.replace(conflict, acceptance="")
         conflict = msgspec.structs.replace(
@@ -196,10 +198,12 @@ def _explain_taken_sink(facts: JobFacts, index: int, history: SinkHistory) -> st
     is_accepted = job.past is not None and job.past.accept_sink and not job.is_command
     for task, text in history.others.items():
         other = decode_identity(text)
+        # An identity without a tenant is from version 3.0.0, and None is a damaged one.
         if upserts and not (other and other.tenant):
             continue
         if other and (other.tenant or "default") != facts.spec.tenant:
             return "it belongs to another tenant; choose another sink"
+        # An id that differs from that of its main task belongs to one site or target of that task.
         if other is None or name_main_task(task) != task or other.needs_own_table:
             remedy = "" if job.is_command else f", or if that task is gone, {facts.suggest_rerun('accept-sink')}"
             if not is_accepted:
@@ -364,6 +368,7 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
     job = facts.job
     past = facts.job.past
     task = task or facts.job.key.task
+    # Only a job that plans or publishes has `past`. A job for one shard of a larger run relies on their checks.
     if past is None:
         return
 
@@ -403,6 +408,7 @@ async def _alert_of_other_rows(
             "key, whoever wrote it last; if their keys can be equal, give each job its own table"
         )
 
+    # This run appends from its cursor, and is not the one that the sink has published last.
     repeats = job.mode != "full" and not state.deduplicates and history.run != job.sink_run
     if repeats and not job.is_command and _has_incremental_command(history):
         await plugins.notices.raise_alert(
@@ -477,11 +483,14 @@ async def _read_sink_facts(
 
     missing = ""
     if _continues_published_rows(job, past, history, identity):
+        # Missing rows are no conflict if the user has accepted the sink, if another program removes them on purpose
+        # (`consumed`), or if `collect copy` (which has `bookmarks`) continues no earlier run.
         accepts = past.accept_sink or spec.expect.consumed or bool(job.bookmarks and not past.last_run)
         missing = await _find_missing_records(facts, notices, sink, task, accept=accepts)
 
     has_leftovers = False
     is_new = job.sink_run == FIRST_RUN and not (_has_job_begun(job) or past.later_runs)
+    # The id of a named task derives from its name, so an earlier task may have left commits under the same ids.
     if identity is None and spec.name and is_new:
         positions = await sink.verify_shards(facts.build_sink_context(index), ("plan", "0"), discard=False)
         has_leftovers = any(position is not None for position in positions.values())
@@ -637,6 +646,8 @@ async def recover_sink_bindings(plugins: JobPlugins) -> None:
         history = await read_hashed_history(plugins, 0)
         if identity := decode_identity(history.identity):
             is_own = identity.created_ms in past.created_ms
+            # The bindings of another task count if the user has accepted the sink, or if `collect copy` continues its
+            # rows.
             if is_own or past.accept_sink or facts.job.bookmarks:
                 recover_bindings(plugins, identity.mask_keys, history, is_own=is_own)
 
@@ -767,6 +778,7 @@ def _build_conflict_error(facts: JobFacts, conflict: ConflictReason, generation:
         remedies.append(REPLACE_SINK)
 
     sentences = [conflict.reason]
+    # For a full task, accepting the sink and a full refresh both replace all rows, so only one is suggested.
     is_same_remedy = conflict.takes_over and facts.replayable and spec.mode == "full" and not spec.sites
     if facts.replayable:
         refresh = _TAKE_OVER if is_same_remedy else "delete its rows and collect everything again"

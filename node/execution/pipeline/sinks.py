@@ -112,8 +112,10 @@ class ShardSink:
         if table and batch.change:
             self.tables.add(table)
             self.swaps += batch.change.action == "swap"
+        # A schema without records announces a table that may stay empty; see `commit_empty_stream`.
         if batch.schema.fields and not (batch.records or batch.change):
             self._has_announcement = True
+        # This sink reports bad records only when it commits, so keep the batch to make dead letters of them then.
         if self.plugin.refuses_at_commit:
             self._uncommitted.append(rejects or RejectionTracker(letters, batch, self.step, self.ordinal))
         return taken
@@ -137,6 +139,7 @@ class ShardSink:
         """
         expected = self.cipher.encrypt(self.position) if self._opened_at is None else self._opened_at
         try:
+            # An error can be attributed to a table of a change stream only if the commit has no other table.
             with blame_table(min(self.tables) if len(self.tables) == 1 else ""):
                 if to is None:
                     await require_capability(self.plugin, Flushable).flush(expected)

@@ -100,6 +100,8 @@ class TracedTransforms(ShardTransforms):
         result, raised = self._call_step(index, _number_records(batch))
         made_of = (result.origins or ()) if count > 1 else [0] * len(result.records)
         rejected = [*raised, *result.rejected]
+        # The records without a result are the rejected ones, provided that their numbers agree. Otherwise the transform
+        # has also filtered some out, and the batch is halved.
         lost = sorted(set(range(count)).difference(made_of)) if rejected and count > 1 else [0] * len(rejected)
         if count > 1 and (raised or len(lost) != len(rejected)):  # it is unclear which records were rejected
             return _join_batches(batch, [self._trace_step(index, part) for part in _split_batch(batch, -(-count // 2))])

@@ -54,6 +54,8 @@ def _reject_error_document(facts: JobFacts, batch: Batch, *, is_first: bool) -> 
     """Reject the records of a batch that are an error page or message. `is_first`: the shard has no records yet."""
     (first,) = _list_records(batch, 1)
     column = next(filter(_DOCUMENT_START.match, map(str, first)), None)
+    # An error message is the only record of its input. With `expect.records = 1`, the user has declared that to be
+    # data.
     is_message = is_first and len(batch.records) == 1 and facts.spec.expect.records != 1 and _is_error_message(first)
     if column is None and not is_message:
         return batch
@@ -66,6 +68,7 @@ def _reject_error_document(facts: JobFacts, batch: Batch, *, is_first: bool) -> 
 
     reason = "the input is a web page or another document, not a table"
     records = _list_records(batch, len(batch.records))
+    # A document that was read as CSV has its first line as the name of a column, and its other lines in that column.
     rejected = [Rejected(record, reason, "error-document") for record in records if record.get(column) is not None]
     kept = [record for record in records if record.get(column) is None and any(record.values())]
     return replace(batch, records=kept, rejected=[*batch.rejected, *rejected])

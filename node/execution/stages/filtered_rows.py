@@ -178,6 +178,7 @@ class FilteredRows:
         own = {row_key for row_key, owner in owners.items() if (*row_key, *owner) in dropped}
         if own and self._is_key_repeated(batch):
             self._warn_of_shared_key("is not unique in the source", "run the task with --reload to restore such rows")
+        # A key without an owner has no stored row, so its removal cannot hit the copy of another row.
         return {row_key: index for row_key, index in gone.items() if row_key in own or row_key not in owners}
 
     async def _read_owners(
@@ -320,6 +321,7 @@ def follow_filtered_rows(plugins: JobPlugins, *, is_resumed: bool) -> list[Filte
     `is_resumed`: a sink has committed records of this shard.
     """
     facts = plugins.facts
+    # A replay (`letters`) reads no new versions of rows, and a change stream makes its deletes in `change_transforms`.
     if facts.job.mode != "incremental" or facts.job.letters or facts.follows_log:
         return []
     steps = facts.bind_transforms()

@@ -157,6 +157,7 @@ class MirrorCounts:
                 )
 
     async def count_new_copies(self, tables: Mapping[str, TableState], *, is_loaded: bool) -> None:
+        """Count the copies that follow the log (`live`) and have no count yet. `is_loaded`: they have all rows."""
         uncounted = [name for name, state in tables.items() if state.live and not state.count]
         new = [name for name in uncounted if name not in self._uncountable]
         if not (new and self.deletes_rows):
@@ -177,11 +178,13 @@ class MirrorCounts:
         return all(plugin.describe_names(bound).keeps_rows for plugin, bound in steps)
 
     async def find_emptied_copies(self, tables: Mapping[str, TableState], names: Collection[str]) -> list[str]:
+        """Return those of the named tables whose copies somebody else has emptied or dropped."""
         names = [name for name in names if tables[name].min_rows or tables[name].writes]
         if self.accepts_gap:
             self.accepts_gap = False
             for state in tables.values():
                 state.min_rows = 0
+        # A database file cannot be counted during a transaction. `consumed`: another program removes rows on purpose.
         if not names or self._is_locked or self._facts.spec.expect.consumed:
             return []
         async with _open_mirror(self._plugins) as sink:
@@ -212,6 +215,7 @@ class MirrorCounts:
         if self.deletes_rows and (table in self._uncountable or self._is_locked):
             self._warn_of_deletion(table, f"the sink could not be counted before {cause}, which deletes any rows")
             return ""
+        # A table has a `status` if it is stopped or was dropped. An estimate must not keep it from being loaded again.
         if count is None or (tables[table].status and count.is_estimate):
             return ""
 

@@ -34,6 +34,7 @@ def add_scope(batch: Batch, scope: Scope) -> Batch:
     """Return the batch with the scope in each record, in its schema and in its key. Records are changed in place."""
     column = scope.column
     records = batch.records
+    # The old key of an update needs the scope too. It is a nested object, so the records are changed as dicts.
     if isinstance(records, Columns) and batch.change is not None and PREVIOUS_KEY in records.table.column_names:
         records = list(records)
 

@@ -307,6 +307,8 @@ class Runner:
         try:
             plugins = JobPlugins(job, self._host)
             scopes = self.memory.find_scopes(job, plugins.facts.spec) if self.memory.limits else ()
+            # A job under a memory limit (`scopes`) needs a process that can be measured and killed. So does a suspect:
+            # a task that ran in a worker which has crashed or hung.
             if not scopes and job.key.task not in self._pool.suspects.records and self._can_run_inline(plugins.facts):
                 entry.job_run = JobRun(plugins, self._host, self._on_job_report)
             else:
@@ -373,10 +375,12 @@ class Runner:
         spec = facts.spec
         registry = self._host.registry
         kind = facts.job.key.kind
+        # Comparisons, jobs with a sink on another node, and tasks with targets always run in a worker.
         if is_companion(spec) or facts.job.sink_nodes or spec.targets:
             return False
         if kind == "steps":
             return not any(step.sql for step in spec.steps)
+        # A job that publishes, and a replay of dead letters, do not read from the source.
         if kind != "publish" and not facts.job.letters and not facts.source_class.inline:
             return False
         if kind != "plan" and not all(registry.get_sink(str(sink["plugin"])).inline for sink in spec.sink):

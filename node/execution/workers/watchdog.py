@@ -146,6 +146,7 @@ class Watchdog:
         self._strain = STRAIN_SECONDS if self._busy >= STRAIN_CPU else self._strain - elapsed
 
         for key in self._time_left:
+            # While the worker is silent, the time in which it only waits for a CPU does not count against a job.
             self._time_left[key] -= elapsed if self.responsive else spinning + blocked
         for key, stop in self.stops.items():
             stop.waited += elapsed
@@ -282,6 +283,7 @@ class MemoryLimits:
                 index = max(within, key=sizes.__getitem__)
                 size = sizes.pop(index)
                 reason = _explain_memory_limit(scope.setting, limit, "that limit with `collect config set`")
+                # A worker that exceeds the limit alone is at fault ("crash"). Otherwise several exceed it together.
                 yield index, KillReason(reason, "crash" if size > limit else "memory")
 
 

@@ -287,6 +287,7 @@ class WorkerPool:
             available = self._avoid_strained_workers(available, group, scopes)
 
         best = min(available, key=lambda worker: worker.load, default=None)
+        # A busy worker that is available to a suspect is reserved for that task, so it needs no other.
         if best is not None and (suspect or not best.load):
             if not best.load and len(self._queues) <= 1:  # nobody else waits
                 best.turn_began = _get_loop_time()
@@ -296,6 +297,8 @@ class WorkerPool:
         if has_room or (best is None and _SERVING in scopes):  # a job that serves another node never waits
             return self._add_worker(tenant, scopes)
         if any(worker.leaving for worker in group):  # its place is free in a moment
+            # Wait for that place only if the worker was idle. If it still has jobs, share the least busy worker
+            # instead.
             return best if any(worker.leaving and worker.load for worker in group) else None
         return self._replace_idle_worker(tenant, scopes, group, best)
 
@@ -366,6 +369,7 @@ class WorkerPool:
             if not worker.load and worker.idle_cpu > MAX_IDLE_CPU:
                 worker.kill(KillReason("it kept computing after its last job", "stop"))
             elif worker.tenant in warm and not (worker.parked or _SERVING in worker.scopes):
+                # Keep this worker for the next scheduled run. The tenant's other workers may exit.
                 warm.remove(worker.tenant)
             elif not worker.load and now - worker.idle_since > IDLE_TIMEOUT:
                 worker.disconnect()
@@ -381,6 +385,7 @@ class WorkerPool:
         staying = [worker for worker in group if not (worker.draining or worker.leaving)]
         busy = [worker for worker in staying if worker.load]
         candidates = [worker for worker in busy if self._must_yield_worker(worker, queue_key.tenant, counts, now)]
+        # A tenant that has a busy worker can wait for the place that is being freed already.
         if not candidates or (freeing and counts[queue_key.tenant]):
             return
 
@@ -454,6 +459,8 @@ class WorkerPool:
         jobs = worker.jobs
         worker.jobs = {}
         for index, last in enumerate(jobs.values()):
+            # One crash counts as one failure of the task, so only its first job fails. The others are simply leased
+            # again.
             state = "failed" if cannot_start or (fails and not index) else "stopped"
             self.on_report(_build_crash_report(last, state, verdict.reason, blamed=blamed and not index))
 

@@ -171,6 +171,7 @@ def find_change_lag(task: LiveTask, changes: ChangeStatus, *, now_ms: int, limit
     since_ms = now_ms - int(lag * 1000)
     due_ms = task.find_next_start_time(since_ms) if task.scheduled else since_ms
     is_late = now_ms - due_ms > limit * 1000
+    # Before its first checkpoint, a task knows the size of its slot, but not the name.
     has_slot = changes.slot or changes.retained_bytes is not None
 
     if has_slot and (is_late or size > MAX_SLOT_BYTES):

@@ -49,6 +49,7 @@ def to_concern(alert: Alert, *, name_tenant: bool) -> Concern:
     prefix = f"{tenant}task " if is_one_task else tenant
 
     code = first.fault.code if first.fault else ""
+    # The example of such an alert has no fault that would give the code.
     if alert.rule == "quarantined":
         code = QUARANTINED
     return Concern(

@@ -107,6 +107,8 @@ class PluginAlerts:
                 is_stopped = None if alert.table is None else is_table_stopped(alert, read_checkpoint(key[0]))
                 if is_stopped is False or (task is not None and _is_cause_gone(alert, task)):
                     del entries[key]
+                # If no checkpoint tells whether the table is still stopped, its alert is hidden after the TTL, but
+                # kept.
                 elif is_stopped or alert.boottime > oldest:
                     symptoms[key[0], alert.symptom.cause] = alert.symptom
             yield from symptoms.values()

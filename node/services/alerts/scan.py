@@ -148,6 +148,7 @@ class SymptomScanner:
             live = {key[1:]: scheduler.tasks[key] for key in scheduler.tasks.list_slot_keys(slot)}
             for task in live.values():
                 _record_lag(task, behind.setdefault(task.tenant, []))
+                # A task that has never run can still be late for its schedule or its deadline.
                 watched = task.facts.runs or task.scheduled or task.effective.spec.expect.deadline
                 yield self._list_symptoms(task, rules, linger) if watched else []
                 yield [*self.stalls.check_task(task), *find_dead_letters(task)]

@@ -127,6 +127,7 @@ class StallDetector:
         run = task.run
         if run is None and task.recurring and not task.due_times:
             return None  # its next run is not due yet
+        # `loaded`: the rows are in the sinks, and only the task's `steps` remain.
         if run is not None and run.loaded and run.list_leased_shards() and not run.step.error:
             return None  # each step has its own timeout
 
@@ -151,6 +152,7 @@ class StallDetector:
         if is_queued:
             return self._explain_queue_wait(task.tenant, seconds)
 
+        # A shard with a rate limit may rightly wait this long for its next record.
         between_records = max((1 / shard.rate for shard in leased if shard.rate), default=0)
         if seconds > self._limit + between_records:
             return error or _describe_activity(run)

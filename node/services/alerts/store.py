@@ -178,6 +178,7 @@ class AlertStore:
         if silences is None:
             silences = self.list_active_silences()
         matching = (silence for silence in silences if silence_matches(silence, alert))
+        # A silence with `tasks` mutes only the tasks of that name, so it silences the alert only if none is left.
         is_silenced = any(not silence.tasks or alert.muted == alert.count for silence in matching)
 
         # An acknowledgement or a delivery with another `since` is of an earlier time that the alert fired.

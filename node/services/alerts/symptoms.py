@@ -74,6 +74,7 @@ def find_symptoms(
 
     `settled_ms`: a run that began before this time may be slow, because nodes have stopped or started.
     """
+    # A companion is the hidden task that compares another task's copy with its source.
     if is_companion_name(task.group.name or str(task.id)):
         yield from _find_differences(task)
         return
@@ -118,6 +119,7 @@ def _find_failures(task: LiveTask) -> Iterator[Symptom]:
     targets = task.find_target_totals() if task.effective.spec.targets else None
     if targets:
         yield from (_build_symptom(task, "targets", *problem) for problem in _list_target_problems(targets))
+        # The last run is the one in which these targets failed, and its error is not that of a step after the load.
         if last and targets.failed and last.totals.targets is targets and not last.loaded:
             return  # its error changes with the targets that fail, and each change would be another alert
     if not last:
@@ -140,6 +142,7 @@ def _find_unusual_runs(task: LiveTask, *, now_ms: int, linger: float, settled_ms
             if anomaly.cause != _SLOW_RUN or run.fact.started_ms >= settled_ms:
                 unusual[anomaly.cause] = anomaly.text
 
+    # If the task is late now, that is reported in place of a deadline that an earlier run has missed.
     if late := task.measure_lateness(now_ms):
         unusual.pop(DEADLINE_MISSED, None)
         cause = DEADLINE_MISSED if task.effective.spec.expect.deadline else "later than usual"
@@ -215,6 +218,7 @@ def refutes_differences(later: LiveTask, earlier: LiveTask) -> bool:
     is_equal = new.state == "succeeded" and all(
         notice.kind == ROWS_REPAIRED for notice, _ in _list_findings(new.totals)
     )
+    # An empty `streams` or `site` means all of them. A `quick` comparison only counts rows.
     has_rows = scope.streams in ([], needed.streams) and scope.site in ("", needed.site)
     covers = has_rows and (needed.quick or not scope.quick)
     return is_equal and covers and new.started_ms > old.started_ms

@@ -140,6 +140,7 @@ class AuditChain:
                 if heads.get(number, last) != last:
                     raise LogTampered(f"entry {number} or an earlier one was changed: other nodes remember another")
 
+        # No later entry vouches for the end of the log, so compare it with what this node and the members remember.
         if max([self.number, *heads]) > number:
             raise LogTampered(f"the entries after {number} are missing")
         if number > self.number:

@@ -145,6 +145,7 @@ def _judge_states(tasks: Mapping[str, int], *, is_scanned: bool) -> DataVerdict 
 
 
 def _judge_healthy_tasks(tasks: Mapping[str, int], scan: TaskScan) -> DataVerdict:
+    """Word the verdict for tasks without problems. It claims "complete" or "fresh" only if all were checked for it."""
     total = sum(tasks.values())
     is_complete = scan.compared == total
     is_fresh = scan.fresh == total
@@ -160,6 +161,7 @@ def _judge_healthy_tasks(tasks: Mapping[str, int], scan: TaskScan) -> DataVerdic
     sentences = ["Nothing has failed, is late, or was set aside."]
     if is_complete:
         sentences.append("Each copy equalled its source in its last comparison.")
+    # The scan and the counts by state are taken at different times, so the scan may have counted more tasks.
     elif scan.compared < total:
         count = format_count(total - scan.compared, "task")
         sentences.append(f"Completeness was not checked for {count}; `collect diff` does that.")

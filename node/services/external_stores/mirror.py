@@ -137,6 +137,7 @@ class Mirror:
         for rows in self._chunk_rows(self._select_all_tasks([slot]), store):
             for table in store.tables:
                 unequal = [mismatch for mismatch in await _compare_rows(store, table, rows) if mismatch.how]
+                # A pending write cannot explain a row that has a higher version in the store than in the ledger.
                 late = [row for row in unequal if row.how != AHEAD and self._is_task_pending(row.task)]
                 late_ids = {row.id for row in late}
                 findings += [

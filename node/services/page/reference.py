@@ -69,6 +69,7 @@ def _render_operation(method: str, path: str, operation: dict[str, Any], types: 
 
 
 def _render_details(operation: dict[str, Any], types: dict[str, Schema]) -> Iterator[str]:
+    """Render the description, the parameters, the bodies and the errors of an operation."""
     roles = [f"It needs the role <b>{rule['token'][0]}</b>." for rule in operation["security"] if rule.get("token")]
     yield f"<p>{_render_text(operation.get('description', ''))} {' '.join(roles) or 'It needs no token.'}</p>"
     if parameters := operation["parameters"]:

@@ -95,6 +95,7 @@ def _find_unrecorded_plan(task: LiveTask, registry: Registry) -> str:
     copies_in_plan = source and has_several_streams(spec, source) and issubclass(source, ReadsSmallStreams)
     if not copies_in_plan or spec.combine_streams or spec.mode == "range":
         return ""
+    # Old runs remain only as a summary, which does not say whether a failed or cancelled one had a plan.
     pruned = [summary.last for summary in task.facts.summaries if summary.states.keys() & {"cancelled", "failed"}]
     return max([*pruned, *(name for name, run in task.facts.runs.items() if not (run.plans or run.ended))], default="")
 
@@ -109,10 +110,12 @@ class SinkErasures:
         if task.effective.spec.sites is not None:
             return 0, "the task runs at sites: delete the rows in its sink yourself, and also at the sites"
         candidates = core.steward.leasing.list_sink_nodes(task.needs)
+        # `candidates` has a list of nodes for each sink.
         if not all(candidates):
             return 0, "no node has the roots, secrets and plugins of the task"
 
         node = core.me if core.me in candidates[0] else candidates[0][0]
+        # A sink that `node` cannot reach is used through another node. "" stands for `node` itself.
         sink_nodes = tuple("" if node in nodes else nodes[0] for nodes in candidates)
 
         # If the last plan is unrecorded, a stream that shows no sinks may have been copied all the same.
@@ -209,6 +212,7 @@ def list_definition_problems(task: TaskReader, erasure: Erasure) -> Iterator[str
 
     current = {_describe_sink(table) for table in task.effective.spec.sink}
     known = {_describe_sink(table) for spec in specs for table in spec.sink if not get_traits(table).is_synthetic}
+    # A first run that ended without incident has no facts of its own, only a bit in `done`.
     has_run = task.facts.runs or task.id.group_index in task.group.done
     if has_run and (former := sorted(known - current)):
         yield f"former sinks were not searched ({', '.join(former)}); delete the rows there yourself"

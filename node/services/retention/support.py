@@ -69,6 +69,7 @@ def refuse_unenforceable_rules(tasks: Sequence[TaskSupport], before: Rules, afte
         if is_new and task.obstacle:
             pointer = f"/{escape_pointer(_find_key(after, rule))}/records"
             message = f"does not work for the task {task.name or task.task}: {task.obstacle}"
+            # A rule for the whole tenant can stay if the task gets a rule of its own.
             remedy = _explain_exemption(task.tenant, task.name) if rule is after.get(task.tenant) else ""
             errors.append(ProblemItem(pointer=pointer, message=message, remedy=remedy or "leave out records and field"))
     if errors:

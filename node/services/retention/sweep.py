@@ -211,6 +211,7 @@ class Sweeper:
         only = parse_task_id(request.task or "")
         for first, tenant, name in self._list_batches(slots, request):
             await asyncio.sleep(0)
+            # A companion is the hidden task that compares another one. Its results may quote the values to erase.
             compared = parse_companion_name(name) if request.field else None
             if compared:
                 if report := await self._erase_comparisons(first, compared, request):
@@ -218,6 +219,7 @@ class Sweeper:
                 continue
 
             task = first._replace(group_index=only.group_index) if only else first
+            # An erasure deletes only its values, so it gets a rule that expires nothing.
             rule = RetentionRule() if request.field else find_retention_rule(rules, tenant, name)
             if rule is None or not request.selects_task(task, tenant, name):
                 continue
@@ -302,6 +304,7 @@ class Sweeper:
                 source = self._host.registry.find_source(reader.effective.spec.source["plugin"])
                 erasure = msgspec.structs.replace(erasure, counted_positions=(source or Source).counted_positions)
                 await self._erase_letters(reader, erasure, _compute_cutoff(rule.dead_letters), result)
+                # A companion only compares another task, whose sinks are searched with that task.
                 sinks = [] if is_companion(reader.effective.spec) else reader.effective.spec.sink
                 if erasure.field and any(not get_traits(sink).is_synthetic for sink in sinks):
                     await self._erase_records(reader, erasure, result)
@@ -403,6 +406,7 @@ class Sweeper:
             if batch in ledger.batches
             else self._compactor.find_archived_row(slot, batch)
         )
+        # `states` is empty if all tasks of the batch are deleted already.
         if end is None or not end.states or end.ended_ms >= since_ms:
             return
 

@@ -74,6 +74,8 @@ class BulkSubmit:
                 await asyncio.sleep(0)  # yield to other work, however fast the body arrives
             if line.strip():
                 try:
+                    # A short line of the same shape as an earlier one needs only its source checked. Otherwise `spec`
+                    # is None.
                     cache = self._checker.previous
                     spec = None if cache is None else cache.check_similar_task(line)
                     if spec is None:

@@ -439,6 +439,7 @@ class TaskControls:
     ) -> Reply[MatchCount]:
         """Change all matching tasks, a page at a time. Skip those whose state does not allow the action."""
         options = await _read_control_options(request, action, confirmed=confirmed)
+        # `accept_sink` takes over a sink with the rows of others. `streams` selects tables for a full refresh.
         may_destroy = action == "delete" or options.full_refresh or options.accept_sink or options.streams
         if may_destroy and not confirmed:
             require_confirmation(await self._list_matching_losses(action, options, selection), confirmed=False)
@@ -557,6 +558,7 @@ class TaskChanger:
             )
         if facts:
             await store.write_facts(reader.id.slot, facts)
+        # The companions of a task are hidden tasks that compare its copy with its source. They follow its changes.
         if call.action in ("replace", "backfill", "resume", "delete") and not is_companion(reader.effective.spec):
             await update_companions(store, call.id, call.key)
 
@@ -969,6 +971,7 @@ def _retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> lis
             raise build_refusal(409, "not-failed", f"the task is {state}; only failed or cancelled runs are retried")
         return commands
 
+    # `origin` is the run whose positions the retry continues from.
     # A partial run is continued only if it has an error, which means that one of its streams has failed.
     origin = ""
     if runs and (runs[-1].state != "partial" or runs[-1].error):
@@ -976,6 +979,7 @@ def _retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> lis
 
     for request in reader.desired.requests:
         is_replay = request.kind == "letters" and request.run == origin
+        # A replay of dead letters is repeated with the same records, instead of reading the source.
         if is_replay and not _has_loaded(reader, origin):
             return [*commands, ReplayLetters(name_run("letters", reader, run_key), request.letters)]
     targets = next((request.targets for request in reader.desired.requests if request.run == origin), ())
@@ -992,6 +996,7 @@ def _choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[st
     listed = [letter for _, letter in merge.list_dead_letters(reader.facts)]
     if options.letters:
         records = {letter.id: letter for letter in listed}
+        # The user has corrected the record as it was shown, without its hidden values, so these are put back.
         given = _index_corrections(options.letters)
         letters = [
             {
@@ -1119,6 +1124,7 @@ def _replace_spec(
         edit = msgspec.structs.replace(edit, checkpoint_key=ring.current.derive_checkpoint_key(reader.id.batch))
 
     commands: list[Command] = [edit]
+    # An open run keeps its spec. It would never end if it captures changes, or needs an old version of a function.
     if _captures_changes(reader, registry) or not list_function_offers(before) <= list_function_offers(spec):
         commands += _restart_open_run(reader, StartRun(name_run("run", reader, run_key)))
     return commands
@@ -1194,6 +1200,7 @@ def _set_cursor(
     """Build the command that sets the cursor. Without one the task starts over. Raises Refused 409."""
     spec = rebind_spec(reader.effective.current, connections, registry)
     source = registry.find_source(spec.source["plugin"]) or Source
+    # A source that compares each run with the last, such as a crawl, has a state even in the mode "full".
     if (spec.mode == "full" and not source.compares_runs) or not source.replayable:
         why = 'its mode is "full"' if spec.mode == "full" else "its source gives each row only once"
         raise build_refusal(409, "no-state", f"the task has no state that you can change: {why}")
@@ -1218,6 +1225,7 @@ def _set_cursor(
     if spec.incremental is not None:
         before = find_cursor(reader.live_task, reader.effective.generation)
         return ReplaceSpec(canonical, cursor=_normalize_cursor(before, cursor, is_hidden=hides_cursor(spec, "")))
+    # Without [incremental], only a source that continues at the position of its last run has a cursor.
     if not source.resumes_last_run:
         raise build_refusal(409, "no-state", "the task has no cursor; `collect state reset` makes it start over")
     return ReplaceSpec(canonical, cursor=cursor)
@@ -1230,6 +1238,7 @@ def _bind_stream_cursors(
     states = {}
     for name, known in collect_stream_states(reader.facts).items():
         plan = known.plan
+        # A source that `resumes_last_run` has no cursor field: its cursor is a position, which is stored as given.
         has_cursor = plan.mode == "incremental" and (plan.cursor_field or source.resumes_last_run)
         if name and has_cursor and plan.task_generation == reader.effective.generation:
             states[name] = known

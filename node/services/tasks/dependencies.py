@@ -118,6 +118,7 @@ class UpstreamReader:
 
     @handles
     async def _answer_upstream(self, call: ReadUpstream) -> UpstreamTask:
+        """Describe a task for those that name it in `after`: its status, and its last successful run if it has one."""
         reader = self._store.open_task(call.id)
         state = reader.get_state()[0]
         last_run = reader.get_last_run_state()
@@ -125,6 +126,7 @@ class UpstreamReader:
         name = reader.group.name or ""
         after = reader.effective.spec.after
 
+        # A task of the same name in another region has taken its place, so the runs of this one do not count.
         if reader.desired.superseded_by:
             return UpstreamTask(name, after, status, superseded_by=reader.desired.superseded_by)
         if reader.effective.spec.sites is not None:
@@ -135,6 +137,7 @@ class UpstreamReader:
                 outcome = reader.group.find_outcome(0)
                 if outcome and outcome.group.state == "succeeded":
                     return UpstreamTask(name, after, status, run, outcome.at_ms)
+            # A run for some targets can succeed while others have failed or have never run. That is not a success here.
             elif fact.state == "succeeded" and not fact.totals.lacks_targets:
                 return UpstreamTask(name, after, status, run, fact.finished_ms)
         return UpstreamTask(name, after, status)

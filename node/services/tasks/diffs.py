@@ -194,6 +194,7 @@ class TaskDiffs:
         return await self._read_diff(ReadDiff(comparison.task, _find_started_run(companion, call.key)))
 
     def _check_comparison(self, task: TaskReader, comparison: Comparison) -> None:
+        """Raise Refused if the options contradict each other, or if the task cannot be compared with its copy."""
         spec = task.effective.spec
         if comparison.quick and comparison.repair:
             reason = "a quick comparison finds no rows to repair; leave out quick or repair"
@@ -306,6 +307,7 @@ def _find_run(companion: TaskReader, name: str, kind: str) -> Run | None:
 def _describe_task(task: TaskReader, stream: str | None, registry: Registry) -> ComparedTask:
     """Describe a task to the job that compares it: all its streams, or only `stream`."""
     generation = task.effective.generation
+    # Only a task that captures changes has a position. It takes the place of the cursor and the row counts.
     position = find_change_position(task.live_task)
     states = collect_stream_states(task.facts)
     if stream:

@@ -102,6 +102,7 @@ class Exporter:
 def _list_stream_sinks(registry: Registry, task: Task, name: str) -> list[PluginTable]:
     """Return the sinks of one stream of the task. Raises Refused if it has several, and `name` is none of them."""
     streams = {stream.name: stream for stream in task.streams if stream.name}
+    # With change data capture, only a `{stream}` in the place of a sink shows that there are several tables.
     if task.changes:
         spec = msgspec.convert(task.spec, TaskSpec)
         tables = [locate_change_sink(spec, table, registry) for table in narrow_spec(spec, None, registry).sink]
@@ -148,6 +149,7 @@ async def stream_export(
     if not nodes:
         raise build_refusal(503, "no-node", "no live node can reach the folder of this task")
 
+    # The paths of an isolated task lie in the folders of its tenant.
     tenant = placement.task.tenant if placement.task.spec.get("isolated") else None
     piece = ExportPiece(b"", next=(0, 0))
     while piece.next is not None:

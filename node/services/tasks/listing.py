@@ -303,6 +303,7 @@ class SlotSearch:
 
                 if not _matches_batch(row or ledger.batches[batch], search, accepts_name):
                     continue
+                # The batch is archived. Its facts are read only if the outline of its row allows a match.
                 if row is not None:
                     if not _may_have_matches(row, search):
                         continue
@@ -357,6 +358,7 @@ class SlotSearch:
 
         live = self.core.scheduler.tasks
         plain = entry.present - BitMap(entry.tasks)  # the tasks without facts of their own
+        # `done` has the tasks whose first run ended without incident. Their states are in `entry.outcomes`.
         left = plain - entry.done
         candidates = entry.present & BitMap(entry.tasks)
         if not states.isdisjoint(("pending", "scheduled")):
@@ -387,6 +389,7 @@ class SlotSearch:
         matches = []
         for slot in call.slots:
             stem = f"{format_slot(slot)}-"
+            # An id consists of the slot, the batch and the index. The prefix may end within any of them.
             if not (stem.startswith(prefix) or prefix.startswith(stem)):
                 continue
             for batch, _ in self._list_batches(slot):

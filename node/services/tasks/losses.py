@@ -186,6 +186,7 @@ class TaskLosses:
             return [*self.list_letter_losses(None), *list_backlog_losses(sites, {str(self._reader.id)})]
         if replays := [command for command in commands if isinstance(command, ReplayLetters)]:
             return self._list_replay_losses({letter["id"] for replay in replays for letter in replay.letters})
+        # Only the sites know their dead letters, so any table may be affected, and the number of rows is unknown.
         if any(isinstance(command, CommandSites) and command.action == "replay" for command in commands):
             return self._list_overwrites(self._list_scope_streams(["*"]), None)
         if refreshes := [run for run in commands if isinstance(run, StartRun) and run.refreshes_targets]:
@@ -237,6 +238,7 @@ class TaskLosses:
         sinks = [self._registry.find_sink_traits(table) for table in after.sink]
         has_tables = any(sink and {"replace", "upsert"} <= set(sink.modes) for sink in sinks)
         has_scopes = after.sites is not None or after.targets is not None
+        # With `mode = "replace"` in each sink, the user has already said that its rows may be replaced.
         states_replace = all(table.get("mode") == "replace" for table in after.sink)
         if has_scopes or not has_tables or states_replace:
             return None
@@ -387,6 +389,7 @@ class TaskLosses:
     def _list_copy_losses(self, commands: Sequence[Command], after: TaskSpec, *, is_reload: bool) -> list[Loss]:
         """List the copies that the commands would replace or thin out, and the sinks that they would take over."""
         patterns = self._list_restarted_patterns(commands, after)
+        # `run.streams` are the tables of a full refresh. `cursor=None` resets the cursor, while UNSET would keep it.
         takes_over = any(isinstance(run, StartRun) and (run.accept_sink or run.streams) for run in commands)
         rereads = any(isinstance(edit, ReplaceSpec) and edit.cursor is None for edit in commands)
         affects_copies = patterns or takes_over or rereads or after.source != self._spec.source
@@ -401,6 +404,7 @@ class TaskLosses:
             restarts = stream.name in restarted
             content = self._classify_content(stream, after, restarts=restarts, is_reload=is_reload)
             writes = self._plan_writes(stream, after, content, restarts=restarts, rereads=rereads)
+            # `describe_question` is empty for a write that needs no confirmation.
             if write := next(filter(describe_question, writes), None):
                 asked.setdefault(write, []).append(stream)
             elif takes_over and self._spec.sites is None and self._is_taken_over(stream, restarts=restarts):

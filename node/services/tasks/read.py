@@ -423,6 +423,7 @@ def _explain_state(task: Task) -> list[str]:
     state = task.state
     reason = task.reason
     if state == "scheduled":
+        # No node can run the task, so the next run is only due, and a retry would not help.
         if reason and task.reason_code == "no-node" and task.next_run_at:
             return [reason, f"its next run is due at {task.next_run_at}"]
         next_run = task.next_run_at and f"it runs next at {task.next_run_at}"

@@ -166,6 +166,7 @@ def explain_acceptance(start: StartRun, reader: TaskReader, *, can_reload: bool)
         return []
     texts = [f"accepted, and copied as they are from now on: {', '.join(describe_held_names(start.accepted))}"]
 
+    # A stream without columns was held back as a whole, so it has no earlier rows.
     incomplete = [stream for stream, columns in start.accepted.items() if columns]
     copies_all_rows = reader.effective.spec.mode == "full" or start.refreshes is not None
     if incomplete and not copies_all_rows:

@@ -217,6 +217,7 @@ class StreamLists:
         task_count = 0
         began = time.thread_time()
         for reader in self.search.iter_named_first(call):
+            # None stands for a batch or a task that does not match. It is only a chance to yield to other work.
             if reader is not None:
                 task_count += 1
                 if task_count > MAX_SORTED_TASKS:
@@ -491,6 +492,7 @@ def _find_columns(reader: TaskReader, name: str) -> dict[str, str | None]:
     for _, facts in sorted(reader.facts.runs.items(), reverse=True):
         if plan := merge.pick_plan(facts):
             text = next((stream.schema for stream in plan.streams if stream.name == name), "")
+            # The plan of a stream has its schema as JSON text. Otherwise the schema of the whole plan applies.
             stored: Any = msgspec.json.decode(text) if text else plan.schema
             with contextlib.suppress(msgspec.ValidationError):
                 return {field.name: str(field.type) for field in msgspec.convert(stored, Schema).fields}
@@ -541,6 +543,7 @@ def _describe_tables(task: Task, position: ChangePosition) -> Iterator[StreamDet
             fault = task_fault
             warnings = [table.reason] if table.reason else []
 
+        # `live`: its copy follows the log, which may be so during a load too. `status`: it is stopped or dropped.
         is_current = table.live and not table.status
         yield StreamDetail(
             name=name,

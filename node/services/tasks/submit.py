@@ -394,6 +394,7 @@ class TaskCreator:
             self._store.driver.compactor.restore_batch(slot, submission.batch)
             ledger = self._core.replicator.ensure_ledger(slot)
             entry = ledger.batches.get(submission.batch)
+            # An entry without `parts` has no specs yet: other facts about a batch may arrive before its submit.
             if entry is not None and entry.parts:
                 if self._store.is_of_deleted_tenant(entry):
                     raise _build_predecessor_error(submission)
@@ -498,6 +499,7 @@ class TaskCreator:
             return []
 
         reader = self._open_first_task(submission.slot, submission.batch)
+        # The same request has created the task, or has already run it again as a later submit.
         repeated = entry.key == key or user_facts.is_duplicate_command(entry, "run", key, [0])
         spec = reader.effective.spec if repeated else reader.effective.current
         submitted = decode_spec(submission.specs[0])

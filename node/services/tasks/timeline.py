@@ -47,6 +47,7 @@ def merge_logs(
     for error in errors:
         if error.step == "run":  # the end of the run in the timeline has it
             continue
+        # An entry without an attempt is a group of dead letters.
         if not error.attempt:
             text = f"run {error.run}: {format_count(error.count, 'dead letter')} in {error.step}: {error.reason}"
             entries.append(LogEntry(error.at, text, "warning"))

@@ -184,6 +184,8 @@ class HistoryTransfer:
 
         existing_keys = set()
         if deleted is not None:
+            # The first letter of a key is the kind of fact; see `state.facts`. The keys of a run's state, plan and
+            # progress ("r", "p", "q") say nothing about their content, so these facts are always written.
             existing_keys = {fact.key for fact in deleted.ledger.iter_facts() if fact.key[0] not in "rpq"}
             task = history.build_task()
             cancelled_at = task.desired.cancelled_at
@@ -199,6 +201,7 @@ class HistoryTransfer:
         new = {}
         for fact in history.rewrite_facts(self._core.writer, origin=call.origin, roots=call.roots):
             _, key, _ = fact
+            # "b" is the submit, which a mesh that remembers the task still has.
             is_known = key in existing_keys or (deleted is not None and key[0] == "b")
             if not is_known:
                 new[key] = fact
@@ -215,6 +218,7 @@ class HistoryTransfer:
         if request is None or request.kind == "letters" or task.is_cancelled(request) or history.group.count > 1:
             return
         spec = find_run_definition(task, request.run).spec
+        # A retry continues at the positions of its `origin`, even if it has not started yet.
         has_begun = request.run in task.facts.runs or request.origin
         if spec.mode != "full" or not has_begun:
             return

@@ -172,6 +172,7 @@ class SlotInspector:
     def _open_task(self, ledger: Ledger, name: str, index: int, spec: bytes) -> TaskReader | None:
         """Open a task, unless it was deleted or cannot have stored anything."""
         entry = ledger.batches.get(name)
+        # A task without facts of its own has either not run, or has ended without incident and is in `done`.
         if entry is not None and index not in entry.tasks and (index not in entry.done or _DISCARDS in spec):
             return None
         task = TaskId(ledger.slot, name, index)

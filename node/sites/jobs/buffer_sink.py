@@ -136,9 +136,11 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
             if has_content:
                 self._pending = replace(self._pending, weight=self._pending.weight + weight)
 
+        # An entry with `has_action` is never merged with its neighbours into one commit of the real sink.
         has_action = self._pending.has_action or bool(step and (step.action or is_reload_record(batch)))
         self._pending = replace(
             self._pending,
+            # A batch that `removes` has only the keys of rows to delete.
             records=self._pending.records + (0 if batch.removes else len(batch.records)),
             has_action=has_action or batch.removes,
         )

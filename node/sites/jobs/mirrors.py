@@ -59,6 +59,8 @@ class SiteMirrors:
             return
 
         state = head.mirrors.setdefault(batch.stream, TableState())
+        # `step.load` is the id of the hidden table that a load fills, or "" for a change of the visible mirror. The
+        # action "begin" starts a load, and "swap" makes it visible.
         state.live = state.live or not step.load
         state.load = step.load or state.load
         if step.action == "swap":

@@ -238,6 +238,8 @@ class _ReceivedRun:
             self._head.mirrors = head.mirrors
             return
 
+        # The site may go on if the sink has its last commit and publication, if it begins a generation that replaces
+        # them, or if it `accepts` whatever the sink has. A run older than the sink's newest never may.
         starts_over = begin.starts_generation and run.generation > newest[0]
         continues = head.id == begin.after and published[1] >= begin.published
         if this < newest or not (continues or starts_over or begin.accepts):
@@ -362,6 +364,7 @@ class _ReceivedRun:
             await self._pacer.end_step()
             return False
         self._weight += weight + _FIELD_WEIGHT * (1 + len(batch.schema.fields))
+        # `continues`: the next batch belongs to the same commit, as in a large transaction of the source.
         continues = batch.change is not None and batch.change.continues
         batch = add_site(self._rules.name_stream(self._run, batch), self._plugins.facts.job.site)
         await self._pacer.end_step()
@@ -410,6 +413,7 @@ class _ReceivedRun:
         sink = await self._open_sink()
         run = self._run
         before = self._head
+        # A swap makes the new load of a table visible, so its commit never waits.
         has_swaps = self._mirrors is not None and self._mirrors.has_swaps
         if self._spool is not None:
             await self._write_spool(self._spool, sink)
@@ -466,6 +470,7 @@ class _ReceivedRun:
                 self._session.send(wire.SinkNotice(text))
 
     async def publish(self, publish: wire.Publish) -> None:
+        """Publish the run in the sink, and confirm that to the site."""
         assert self._sink is not None
         has_commit = self._head.run > 0 and self._head.run == self._run.number
         if isinstance(self._sink.plugin, Verifiable) and not has_commit:
@@ -474,6 +479,7 @@ class _ReceivedRun:
         await self.close()
         self._sink = ShardSink(await self._plugins.create_sink(0), "", 0, None)
         summary = _summarize_run(self._context, self._head.records)
+        # Dead letters, at the site or here, are absent from the run, but their rows must not be deleted for that.
         if (publish.holds_back_deletes or self._head.refused) and self._sweeps_absent_rows():
             self._plugins.notices.warn(DELETES_HELD_BACK)
             summary = replace(summary, replaces=False)

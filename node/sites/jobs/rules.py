@@ -100,6 +100,7 @@ class SiteRules:
             if not self._source.offers_streams or self._label not in ("", run.stream):
                 raise _build_refusal(f"the table {run.stream!r}")
             self.check_stream(run.stream)
+        # A stream has a label only if its name differs from another just in case, and then always this one.
         if run.label not in ("", f"{run.stream}_{streams.hash_stream_name(run.stream)}"):
             raise _build_refusal(f"the name {run.label!r} for the table {run.stream!r}")
 
@@ -127,6 +128,7 @@ class SiteRules:
                 raise _build_refusal(f"an upsert with the key {', '.join(run.key)}")
 
     def check_batch(self, run: SiteRun, batch: Batch) -> None:
+        """Check that the task allows the kind of changes, the stream, the types and the fields of a batch."""
         if batch.change is not None and not run.changes:
             raise _build_refusal("changes")
         if batch.removes and not self._may_remove_rows(run):
@@ -145,6 +147,7 @@ class SiteRules:
         names.discard(SITE)
         if self._source.captures_changes or self._source.compares_runs:
             names -= _CHANGE_FIELDS
+        # The task and the batch may name the stream differently, so the rules for both names apply.
         for stream in {run.stream or self._label or batch.stream, run.stream or batch.stream}:
             self._check_fields(stream, names)
 
@@ -179,6 +182,7 @@ class SiteRules:
             is_policy = get_traits(table).limits_fields and table.get("fields") and table["new_fields"] != "evolve"
             if is_policy and table.get("stream", "").casefold() in ("", stream.casefold()):  # it may be the same table
                 later = [streams.bind_transform(self._registry, step) for step in tables[index + 1 :]]
+                # If the transform allows a field `_site` of the source, the site has sent it as `_source_site`.
                 given = names - {SOURCE_SITE} if streams.may_have_field(SITE, table["fields"], later) else names
                 if new := [name for name in given if not streams.may_have_field(name, table["fields"], later)]:
                     raise _build_refusal(f"the field {min(new)!r}, which its transform schema does not list")

@@ -247,6 +247,8 @@ class TaskCatalog:
 
             incomplete = set()
             for notice, entry in zip(wanted, entries, strict=True):
+                # A task that could not be fetched keeps its earlier notice. `sink` is None if this node lacks the
+                # plugin.
                 is_current = entry is not None and entry.notice == notice and entry.sink is not None
                 if not is_current:
                     incomplete.add(notice.tenant)

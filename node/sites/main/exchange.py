@@ -162,6 +162,8 @@ class SiteExchange:
     async def sync_site(self, request: web.Request) -> SyncAnswer:
         """Take the report of a site, and return its assignments. It needs the site's credential, not a token."""
         site, instance = self._directory.identify_instance(request)
+        # The cost is charged before the body is read. A body of unknown length counts as the largest allowed, and a
+        # compressed one may be much larger than its length says.
         cost = max(REPORT_COST, (request.content_length or request.client_max_size) / REPORT_BYTES_PER_SECOND)
         if "Content-Encoding" in request.headers:
             cost = max(cost, REPORT_BURST / 4)
@@ -202,6 +204,7 @@ class SiteExchange:
         self, site: SiteRecord, instance: str, body: SyncRequest, request: web.Request
     ) -> SiteRecord:
         """Make the instance the registered one, and return the new record. Raises Refused."""
+        # `previous` lists the instances that were started from this disk. `is_restored`: its files are only copies.
         is_stranger = bool(site.instance) and (body.is_restored or site.instance not in body.previous)
         if refusal := await self._find_refusal(site, body, is_stranger=is_stranger):
             self._record_refusal(site, instance, body, request)
@@ -214,6 +217,7 @@ class SiteExchange:
             site, starts=site.starts + 1, instance=instance, predecessor=site.instance, taken_over=taken_over,
             computer=body.computer,
         )  # fmt: skip
+        # Another request may have changed or revoked the site during the awaits, before or after this write.
         if self._records.find_site(site.name) == site:
             await self._host.share_records(self._records, changed)
         current = self._records.find_site(site.name)

@@ -63,6 +63,7 @@ def _check_task(task: SiteTask, report: TaskReport, *, is_full: bool) -> Iterato
 
     if report.state == "refused":
         yield "refused", f"the site refuses {name}: {report.error}"
+    # A full buffer is a problem of the whole site, which `_check_buffer` reports.
     elif (report.error or report.state == "failed") and not task.paused and report.code != "buffer-full":
         yield "failing", f"{name} is failing: {report.error or 'the site gives no reason'}"
     for text in report.stopped:
@@ -92,6 +93,7 @@ def group_task_problems(sites: Iterable[Site], entries: Iterable[SiteTaskEntry])
             for status, group in by_status.items()
             if status != "online"
         }
+        # "" stands for all sites.
         if entry.is_paused_at(""):
             texts.pop("paused", None)  # the state of the task says so
         elif not by_status:

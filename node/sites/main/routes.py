@@ -247,6 +247,7 @@ class SiteRoutes:
     def _check_addition(self, body: SiteBody, caller: Caller) -> SiteRecord | None:
         """Return the site that has this name now. Raises Refused if it cannot be added."""
         if (site := self._records.find_site(body.name)) is None:
+            # Revoked sites keep their records, and so count too.
             count = sum(caller.tenant in (None, other.tenant) for other in self._records.by_key.values())
             if len(self._records.by_key) >= MAX_SITES or (caller.tenant and count >= MAX_SITES_PER_TENANT):
                 raise build_refusal(409, "too-many-sites", "there are too many sites: reuse the name of a revoked one")

@@ -83,6 +83,7 @@ def sanitize_report(report: SiteReport, assigned: Collection[str]) -> SiteReport
 
 
 def _sanitize_fields(struct: S) -> S:
+    """Bound the texts, numbers and collections of a struct in place, because a site may send anything."""
     for name in struct.__struct_fields__:
         match value := getattr(struct, name):
             case str() if value:

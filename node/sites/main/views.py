@@ -138,6 +138,7 @@ def _list_clone_warnings(site: SiteRecord, seen: Sighting, now: float) -> Iterat
 def _describe_task(
     site: SiteRecord, entry: SiteTaskEntry, report: TaskReport | None, seen: Sighting, now: float
 ) -> SiteTask:
+    """Describe one task at one site. `report`: None until the site has reported on it."""
     task = SiteTask(
         site=site.name, task=entry.id, name=entry.name, tenant=site.tenant, paused=entry.is_paused_at(site.name)
     )
@@ -150,6 +151,7 @@ def _describe_task(
     task.last_run = report.last_run or None
     task.backlog_records = backlog.records
     task.backlog_bytes = backlog.bytes
+    # Only a change stream reports a lag.
     if not backlog.records and report.lag is not None:
         task.backlog_bytes = 0  # an idle change stream always has a few checkpoints in the buffer
     task.delivered_records = backlog.delivered_records

@@ -94,6 +94,7 @@ def _check_queue(
         fixed += (STREAM_PLACEHOLDER,)
 
     for option, name in _list_queue_names(table).items():
+        # With "", the sink takes the names from the source. A leading placeholder leaves no fixed prefix either.
         if name == "" or (name.startswith("{") and not name.startswith(fixed)):
             problems.add(
                 f"{pointer}/{option}",
@@ -133,6 +134,7 @@ def check_site_source(
             "'plugin' is missing, and only the sites know the connection",
             remedy='name it, such as plugin = "sql"',
         )
+    # Without a connection, the options are complete, so the ordinary check applies. It also handles an unknown plugin.
     elif source is None or not connection:
         return plugins.check_source(table, usage, problems, placed=True), table
     elif (sample := _check_with_any_connection(source, table, usage, plugins, problems)) is not None:

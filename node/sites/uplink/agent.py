@@ -256,6 +256,7 @@ class UpstreamAgent:
         task = self._tasks.tasks.get(local.id) if local else None
         is_stopped = report.state == "refused" or report.task in self._state.orphans
         is_idle = report.state not in ("pending", "scheduled", "running")
+        # A paused or ended task counts once it is further behind the log than the limit for alerts.
         is_forgotten = is_idle and (report.lag or 0) > self._host.settings.get(SLOT_LAG)
         is_held = self.is_buffer_full or self._state.halted or is_stopped or is_forgotten
         if not (task and is_held):
@@ -349,6 +350,7 @@ class UpstreamAgent:
                     local.has_new_alert = False
                     local.alert_until = time.time() + ALERT_SECONDS
 
+            # The link has no headers, and sends no deliveries, until the main mesh has accepted this instance.
             if self._outage or self._link.headers is None:
                 log.info("connected to the main mesh", site=state.name, url=self._link.url)
                 self._link.headers = headers
@@ -444,6 +446,7 @@ class UpstreamAgent:
             return ""
 
         discard = f"To discard the task instead, run `collect task delete {name} --tenant upstream` at the site"
+        # The main mesh gives no reason, so it may have lost the task instead of ending it.
         if ending not in _ENDED:
             return f"{_UNKNOWN.format(name=name)}. {discard}"
 
@@ -477,6 +480,7 @@ class UpstreamAgent:
         yield from self._tasks.leftovers.values()
 
     def list_warnings(self) -> Iterator[str]:
+        """List what the owner of the site should know: about the link, the buffer, and each assigned task."""
         state = self._state
         if self._token_error:
             yield f"the main mesh refuses the token of --upstream: {self._token_error}"

@@ -367,6 +367,7 @@ class Buffer:
             if commit:
                 self._write_position(key, shard.run, shard.shard, commit.to)
                 _add_mask_keys(log, shard, commit.mask_keys)
+            # A commit without data only moves the position at the site. The sink has nothing to receive.
             if commit and size:
                 fields = {name: getattr(commit, name) for name in ("records", "weight", "has_action")}
                 self._add_commit(key, log, run, replace(_build_entry(run, "commit"), id=entry, size=size, **fields))
@@ -480,6 +481,7 @@ class Buffer:
                     log.head = entry.id
                     log.delivered = entry.run
                     log.accepts = False
+                # Rows become visible when their run is published, but changes with each commit.
                 if entry.kind == "publish" or entry.run.changes:
                     log.current_at = entry.at
                 if entry.starts_generation:
@@ -491,6 +493,7 @@ class Buffer:
                 log.refused = log.refused + answer.refused
                 log.sequence = answer.sequence
                 log.delivered_records -= answer.refused
+            # A sink need not remember a run without records, so the site must not expect it as `published`.
             elif answer.has_records:
                 log.published = entry.run.number
             if not log.entries:

@@ -392,6 +392,7 @@ class Forwarder:
         if await self._begin_reload(buffer, delivery, log):
             return 0
 
+        # Even without entries, ask the sink once whether it is where the log expects: the site may have been restored.
         needs_head_check = not delivery.is_checked and log.delivered is not None
         if not (entries or needs_head_check):
             return None
@@ -492,6 +493,8 @@ class Forwarder:
         async with self._sessions:
             output = await self._sender.send_session(key[0], frames, on_message)
 
+        # The sink refuses only one table, so the next session can leave it out. If this session has already tried that,
+        # the error fails the delivery.
         if output.error and refused_tables and refused_tables[0].table not in delivery.faults:
             await self._stop_table(buffer, delivery, refused_tables[0], output)
             return
@@ -625,6 +628,8 @@ class Forwarder:
         log = buffer.logs[delivery.key]
         oldest = await self._call_buffer(buffer.list_entries, key, 1)
         replayable = self._is_replayable(key[0])
+        # The refused entries are from before the task started over. If the source cannot give them again, they can be
+        # discarded only if the task now forbids them.
         if oldest and oldest[0].run.generation < log.generation and (replayable or failure.code == "forbidden"):
             await self._unblock_old_generations(buffer, key, log, failure, replayable=replayable)
             return True

@@ -60,6 +60,7 @@ def judge_mismatch(log: Log, mismatch: Mismatch, state: ResumeState | None, *, r
     head = mismatch.head
     run = log.run
     is_newest = (mismatch.generation, mismatch.run) <= (log.generation + log.offsets[0], log.last_run + log.offsets[1])
+    # The sink has fewer commits than it has confirmed, or it has the right head but not the expected publication.
     if head.sequence < log.sequence or (head.id == log.head and is_newest):
         return Verdict.BEHIND
 
@@ -72,6 +73,8 @@ def judge_mismatch(log: Log, mismatch: Mismatch, state: ResumeState | None, *, r
         replaces_all_rows = run and run.run.task_mode == "full" and run.run.replaces
         return Verdict.RESTART if replaces_all_rows else Verdict.FOREIGN
 
+    # The state is that of the head. It is of no use if a new generation has begun in the sink since, or a new run while
+    # the head's run was unpublished. `shards` is None if the positions were too large to send.
     is_last = mismatch.generation == head.generation and (mismatch.is_published or mismatch.run == head.run)
     can_take_over = state.shards is not None and state.run.task_mode != "range"
     return Verdict.REBASE if is_last and can_take_over else Verdict.AHEAD

@@ -70,6 +70,7 @@ def redact_error(task: Task, code: str, text: str, fault: Fault | None, *, place
     `place`: where its text is, if the task does not show it. `table`: the table that it has stopped.
     """
     spec = msgspec.json.encode(task.spec).decode()
+    # `has_safe_errors`: this source's errors about its server never quote a record.
     if code in _SETUP_CODES or (code == "server" and get_traits(task.spec["source"]).has_safe_errors):
         return _redact_setup_error(task, code, text, spec)
 

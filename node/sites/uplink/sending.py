@@ -54,6 +54,7 @@ async def iter_frames(
         if entry.run != run:
             begin = replace(build_begin(log, entry.run), after=after, excused=list(excused))
             begin = replace(begin, starts_run=entry.starts_run, starts_generation=entry.starts_generation)
+            # The refused tables and the acceptance of the sink concern only the point at which the session begins.
             is_first = entry is entries[0]
             yield encode_frame(replace(begin, faults=dict(faults)) if is_first else replace(begin, accepts=False))
         if entry.kind == "publish":
@@ -70,6 +71,7 @@ async def iter_frames(
         run = entry.run
         weight = weight + entry.weight
         may_wait = following is not None and _can_merge(entry, following) and weight + following.weight <= COMMIT_WEIGHT
+        # An entry without weight is only a checkpoint. If another commit follows, it needs none of its own.
         if entry.weight or not may_wait:
             yield encode_frame(wire.Commit(entry.id, entry.state, may_wait))
         if not may_wait:
