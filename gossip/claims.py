@@ -75,6 +75,7 @@ class ClaimHandler:
         """
         if (known := self._core.table.members.get(claim.id)) is not None:
             if claim.incarnation <= known.incarnation:
+                # The claim is nothing new, but another address in it would reveal two nodes with one key.
                 if claim.incarnation == known.incarnation:
                     self.check_address(known, claim.address, now)
                 return
@@ -89,6 +90,7 @@ class ClaimHandler:
         member = Member(claim.id, claim.boot, claim.incarnation, MemberState.ALIVE, claim.address, meta, since)
         self._store_member(member, claim.meta)
         self._core.broadcast(claim.id, claim, now)
+        # A partition may have healed, so the other dead members are worth trying.
         if known is not None and known.state is MemberState.DEAD:
             self._contacts.on_member_returned(now)
         if known is None or not _is_unchanged(known, member):

@@ -135,6 +135,7 @@ class Swim:
             case _:
                 assert_never(event)
 
+        # The leave is complete once its announcement has been gossiped often enough, or has timed out.
         if self._local.leaving and core.me not in core.broadcasts:
             self._finish_leave()
         return core.effects
@@ -153,6 +154,7 @@ class Swim:
         self._contacts.add(self._first_contacts, now)
 
     def _handle_packet(self, sender: NodeId, payload: bytes, now: float) -> None:
+        """Apply the messages of a packet. If one of them accuses this node, refute it to the sender at once."""
         core = self._core
         if sender in core.forgotten:
             return
@@ -161,6 +163,7 @@ class Swim:
         except Malformed:
             self.rejected += 1
             return
+        # Another process runs with this node's key.
         if sender == core.me:
             core.report_conflict(core.me, (core.own.address, packet.address), packet.boot, now)
             return
@@ -299,6 +302,7 @@ class Swim:
                 self._claims.reap_member(NodeId(member))
             case ("own boot", _):
                 self._boots.check_own_boot(now)
+            # The leave has timed out. Without its announcement in the queue, `handle` completes it.
             case ("leave", _):
                 self._core.broadcasts.discard(self._core.me)
 

@@ -160,6 +160,7 @@ class Ownership:
 
         owners = self.placement.get_replicas(slot)
         ready = [owner for owner in owners if owner not in (self.me, node) and self.is_node_ready(owner)]
+        # A replica has stayed if it was ready before `node` came back. One that came back with it has not.
         stayed = [self.me, *(owner for owner in ready if self.members[owner].since < member.since)]
         return member.since if self.me in owners and 2 * len(stayed) > len(owners) else None
 

@@ -197,6 +197,7 @@ class _Reader:
 
 
 def _parse_structs(reader: _Reader) -> ParsedUpdate:
+    """Parse the entries of the update's only client. Yjs calls them structs. Raises MalformedUpdate."""
     count = reader.read_varint()
     client = reader.read_varint()
     first = reader.read_varint()
@@ -210,6 +211,7 @@ def _parse_structs(reader: _Reader) -> ParsedUpdate:
         key = None
         origin = -1
         if info == _NEW_KEY:
+            # The byte 1 says that the parent is given by the name of a root type.
             if reader.read_byte() != 1 or reader.read_bytes() != _ROOT_BYTES:
                 raise MalformedUpdate("entry outside the root map")
             key = _decode_key(reader.read_bytes())

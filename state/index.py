@@ -85,12 +85,14 @@ class FactIndex:
         self._add_task_fact(batch.ensure_task(index), parts, fact)
 
     def _add_task_fact(self, task: TaskFacts, parts: list[str], fact: facts.Fact) -> None:
+        """Index a fact about one task, unless a summary of pruned runs has replaced it. `parts`: those of its key."""
         kind = parts[0]
         name = parts[3]
         author = Writer(parts[4])
         if task.summaries and summaries.is_fact_summarized(task.summaries, kind, name, author):
             return
 
+        # Kinds of keys, as listed in `state.facts`: "s" is a fragment of a summary, and "r" the state of a run.
         if isinstance(fact, FactFragment) and kind == "s":
             if summary := assemble_fragments(self.fragments, "|".join(parts), fact, PrunedRunsSummary):
                 summaries.add_summary(task, summary)
@@ -104,6 +106,7 @@ class FactIndex:
             _add_letters(task.old_letters.setdefault((name, author), {}), fact)
 
     def _add_run_fact(self, run: RunFacts, parts: list[str], fact: facts.Fact) -> None:
+        """Index a fact about one run. A fragment is a part of a large plan, which counts once all parts are here."""
         author = Writer(parts[4])
         letters = run.writers.setdefault(author, [])
         if isinstance(fact, RunFact):

@@ -111,6 +111,7 @@ class Ledger:
         changes: list[FactChange] = []
         for batch, key, fact in facts:
             group = self.batches.get(batch) if batch is not None else None
+            # The segment of a batch is gone after a compaction.
             segment = group.segment if group and group.segment in self._segments else self._open_segment(author)
             value = model.encode_fact(fact)
             written.setdefault(segment, []).append((key, value))
@@ -125,6 +126,7 @@ class Ledger:
             for segment, content in written.items()
             for chunk in chunk_by_size(content, lambda item: len(item[1]) + _KEY_BYTES, CHUNK_BYTES)
         ]
+        # A key that begins with "b" is a part of a submit; see `state.facts`.
         self._recent_parts.update((key, self.heads[author]) for key, _ in changes if key[0] == "b")
         return envelopes, changes
 
@@ -276,6 +278,7 @@ class Ledger:
         for key, value in self._iter_stored_facts():
             if pruned and parse_batch_name(key) in pruned and self._index.is_fact_summarized(key):
                 continue
+            # Only dead letters ("l") and the commands that replay them ("w") contain records.
             letters = erased.get(parse_batch_name(key)) if key[:1] in "lw" else None
             yield key, remove_erased_records(key, value, letters) if letters else value
 
@@ -345,6 +348,7 @@ class Ledger:
         ahead = {Writer(a): head for a, head in snapshot.heads.items() if head > self.heads.get(Writer(a), 0)}
         rows = rows or {}
         facts = [*snapshot.facts, *(fact for name in sorted(rows) for fact in rows[name])]
+        # A batch that is absent from a snapshot which covers its submit has expired at the other replica.
         known = {parse_batch_name(fact.key) for fact in facts} | set(snapshot.archived)
         dropped = [name for name, b in self.batches.items() if name not in known and self._is_in_snapshot(b, snapshot)]
         self.compact(expired=dropped)

@@ -221,6 +221,7 @@ def _apply_command(state: dict[str, Any], requests: dict[str, RunRequest], fact:
             state["cancelled_at"] = max(state["cancelled_at"], fact.revision)
         case Undelete():
             state["deleted"] = False
+            # A restore or an import brings back the state before the deletion. A new submit of the name does not.
             if command.cancelled_at is not None:
                 state.update(cancelled_at=command.cancelled_at, paused=command.paused)
         case SetPriority():
@@ -393,8 +394,10 @@ def list_carried_state(task: TaskFacts, generation: int, revision: int = 0) -> l
     states = [carried for summary in task.summaries for carried in summary.collected]
     for name, run in task.runs.items():
         if (fact := pick_run_fact(run.facts)) is not None:
+            # The source state and the fields of a run count only if its rows were published.
             plan, new_fields = (pick_plan(run), fact.totals.fields) if fact.published else (None, {})
             plan_notes = plan.notes if plan else {}
+            # A retry publishes under the id of the run that it continues, its `origin`.
             published = (fact.origin or name) if fact.published else ""
             states.append(
                 CarriedState(name, fact.generation, fact.revision, fact.cursor, plan_notes, new_fields, [], published)

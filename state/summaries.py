@@ -53,9 +53,11 @@ def is_fact_summarized(summaries: Iterable[PrunedRunsSummary], kind: str, run: s
 
 def add_summary(task: TaskFacts, summary: PrunedRunsSummary) -> None:
     """Add a summary that no other replaces, and forget what it replaces."""
+    # Of two copies of one summary, the one that an import has extended to all writers wins.
     known = {other.name: other for other in sorted((*task.summaries, summary), key=_get_last_imported_run)}
     task.summaries = tuple(known[name] for name in sorted(known) if not is_fact_summarized([summary], "s", name, ""))
 
+    # Dead letters outlive their pruned run, so they move to `old_letters`.
     letters = dict(task.old_letters)
     for name, run in list(task.runs.items()):
         for writer in [writer for writer in run.writers if is_fact_summarized([summary], "r", name, writer)]:
@@ -67,6 +69,7 @@ def add_summary(task: TaskFacts, summary: PrunedRunsSummary) -> None:
     task.old_letters = {
         key: by_id for key, by_id in letters.items() if by_id and not is_fact_summarized([summary], "l", *key)
     }
+    # The mark that a dead letter is erased is no longer needed once the dead letter itself is gone.
     dropped_ids = set[str]().union(*letters.values()) - {letter for _, letter in task.collect_letters()}
     task.erased = (task.erased - dropped_ids).union(*(other.erased for other in task.summaries))
 

@@ -133,6 +133,7 @@ def _render_details(title: str, facts: Mapping[str, object]) -> Panel:
 
 
 def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
+    """Draw the screen of one task: its details, and below them its sites or its other lists."""
     task = snapshot.task
     if task is None or task.id != ui.ref:
         yield Text(f"{ui.ref}: asking…", style="bright_black")

@@ -211,7 +211,7 @@ def _handle_navigation(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
 
     if key == "esc":
         return _go_back(ui)
-    if key in "123456789"[: ui.meshes] and ui.meshes > 1:
+    if key in "123456789"[: ui.meshes] and ui.meshes > 1:  # a digit switches to that mesh
         return replace(ui, mesh=int(key) - 1, marks=frozenset(), screen="cluster", ref="", focus="tasks", cursor=0)
 
     next_sort = view.SORTS[(view.SORTS.index(ui.sort) + 1) % len(view.SORTS)]

@@ -65,9 +65,11 @@ class MeshWatcher:
         words = ui.filter.lower().split()
         states = [word for word in words if word in TASK_STATES]
         name = max((word for word in words if word not in states), key=len, default=None)
+        # The screen of a node shows only its share of the tasks.
         wanted = (ui.cursor + rows) * (len(cluster.nodes) if ui.screen == "node" else 1)
 
         by_id, unsorted = await self._fetch_task_pages(ui, states, name and f"*{name}*", wanted)
+        # The word may be a task's id or the name of its steward instead.
         if name and (not by_id or any(name in node.name.lower() for node in cluster.nodes)):
             by_id |= (await self._fetch_task_pages(ui, states, None, max(wanted, PAGE_SIZE)))[0]
         return list(by_id.values()), unsorted

@@ -83,6 +83,7 @@ class _AwaitedRun:
             # The task itself is awaited. While it has not ended, a run that has is an earlier one, and is not shown.
             is_earlier = run is not None and run.state in TERMINAL and task.state not in TERMINAL
             self.view = replace(task, run=None, streams=[]) if is_earlier else task
+        # The awaited run has not begun. The task may still show an earlier one.
         elif run is None or not is_same_run(run.id, self._run_id) or run.state == "pending":
             self.view = _describe_queued_run(task, self._run_id)
         elif run.state in TERMINAL:
@@ -209,7 +210,7 @@ def _explain_failure(task: Task) -> tuple[str, str, str | None]:
     ref = (task.tenant == "default" and task.name) or task.id  # in another tenant, a name would need --tenant
     if task.state == "cancelled":
         return "the run was cancelled", "cancelled", None
-    if task.state == "paused":
+    if task.state == "paused":  # it is quarantined
         remedy = f"remove the cause, then use `collect task resume {ref}`"
         return f"{task.reason}; {remedy}", QUARANTINED, remedy
 

@@ -205,6 +205,7 @@ def _count_ticks(value: str | dt.date | dt.time | dt.timedelta, target: Type) ->
 
 
 def _build_nested_array(values: Sequence[Any], target: Type, arrow_type: pa.DataType) -> pa.Array:
+    """Do what `build_array` does, for a struct, a list or a map."""
     mask = pa.array([value is None for value in values], pa.bool_())
     if target.kind == "struct":
         children = [

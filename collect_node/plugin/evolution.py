@@ -545,6 +545,7 @@ class SchemaEvolution:
         own = None if field is None or field.inferred else field.type
         is_pinned = column.name in self._fixed or name in self._overrides  # the user has chosen its type
         values, null_counts = _replace_null_texts(values, _list_null_texts(field, column))
+        # Only a format that has nothing but text, such as CSV, has `null_texts`.
         is_inferred_from_text = field is not None and field.inferred and bool(field.null_texts)
         text_misfits = dict[int, str]()
         if is_inferred_from_text and not is_pinned:
@@ -579,6 +580,7 @@ class SchemaEvolution:
         Returns:
             The column afterwards, the converted values, and the reasons of the misfits by index.
 
+        # With a `scope`, other writers, such as other sites, have rows in this destination too.
         """
         converted, misfits = self._convert_values(column, own, values)
         if not misfits or is_pinned:

@@ -130,7 +130,7 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
 
         # Visible rows must not be changed by a run that is older than the last one to open the destination.
         this = (shard.generation, shard.run)
-        if upserts or shard.changes:
+        if upserts or shard.changes:  # `changes`: the run follows a change stream
             require_current_run(this, self.opened)
             self.opened = this
 
@@ -196,6 +196,7 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
         appends_hidden_rows = own.is_staged and not (run.replaces or own.upserts)
         if publication is Publication.LATE and appends_hidden_rows and run.records:
             raise build_superseded_error(run.run, self.history.run)
+        # DEFER: the run would replace the published result, so it stays hidden until it is complete.
         if publication in (Publication.LATE, Publication.DEFER) or self._would_undo_newer_run(run, own):
             return None
 

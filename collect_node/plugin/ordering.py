@@ -179,6 +179,7 @@ def _parse_text(text: str) -> SortKey | None:
 
     match = _NUMBER.fullmatch(bare) if len(bare) <= MAX_NUMBER_LENGTH else None
     if match:
+        # The groups of a number that is not written as an integer: "real" as in 1.5 or 1e3, and "bare" as in .5.
         number = _parse_fraction(bare) if match["real"] or match["bare"] else int(bare)
         if not isinstance(number, float) or math.isfinite(number):  # 1e999 overflows
             return (NUMBER, number)

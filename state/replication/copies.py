@@ -184,12 +184,14 @@ class CopyTracker:
     def _iter_due_queries(self) -> Iterable[tuple[int, NodeId]]:
         """Yield the (slot, node) pairs that are still to be asked."""
         for slot in self._list_stray_slots():
+            # This node is no longer a replica. It needs confirmations only before it stops or hands the slot over.
             if self.draining or self.stopping or self._stewarded(slot):
                 yield from (
                     (slot, node)
                     for node in self._list_live_replicas(slot)
                     if not self._is_replica_up_to_date(slot, node)
                 )
+        # Only the first live replica of a slot asks the new and returning ones.
         for slot, nodes in sorted(self._unconfirmed.items()):
             live = [node for node in self._placement.get_replicas(slot) if node in self._live]
             if live[:1] == [self._me]:
