@@ -154,6 +154,7 @@ class Swim:
         self._contacts.add(self._first_contacts, now)
 
     def _handle_packet(self, sender: NodeId, payload: bytes, now: float) -> None:
+        """Apply the messages of a packet. If one of them accuses this node, refute it to the sender at once."""
         core = self._core
         if sender in core.forgotten:
             return

@@ -98,6 +98,7 @@ class FactIndex:
         if task.summaries and summaries.is_fact_summarized(task.summaries, kind, name, author):
             return
 
+        # Kinds of keys, as listed in `state.facts`: "s" is a fragment of a summary, and "r" the state of a run.
         if isinstance(fact, FactFragment) and kind == "s":
             if summary := assemble_fragments(self.fragments, "|".join(parts), fact, PrunedRunsSummary):
                 summaries.add_summary(task, summary)

@@ -117,6 +117,7 @@ class Ledger:
         changes: list[FactChange] = []
         for batch, key, fact in facts:
             group = self.batches.get(batch) if batch is not None else None
+            # The segment of a batch is gone after a compaction.
             segment = group.segment if group and group.segment in self._segments else self._open_segment(author)
             value = model.encode_fact(fact)
             written.setdefault(segment, []).append((key, value))
@@ -131,6 +132,7 @@ class Ledger:
             for segment, content in written.items()
             for chunk in chunk_by_size(content, lambda item: len(item[1]) + _KEY_BYTES, CHUNK_BYTES)
         ]
+        # A key that begins with "b" is a part of a submit; see `state.facts`.
         self._recent_parts.update((key, self.heads[author]) for key, _ in changes if key[0] == "b")
         return envelopes, changes
 

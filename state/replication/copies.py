@@ -193,6 +193,7 @@ class CopyTracker:
         """Yield the (slot, node) pairs that are still to be asked."""
         # Slots that this node holds without being a replica: ask the replicas that lack some of its data.
         for slot in self._list_stray_slots():
+            # Confirmations are needed only before this node stops or hands the slot over.
             if self.draining or self.stopping or self._stewarded(slot):
                 yield from (
                     (slot, node)

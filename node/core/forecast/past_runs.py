@@ -170,6 +170,7 @@ class PastRuns:
         self.metrics = measure_run(fact, errors)
         self.last_good = fact
         anomalies = list(self._schemas.detect_changes(fact.streams))
+        # All fields are new in the first run. Later, this finds the new fields that the sampled profiles have missed.
         if not anomalies and not first:
             anomalies = list(_report_new_fields(fact))
 
