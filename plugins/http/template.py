@@ -140,6 +140,7 @@ def _format_time(value: Any, form: str, *, placeholder: str) -> int | str:
     if key is None or key[0] != ordering.INSTANT:
         raise Permanent(f"{placeholder}: {value!r} is not a time; leave out the format", code="format")
 
+    nanoseconds: int = key[1]
     if form in ("epoch", "epoch_ms"):
-        return key[1] // (10**9 if form == "epoch" else 10**6)
-    return (EPOCH + timedelta(microseconds=key[1] // 1000)).strftime(form)
+        return nanoseconds // (10**9 if form == "epoch" else 10**6)
+    return (EPOCH + timedelta(microseconds=nanoseconds // 1000)).strftime(form)
