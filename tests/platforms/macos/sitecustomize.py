@@ -70,6 +70,8 @@ def _check_event(event: str, arguments: tuple[Any, ...]) -> None:
 vars(socket)["TCP_KEEPALIVE"] = vars(socket)["TCP_KEEPIDLE"]
 vars(fcntl).update(F_GETPATH=F_GETPATH, F_FULLFSYNC=F_FULLFSYNC, fcntl=_control_file)
 vars(os)["fsync"] = _refuse_fsync
+if "process_cpu_count" in vars(os):  # since Python 3.13; on Linux it calls `sched_getaffinity`
+    vars(os)["process_cpu_count"] = os.cpu_count
 for module, names in MISSING.items():
     for name in names:
         vars(module).pop(name, None)
