@@ -209,14 +209,14 @@ class NestedEndpoints:
 
     def _extract_parent_values(self, depth: int, record: Any, values: TemplateValues) -> dict[str, Any]:
         """Return the values that a level takes from one parent record."""
-        found = {}
+        extracted = {}
         for name in self._needs[depth]:
             path = name.partition(".")[2]
             if _is_of_grandparent(name):
-                found[name] = values.get(path)
+                extracted[name] = values.get(path)
             else:
-                found[name] = Selector(path).search_document(record)
-        return found
+                extracted[name] = Selector(path).search_document(record)
+        return extracted
 
 
 def _is_of_grandparent(placeholder: str) -> bool:
