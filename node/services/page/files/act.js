@@ -1,8 +1,7 @@
 // What the user does: ask first if it cannot be undone, report the result, and show the new state.
 
-import { Problem, amend, onLosses, post, taskPath } from './api.js';
+import { Problem, amend, hasRole, onLosses, post, taskPath } from './api.js';
 import { h } from './dom.js';
-import { hasRole } from './role.js';
 import { count, prose } from './show.js';
 
 const MESSAGE_MS = { plain: 8000, bad: 20000, undo: 60000 };

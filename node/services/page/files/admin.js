@@ -1,9 +1,8 @@
 // The other parts of the settings: tenants, access tokens, the audit log, and the backup.
 
 import { button, confirmed } from './act.js';
-import { get, post, remove } from './api.js';
+import { get, hasRole, post, remove } from './api.js';
 import { h } from './dom.js';
-import { hasRole } from './role.js';
 import { amount, bar, bytes, card, duration, emptyState, facts, number, prose, state, table, when } from './show.js';
 
 const renderHint = (text) => h('p.quiet', null, prose(text));

@@ -1,6 +1,8 @@
-// Asks the node that served this page.
+// Asks the node that served this page, and keeps the session and its role.
 
 const KEY = 'collect-session';
+const ROLES = ['viewer', 'operator', 'admin'];
+let currentRole = 'viewer';
 
 export class Problem extends Error {
   constructor(told) {
@@ -92,3 +94,11 @@ export const signOut = async () => {
   await remove('/v1/sessions');
   localStorage.removeItem(KEY);
 };
+
+/** Remember the role that the API reports for this session. */
+export const setRole = (role) => {
+  currentRole = role;
+};
+
+/** Check whether the user has at least this role. Views use it to hide what the API would refuse. */
+export const hasRole = (role) => ROLES.indexOf(currentRole) >= ROLES.indexOf(role);

@@ -1,12 +1,11 @@
 // Chooses the view by the address, and keeps it up to date.
 
 import { attempt, onChange } from './act.js';
-import { Problem, get } from './api.js';
+import { Problem, get, setRole } from './api.js';
 import { h, patch } from './dom.js';
 import { pressed } from './keys.js';
 import { finishLogin, renderSignIn, signInWithCode } from './login.js';
 import { formatDocumentTitle, renderNavigation, revealCurrentLink } from './navigation.js';
-import { setRole } from './role.js';
 import { card, duration, emptyState, prose } from './show.js';
 
 /**

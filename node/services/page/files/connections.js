@@ -1,12 +1,11 @@
 // The Connections view: all connections with the tasks that use them, and one connection in detail.
 
 import { button, confirmed, control, say } from './act.js';
-import { Problem, get, remove } from './api.js';
+import { Problem, get, hasRole, remove } from './api.js';
 import { CONNECTION_KINDS, drawLogo, findKind, loadSystems } from './catalog.js';
 import { hasPassword, openEditor, openNewConnection, openPasswordChange } from './connection-dialogs.js';
 import { drawConnectionProblem, locateConnection, testConnection } from './connection-form.js';
 import { h } from './dom.js';
-import { hasRole } from './role.js';
 import {
   badge, capitalize, card, count, emptyState, facts, formatError, pageTitle, state, table, when,
 } from './show.js';

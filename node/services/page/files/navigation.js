@@ -1,10 +1,9 @@
 // The navigation, which is a sidebar on a wide screen and a header on a phone.
 
 import { attempt } from './act.js';
-import { signOut } from './api.js';
+import { hasRole, signOut } from './api.js';
 import { h } from './dom.js';
 import { icon } from './icons.js';
-import { hasRole } from './role.js';
 import { judgeAll } from './verdict.js';
 
 const LINKS = [

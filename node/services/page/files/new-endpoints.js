@@ -1,6 +1,6 @@
 // The steps of the wizard that choose a source or a sink from a gallery, and connect to it.
 
-import { Problem, post } from './api.js';
+import { Problem, hasRole, post } from './api.js';
 import { CONNECTION_KINDS, drawGalleryCard, drawLogo, findKind, listEntries } from './catalog.js';
 import { openEditor } from './connection-dialogs.js';
 import {
@@ -14,7 +14,6 @@ import { drawField, drawFields, drawSelect } from './form.js';
 import { drawOccupiedTables, refuseOccupiedTables } from './new-occupied.js';
 import { drawResponse } from './new-response.js';
 import { readTables } from './new-tables.js';
-import { hasRole } from './role.js';
 import { storeSecrets } from './secrets.js';
 import { capitalize, emptyState } from './show.js';
 

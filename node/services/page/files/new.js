@@ -1,17 +1,16 @@
 // The wizard that creates a task. It keeps the draft, shows the step that the address names, and the matching TOML.
 
-import { Problem, get } from './api.js';
+import { Problem, get, hasRole } from './api.js';
 import { loadSystems } from './catalog.js';
 import { h } from './dom.js';
 import { restoreDraft, saveDraft } from './draft-storage.js';
-import { buildTask, createDraft, hasTables } from './draft.js';
+import { buildTask, createDraft, hasStreams, hasTables, listSelected } from './draft.js';
 import { drawSubmitForm, formatTask } from './form.js';
 import { drawConnectStep, drawSinkStep, drawSourceStep } from './new-endpoints.js';
-import { drawPreviewStep } from './new-preview.js';
 import { drawStartStep } from './new-start.js';
 import { drawTablesStep } from './new-tables.js';
 import { drawTextStep } from './new-text.js';
-import { hasRole } from './role.js';
+import { Preview } from './preview.js';
 import { card, emptyState, pageTitle, prose } from './show.js';
 
 const TOML_DELAY_MS = 120;
@@ -178,4 +177,30 @@ class Wizard {
     const before = h('a.button', { href: `#/new/${previous.name}` }, 'Back');
     return drawSubmitForm(content, { label: 'Continue', before, submit, ...settings });
   }
+}
+
+/** Draw the step that shows the first rows, and read them. */
+function drawPreviewStep(wizard) {
+  const { draft } = wizard;
+  const preview = new Preview({
+    draft,
+    tables: listSelected(draft),
+    findsStreams: hasStreams(draft),
+    showsSinks: !draft.sink.connection,
+    tenant: wizard.ownTenant,
+    buildTrial: (stream) => buildTrial(draft, stream),
+    onchange: (isExpression) => (isExpression ? wizard.invalidate() : wizard.update()),
+  });
+  const heading = wizard.drawHeading('Check the first rows',
+    'This is what the sink will get. Nothing has been written yet.');
+  const check = () => preview.checkStreams(
+    [...draft.expressions].filter(([, options]) => Object.keys(options).length > 0).map(([stream]) => stream));
+  preview.load();
+  return wizard.drawForm([heading, preview.streamChoice, preview.expressionForm, preview.content], { check });
+}
+
+function buildTrial(draft, stream) {
+  const task = buildTask(draft, { only: stream });
+  if (hasTables(draft) || !stream) return task;
+  return { ...task, streams: { '*': { skip: true }, [stream]: { ...task.streams?.[stream], skip: false } } };
 }

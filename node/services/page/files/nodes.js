@@ -1,10 +1,9 @@
 // The mesh: its nodes by region, their share of the work, and the controls that take a node out of work.
 
 import { button, confirmed, openDialog, say } from './act.js';
-import { get, post, remove } from './api.js';
+import { get, hasRole, post, remove } from './api.js';
 import { h, svg } from './dom.js';
 import { formatShare, renderFailover } from './failover.js';
-import { hasRole } from './role.js';
 import { bar, bytes, capitalize, card, count, facts, lasting, number, pageTitle, prose, state } from './show.js';
 import { renderAddButton } from './sites.js';
 import { judgeNodes } from './verdict.js';

@@ -1,9 +1,8 @@
 // Shows the first rows as they will be stored, and filters, computes, masks or drops. The wizard and the editor use it.
 
-import { Problem, post } from './api.js';
+import { Problem, hasRole, post } from './api.js';
 import { h } from './dom.js';
 import { drawFields, drawProblem, drawSelect } from './form.js';
-import { hasRole } from './role.js';
 import { TypedSecret, storeSecrets } from './secrets.js';
 import { badge, capitalize, count, prose } from './show.js';
 

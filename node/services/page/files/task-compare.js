@@ -1,9 +1,8 @@
 // Compares the source of a task with its copy, lists the rows that differ, and repairs them.
 
 import { button, confirmed } from './act.js';
-import { post, remove, taskPath } from './api.js';
+import { hasRole, post, remove, taskPath } from './api.js';
 import { h } from './dom.js';
-import { hasRole } from './role.js';
 import { bar, card, count, emptyState, number, state, table, when } from './show.js';
 import {
   escapePattern, formatValue, nameStream, readComparison, renderCardTitle, renderSentence, saveFile, taskAddress,

@@ -1,9 +1,8 @@
 // Which parts of a task's range are collected, and the backfill of a gap.
 
 import { attempt, button, openDialog, say } from './act.js';
-import { post, taskPath } from './api.js';
+import { hasRole, post, taskPath } from './api.js';
 import { h, svg } from './dom.js';
-import { hasRole } from './role.js';
 import { card, count, state, table } from './show.js';
 import { formatValue, isInstant, renderBound, renderCardTitle } from './task-parts.js';
 import { makeScale, toPercent } from './time-axis.js';

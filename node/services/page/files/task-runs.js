@@ -1,9 +1,8 @@
 // The runs of a task: on a time axis, in a table, and one run in detail.
 
 import { button, normalButton } from './act.js';
-import { get, getFile, taskPath } from './api.js';
+import { get, getFile, hasRole, taskPath } from './api.js';
 import { h, svg } from './dom.js';
-import { hasRole } from './role.js';
 import {
   amount, bar, bytes, capitalize, card, count, duration, emptyState, facts, formatError, formatExactTime, localTime,
   number, state, table,

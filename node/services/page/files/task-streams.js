@@ -1,9 +1,8 @@
 // The streams of a task: a table of all, and one stream with its schema.
 
 import { button } from './act.js';
-import { Problem, get, post, taskPath } from './api.js';
+import { Problem, get, hasRole, post, taskPath } from './api.js';
 import { h } from './dom.js';
-import { hasRole } from './role.js';
 import {
   badge, capitalize, card, count, facts, formatError, lasting, localTime, number, state, table,
 } from './show.js';

@@ -1,9 +1,8 @@
 // The first tab of a task: what needs attention, its streams, its coverage and its runs.
 
 import { normalButton } from './act.js';
-import { get, taskPath } from './api.js';
+import { get, hasRole, taskPath } from './api.js';
 import { h } from './dom.js';
-import { hasRole } from './role.js';
 import { amount, bytes, card, count, duration, facts, formatError, when } from './show.js';
 import { isStreaming } from './task-cells.js';
 import { renderCoverage } from './task-coverage.js';

@@ -1,11 +1,10 @@
 // One task: its head, and the tabs below it.
 
 import { button, confirmed, control, slowDown } from './act.js';
-import { get, taskPath } from './api.js';
+import { get, hasRole, taskPath } from './api.js';
 import { renderTaskLetters } from './dead-letters.js';
 import { h } from './dom.js';
 import { readDefinition } from './form.js';
-import { hasRole } from './role.js';
 import { capitalize, card, facts, localTime, number, prose, state, table, tabs, when } from './show.js';
 import { renderTaskSites } from './sites.js';
 import { renderSchedule, renderStatus } from './task-cells.js';

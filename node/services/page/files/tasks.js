@@ -1,9 +1,8 @@
 // The list of tasks. The nodes filter and sort it, and one request fills a whole page.
 
 import { button, confirmed, control, say, slowDown } from './act.js';
-import { get, post } from './api.js';
+import { get, hasRole, post } from './api.js';
 import { h } from './dom.js';
-import { hasRole } from './role.js';
 import { capitalize, card, count, emptyState, number, pageTitle, renderRemarkRow } from './show.js';
 import {
   findRemark, renderFreshness, renderRoute, renderRunStrip, renderSchedule, renderStatus, renderTaskName,
