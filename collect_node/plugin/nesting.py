@@ -57,7 +57,7 @@ def check_value_depth(value: object, limit: int = MAX_DOCUMENT_DEPTH) -> None:
 
 def check_json_depth(text: Encoded | str, limit: int = MAX_DOCUMENT_DEPTH) -> None:
     """Raise NestedTooDeeply if JSON has more than `limit` levels. It does not check the syntax."""
-    if len(text) <= limit:
+    if len(text) <= 2 * limit:  # each level takes two brackets, and a decoder refuses those that are not closed
         return
     data = text.encode(errors="replace") if isinstance(text, str) else bytes(text)
     steps = data.translate(_STEPS, _NOT_BRACKETS_OR_QUOTES)

@@ -18,10 +18,9 @@ def choose_task_status(task: Task, live_task: LiveTask) -> str:
         return "blocked"
 
     is_retrying = live_task.run is not None and live_task.run.find_retried_shard() is not None
-    lacks_rows = _lacks_rows(task, live_task)
     if live_task.is_streaming and not is_retrying:
         # `changes.tables` lists only the tables that are not simply streaming, such as loading or stopped ones.
-        has_all_rows = not (lacks_rows or (task.changes and task.changes.tables))
+        has_all_rows = not (_lacks_rows(task, live_task) or (task.changes and task.changes.tables))
         return "streaming" if has_all_rows and task.reason is None else task.state
 
     # The last run may be a replay of dead letters, whose success does not make up for a failed run over the source.
@@ -34,7 +33,7 @@ def choose_task_status(task: Task, live_task: LiveTask) -> str:
         return "late"
     if task.state != "scheduled" or load is None or load.state == "cancelled":
         return task.state
-    return "partial" if load.error or lacks_rows or _has_stopped_tables(task) else "healthy"
+    return "partial" if load.error or _lacks_rows(task, live_task) or _has_stopped_tables(task) else "healthy"
 
 
 def _lacks_rows(task: Task, live_task: LiveTask) -> bool:

@@ -436,9 +436,12 @@ class TaskCreator:
 
     def _describe_created_tasks(self, call: CreateTasks) -> list[Task]:
         """Describe the tasks that the answer lists; see `CreateTasks`."""
-        groups = [group for group in call.submissions if call.each or len(group.ids) == 1]
-        ids = [task for group in groups for task in group.ids]
-        return [describe_changed_task(self._store.open_possibly_deleted_task(task), call.key) for task in ids]
+        tasks: list[Task] = []
+        for group in call.submissions:
+            if call.each or len(group.ids) == 1:
+                for task in group.ids:
+                    tasks.append(describe_changed_task(self._store.open_possibly_deleted_task(task), call.key))
+        return tasks
 
     @handles
     async def _find_group_member(self, call: FindGroupMember) -> StoredTasks:
