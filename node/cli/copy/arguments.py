@@ -219,7 +219,7 @@ def build_task(
     ]
 
     sink_url = connections["sink"].url
-    # A source that `ReadsOffsets` is a queue such as Kafka. It continues from its offsets, not from a cursor column.
+    # A source that `ReadsOffsets` is a message queue. It continues from its offsets, not from a cursor column.
     reads_offsets = issubclass(registry.find_source(source["plugin"]) or Source, ReadsOffsets)
     if reads_offsets:
         _choose_offset_mode(task, arguments, address=sink_url)
