@@ -39,6 +39,9 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     - `cause`: a fixed phrase that says more than the code, such as "changes may be lost".
     - `remedies`: the actions that the text offers, such as "full-refresh", "accept-new" or "accept-sink".
     - `remedy_length`: how many characters at the end of the text are the remedy; 0 if it was not given separately.
+    - `host`: the name of the node on which it arose. The mesh sets it, not the plugin.
+    - `may_be_local`: whether the cause may lie with that host, so that another one could succeed. Examples are a
+      connection that cannot be made, an address that the server does not admit, and a missing library.
     """
 
     code: str = ""
@@ -49,6 +52,8 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     cause: str = ""
     remedies: tuple[str, ...] = ()
     remedy_length: int = 0
+    host: str = ""
+    may_be_local: bool = False
 
     def mask(self, hide: Callable[[str], str]) -> "Fault":
         """Apply to the texts of a plugin what its message gets. Even the name of a table may equal a secret."""
