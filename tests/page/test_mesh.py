@@ -3,14 +3,13 @@
 With PICTURES=FOLDER it saves the pictures of the documentation there.
 """
 
-import gzip
 from pathlib import Path
 from typing import Literal
 
 import pytest
 
 from collect_node import AsyncClient
-from node.services.page.service import FILES
+from node.services.page.assets import FILES, load_asset, remove_comments
 from tests.node.services.alerts.inbox import configure_alerts, serve_inbox
 from tests.node.services.tenants.conftest import create_tenant
 from tests.page.browser import NEEDS_BROWSER, BrowserTab, launch_chromium, new_tab
@@ -38,7 +37,12 @@ VIEWS = {
 
 
 def test_the_page_is_small() -> None:
-    assert sum(len(gzip.compress(path.read_bytes())) for path in FILES.values()) < 150_000
+    assert sum(len(load_asset(name).gzipped) for name in FILES) < 150_000
+
+
+def test_comment_lines_are_removed_and_the_code_keeps_its_line_numbers() -> None:
+    code = "const glob = 'https://host/*.csv'; // */\n"
+    assert remove_comments(f"// one\n  /**\n   * two\n   */\n{code}/* three */{code}") == f"\n\n\n\n{code}{code}"
 
 
 @NEEDS_BROWSER

@@ -12,7 +12,8 @@ from aiohttp import ClientSession
 
 from collect_node import AsyncClient
 from node.cli.app import run_command
-from node.services.page.service import FILES, SECURITY_HEADERS
+from node.services.page.assets import FILES
+from node.services.page.service import SECURITY_HEADERS
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import YEARLY_TASK, create_tenant
 from tests.page.browser import NEEDS_BROWSER, BrowserTab, launch_chromium, new_tab
@@ -88,6 +89,20 @@ async def test_the_page_runs_no_code_but_its_own(node: RunningNode) -> None:
         async with http.get("/page/..%2fservice.py") as response:
             assert response.status == 404
     assert "unsafe" not in SECURITY_HEADERS["Content-Security-Policy"]
+
+
+async def test_a_file_of_the_page_is_compressed_and_sent_only_once(node: RunningNode) -> None:
+    async with ClientSession(node.url) as http:
+        async with http.get("/page/app.js", headers={"Accept-Encoding": "identity"}) as plain:
+            assert "Content-Encoding" not in plain.headers
+            text = await plain.text()
+        async with http.get("/page/app.js") as compressed:
+            assert compressed.headers["Content-Encoding"] == "gzip"
+            assert await compressed.text() == text
+
+        known = {"If-None-Match": compressed.headers["ETag"]}
+        async with http.get("/page/app.js", headers=known) as same, http.get("/page/api.js", headers=known) as other:
+            assert (same.status, other.status) == (304, 200)
 
 
 @NEEDS_BROWSER

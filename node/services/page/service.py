@@ -4,7 +4,6 @@ The page only shows what the API returns, and only runs code from these files: i
 """
 
 from functools import cached_property
-from pathlib import Path
 
 from aiohttp import web
 
@@ -15,10 +14,10 @@ from node.api.response import respond_json
 from node.api.route import delete, get, post
 from node.api.sessions import CODE_TTL, SESSIONS, get_cookie_name
 from node.service import Service
+from node.services.page.assets import FILES, MEDIA_TYPES, load_asset
 from node.services.page.reference import render_reference
 
-FILES = {path.name: path for path in Path(__file__).with_name("files").iterdir()}
-MEDIA = ("text/html", "text/css", "text/javascript", "image/svg+xml")
+MEDIA = tuple(MEDIA_TYPES.values())
 SECURITY_HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
@@ -34,16 +33,26 @@ class PageService(Service):
     tag = "page"
 
     @get("/", open=True, strict=False, answer_media=MEDIA)
-    async def read_page(self) -> web.StreamResponse:
+    async def read_page(self, request: web.Request) -> web.StreamResponse:
         """Get the web page of the mesh."""
-        return await self.read_page_file("index.html")
+        return await self.read_page_file(request, "index.html")
 
     @get("/page/{file}", open=True, strict=False, answers={200: str, 404: Problem}, answer_media=MEDIA)
-    async def read_page_file(self, file: str) -> web.StreamResponse:
+    async def read_page_file(self, request: web.Request, file: str) -> web.StreamResponse:
         """Get a file of the web page. These files contain no data of the mesh."""
         if file not in FILES:
             raise web.HTTPNotFound
-        return web.FileResponse(FILES[file], headers=SECURITY_HEADERS)
+
+        asset = load_asset(file)
+        headers = SECURITY_HEADERS | {"ETag": f'W/"{asset.etag}"', "Vary": "Accept-Encoding"}
+        if any(known.value == asset.etag for known in request.if_none_match or ()):
+            return web.Response(status=304, headers=headers)
+
+        body = asset.body
+        if "gzip" in request.headers.get("Accept-Encoding", ""):
+            body = asset.gzipped
+            headers["Content-Encoding"] = "gzip"
+        return web.Response(body=body, content_type=asset.media_type, headers=headers)
 
     @get("/docs", open=True, strict=False, answer_media=("text/html",))
     async def read_docs(self) -> web.StreamResponse:

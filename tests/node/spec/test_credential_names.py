@@ -10,7 +10,7 @@ from collect_node.schema.spec import TaskSpec
 from node.cli.connections.connector_tasks import list_option_rows
 from node.cli.copy.arguments import CopyArguments, build_task
 from node.services.audit.journal import diff_for_audit
-from node.services.page.service import FILES
+from node.services.page.assets import FILES
 from node.spec.connections import build_connection, list_api_credentials
 from node.spec.credentials import list_credential_warnings, refuse_crawl_credentials, refuse_url_credentials
 from node.spec.problems import SpecProblems, redact_value
