@@ -317,6 +317,20 @@ class FinishedLoad(Fact, frozen=True, array_like=True):
     records: BoundedInt
 
 
+class HostFailure(Fact, frozen=True, array_like=True):
+    """The last failure of a task on one node, if the cause may lie with its host. `fault.host` names that host.
+
+    kind: of the job. succeeded_on: the names of some hosts on which the task has worked since.
+    """
+
+    node: str
+    kind: str
+    at_ms: Millis
+    error: str
+    fault: Fault
+    succeeded_on: tuple[str, ...] = ()
+
+
 class RunFact(Fact, frozen=True, array_like=True):
     """A run as one steward saw it. state: running, succeeded, partial, failed, cancelled.
 
@@ -334,6 +348,7 @@ class RunFact(Fact, frozen=True, array_like=True):
     fingerprint: of the definition with which the run began; see `EffectiveSpec.compute_fingerprint`.
     spec: that definition, while the run is open. The next steward continues with it, even if the task was edited.
         Both are empty for the definition that was submitted.
+    host_failures: those of this run, and those that it has inherited; see `node.core.scheduling.avoidance`.
     """
 
     token: Token
@@ -361,6 +376,7 @@ class RunFact(Fact, frozen=True, array_like=True):
     fingerprint: str = ""
     spec: bytes = b""
     fault: Fault | None = None
+    host_failures: tuple[HostFailure, ...] = ()
 
     def __post_init__(self) -> None:
         if self.error and self.fault is None:

@@ -254,6 +254,23 @@ class TargetSummary(msgspec.Struct, kw_only=True):
     list_error: str | None = None
 
 
+class AvoidedHost(msgspec.Struct, kw_only=True):
+    """A host that a task avoids, because a job has failed there for a reason that may lie with the host.
+
+    - `host`, `node`: the name and the id of its node.
+    - `error`, `fault`, `failed_at`: the last failure there.
+    - `succeeded_on`: the names of the hosts on which the task has worked since. It is empty if the task fails
+      everywhere, or has not been tried elsewhere yet.
+    """
+
+    host: str
+    node: str
+    error: str
+    fault: Fault
+    failed_at: str
+    succeeded_on: list[str] = []
+
+
 class Task(msgspec.Struct, kw_only=True):
     """A task and its latest run.
 
@@ -278,6 +295,7 @@ class Task(msgspec.Struct, kw_only=True):
     - `recent_runs`: the last 12 runs that have ended, oldest first. It is filled only when tasks are listed.
     - `sites`: for a task with `sites`, how they are doing. It is filled when tasks are listed or read.
     - `targets`: for a task with `[targets]`, how they are doing. `copied_at` and `lag_s` are those of the stalest one.
+    - `avoided_hosts`: the hosts that get its jobs only if no other can take them, or to see whether they are repaired.
     - `lost_edits`: the changes that lost against concurrent edits. The next replacement of the spec clears the list.
     - `superseded_by`: the id of the task that keeps the name, if this one was paused because both have it.
     """
@@ -321,6 +339,7 @@ class Task(msgspec.Struct, kw_only=True):
     last_fault: Fault | None = None
     reason_code: str | None = ""
     targets: TargetSummary | None = None
+    avoided_hosts: list[AvoidedHost] = []
 
 
 def explain_reload(ref: str, *, has_targets: bool = False) -> str:

@@ -14,6 +14,7 @@ from collect_node.plugin.faults import Fault
 from collect_node.schema.tasks import (
     MAX_RECENT_RUNS,
     QUARANTINED,
+    AvoidedHost,
     Coverage,
     DeadLetterItem,
     ErrorEntry,
@@ -89,6 +90,20 @@ def _add_targets(task: Task, totals: TargetTotals) -> None:
 
     has_copy = totals.succeeded or (task.copied_at and totals.listed)
     task.copied_at = format_timestamp(totals.oldest_success_ms) if has_copy else None
+
+
+def list_avoided_hosts(task: LiveTask, wall_ms: int) -> list[AvoidedHost]:
+    return [
+        AvoidedHost(
+            host=failure.fault.host,
+            node=failure.node,
+            error=failure.error,
+            fault=failure.fault,
+            failed_at=format_timestamp(failure.at_ms),
+            succeeded_on=list(failure.succeeded_on),
+        )
+        for failure in task.list_shown_host_failures(wall_ms)
+    ]
 
 
 class TaskReader:
@@ -491,6 +506,7 @@ class TaskReader:
             lost_edits=self._list_lost_edits() if self.effective.lost else [],
             superseded_by=self.desired.superseded_by or None,
             copied_at=self._find_copy_time(run),
+            avoided_hosts=list_avoided_hosts(self.live_task, self.wall_ms),
         )
 
         if spec.targets:

@@ -10,7 +10,6 @@ from collect_node.schema.tasks import NO_NODE
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.jobs import Job, JobBundle, JobKey, Jobs
-from node.core.protocol.messages import NodeFacts
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
 from node.core.scheduling.executor import QUICK_PERIOD, SMALL_LEASE, Credit, Executor
@@ -66,7 +65,7 @@ class Leasing:
 
     def __init__(self, scheduler: SchedulerState, executor: Executor, slot_leases: SlotLeases) -> None:
         self.scheduler = scheduler
-        self.node_facts: dict[NodeId, NodeFacts] = {}
+        self.node_facts = scheduler.node_facts
         self.inspect_plugin: InspectPlugin = lambda _role, _table: PluginUse()
 
         self.credit: dict[NodeId, Credit] = {}
@@ -595,7 +594,9 @@ class Leasing:
         job = msgspec.structs.replace(
             job, checkpoint_key=self._choose_checkpoint_key(task.group, task.desired.checkpoint_key)
         )
-        self._send_jobs(node, [self._route_job(job, task.needs, node)])
+        job = self._route_job(job, task.needs, node)
+        shard.sink_nodes = job.sink_nodes
+        self._send_jobs(node, [job])
 
     def _choose_checkpoint_key(self, group: TaskGroup, edit_key: str = "") -> str:
         """A task of version 3.0.0 has only its Idempotency-Key, which clients choose at random."""

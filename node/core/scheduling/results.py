@@ -3,9 +3,11 @@
 import heapq
 import math
 from collections import Counter
+from functools import partial
 
 import msgspec
 
+from collect_node.plugin.faults import Fault
 from collect_node.plugin.notices import merge_notices
 from collect_node.plugin.ordering import advance_cursor, merge_reported
 from collect_node.plugin.remedies import Phrase
@@ -23,6 +25,7 @@ from node.core.scheduling.dead_letters import (
     get_stored_letters,
     list_pending_letters,
 )
+from node.core.scheduling.fault_hosts import find_remote_sink, name_hosts
 from node.core.scheduling.past import is_starting_over
 from node.core.scheduling.quarantine import count_crash, reset_crashes_on_progress
 from node.core.scheduling.queue import BulkGroup
@@ -154,9 +157,16 @@ class ResultRecorder:
         if report.state == "failed" and report.attempt < shard.attempt:
             return  # a repeated report of an attempt that is already counted
 
+        if report.state == "failed" or report.stream_plans:
+            report = name_hosts(report, partial(self._find_host, run, shard, sender))
         if report.state in ("done", "failed") and (speeds := live_task.get_node_speeds(shard)) is not None:
             speeds.record_shard(sender, report.seconds, report.counts.read if report.state == "done" else None)
         self._apply_report(live_task, run, shard, report)
+
+    def _find_host(self, run: LiveRun, shard: LiveShard, sender: NodeId, fault: Fault) -> str:
+        sink = find_remote_sink(fault, run.effective.spec, shard.sink_nodes)
+        is_remote = sink is not None and shard.sink_nodes[sink] in self.scheduler.node_facts
+        return self.scheduler.get_node_name(NodeId(shard.sink_nodes[sink or 0]) if is_remote else sender)
 
     def handle_bundle_success(self, sender: NodeId, success: messages.BundleSucceeded) -> None:
         """Record a success as if each member of the bundle had sent its own report."""

@@ -60,6 +60,8 @@ class LiveRun:
     step: LiveShard
     crashes: int
     """How often the task has hung or crashed a worker of its own since its last progress."""
+    host_failures: tuple[model.HostFailure, ...] = ()
+    """The oldest comes first."""
     has_begun: bool = False
     """Whether this steward or an earlier one may have leased a job of the run."""
     streams: dict[str, model.StreamProfile] = field(default_factory=dict)
@@ -110,6 +112,7 @@ class LiveRun:
             self.ranges = list(fact.ranges)
             self.generation = fact.generation
             self.crashes = fact.crashes
+            self.host_failures = fact.host_failures
             self.load_ms = fact.load_ms or fact.started_ms
             self.upstream = fact.upstream
 
@@ -334,6 +337,7 @@ class LiveRun:
             fingerprint=self.fingerprint,
             spec=spec,
             fault=self.find_fault() if error else None,
+            host_failures=self.host_failures,
         )
 
     def _find_error_code(self) -> str:

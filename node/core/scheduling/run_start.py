@@ -105,6 +105,7 @@ def create_run(
         shards=ShardSet([PlannedShard("0")] if solo else ()),
         step=LiveShard(PlannedShard("plan"), "plan"),
         crashes=get_inherited_crashes(task),
+        host_failures=task.host_failures,
         upstream=upstream,
     )
     if replay:

@@ -37,6 +37,8 @@ class LiveShard:
     _by_state: "ByState | None" = None
     _state: str = "pending"
     node: NodeId | None = None
+    sink_nodes: tuple[str, ...] = ()
+    """`Job.sink_nodes` of its last lease."""
     rate: float | None = None
     """The last rate that its executor was told."""
     attempt: int = 1

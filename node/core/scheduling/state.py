@@ -8,6 +8,7 @@ from itertools import chain, count
 from collect_node.schema.spec import DEFAULT_ATTEMPTS, PluginTable, Retry
 from gossip.identity import NodeId
 from node.core.protocol.effects import Effect, Notice
+from node.core.protocol.messages import NodeFacts
 from node.core.scheduling.queue import Backlog, BacklogItem, BulkGroup
 from node.core.scheduling.task import LiveTask, LiveTaskIndex, TaskKey
 from sharding.ids import TaskId
@@ -62,6 +63,7 @@ class SchedulerState:
         self.is_region_empty = is_region_empty
         self.owned_slots = owned_slots
         self.catch_up = CatchUpTracker(replicator.synced)
+        self.node_facts: dict[NodeId, NodeFacts] = {}
         self.now = 0.0
         self.wall_ms = 0
 
@@ -108,6 +110,11 @@ class SchedulerState:
     def iter_backlog_items(self) -> Iterator[BacklogItem]:
         """Iterate over all live tasks and bulk groups."""
         return chain(self.tasks.values(), *self.bulk.values())
+
+    def get_node_name(self, node: NodeId) -> str:
+        """Return the name of a node, or its id if the node has not introduced itself yet."""
+        facts = self.node_facts.get(node)
+        return facts.name if facts else node
 
     def trim_spec_cache(self, slot: int) -> None:
         """Drop the decoded specs of the slot if many batches wait."""

@@ -31,7 +31,7 @@ from plugins.capabilities import BUFFER_SINK
 from sharding.ids import TaskId
 from state import merge
 from state.entries import TaskFacts, TaskGroup
-from state.facts import FIRST_RUN, RunFact, TargetTotals
+from state.facts import FIRST_RUN, HostFailure, RunFact, TargetTotals
 from state.merge import DesiredState, RunRequest
 from state.summaries import is_run_pruned, parse_run_revision
 
@@ -51,6 +51,8 @@ many shards ends.
 
 LATE_GRACE_SECONDS = 60.0
 """Seconds that a run without a deadline may wait for a node before it counts as late."""
+
+HOST_FAILURE_SHOWN_MS = 3_600_000
 
 TaskKey = tuple[int, str, int]
 _NO_FACTS = TaskFacts()
@@ -115,6 +117,22 @@ class LiveTask:
             self._past = PastRuns(self.effective)
         self._past.learn_new_runs(self.facts, self.desired)
         return self._past
+
+    @property
+    def host_failures(self) -> tuple[HostFailure, ...]:
+        """Those of the open run, or else of the last one."""
+        if self.run is not None:
+            return self.run.host_failures
+        runs = self.facts.runs
+        last = merge.pick_run_fact(runs[max(runs)].facts) if runs else None
+        return last.host_failures if last else ()
+
+    def list_shown_host_failures(self, wall_ms: int) -> list[HostFailure]:
+        """List the failures to tell users of. Only a later run notices a repair, so without one they expire."""
+        failures = self.host_failures
+        if failures and self.recurring and not self.effective.is_continuous:
+            return list(failures)
+        return [failure for failure in failures if wall_ms - failure.at_ms < HOST_FAILURE_SHOWN_MS]
 
     def get_node_speeds(self, shard: LiveShard) -> NodeSpeeds | None:
         """Return the speeds, or None if they do not decide where the shard runs: files and tables need all CPUs."""
