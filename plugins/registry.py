@@ -21,6 +21,7 @@ from collect_node.launcher import INTERNAL_PACKAGES
 from collect_node.plugin import FollowsLog, Permanent, Plugin, Sink, SinkTraits, Source, Transform, WritesFiles
 from collect_node.plugin.base import find_fault
 from collect_node.plugin.data import OutputFiles
+from collect_node.plugin.faults import LOCAL_FAULT
 from plugins import maturity
 from plugins.capabilities import BUFFER_SINK, CONVERSION_TRANSFORM
 from plugins.entry_points import rank_entry_point, read_all_entry_points, read_name_and_version
@@ -48,7 +49,10 @@ class UnknownPlugin(Permanent):
         self.reason = reason
         self.suggestion = None if reason else find_nearest_name(name, known)
         hint = f"; did you mean {self.suggestion}?" if self.suggestion else f"; available: {', '.join(known)}"
-        super().__init__(f"{kind} {name!r} does not load: {reason}" if reason else f"there is no {kind} {name!r}{hint}")
+        super().__init__(
+            f"{kind} {name!r} does not load: {reason}" if reason else f"there is no {kind} {name!r}{hint}",
+            fault=LOCAL_FAULT,
+        )
 
 
 class PluginInfo(msgspec.Struct, frozen=True, kw_only=True):

@@ -15,6 +15,7 @@
     context       what the node provides to a plugin
     errors        what a plugin raises; `remedies` has the actions that an error can offer
     faults        an error as a value, as reports and the API carry it
+    local_faults  which errors may lie with the host, so that another one is tried
     notices       a warning or a schema change as a value
     options       declaring and checking options
     state_format  refuses the state that another version has left in a destination

@@ -49,7 +49,8 @@ class Retryable(CollectError):
         give_up_after: For a source that works, but asks the caller to come back later. The shard is then retried until
             it has made no progress for this many seconds, however many attempts that takes.
         remedy: What the user can do if it lasts.
-        code: A short, stable word to filter errors by.
+        code: A short, stable word to filter errors by. After "unreachable", another host is tried.
+        fault: As for `CollectError`.
 
     """
 
@@ -63,8 +64,9 @@ class Retryable(CollectError):
         give_up_after: float | None = None,
         code: str | None = None,
         remedy: Remedy = "",
+        fault: Fault = NO_FAULT,
     ) -> None:
-        super().__init__(message, code=code, remedy=remedy)
+        super().__init__(message, code=code, remedy=remedy, fault=fault)
         self.after = after
         self.give_up_after = give_up_after
 
@@ -114,7 +116,9 @@ class TableError(Permanent):
 
 READ_ONLY = "server-read-only"
 """The code of a `Retryable` from a server that accepts no writes, as during a failover."""
-CONNECTION_CODES = frozenset({"credentials", "network", "secret", "ssh", "tls"})
+NOT_ADMITTED = "not-admitted"
+"""The code of a `Permanent` from a server that refuses the address of this host, whatever the password is."""
+CONNECTION_CODES = frozenset({"credentials", "network", NOT_ADMITTED, "secret", "ssh", "tls"})
 SHARED_CODES = CONNECTION_CODES | {
     "disk-full", "ledger", "lock-lost", "malformed", "plugin", "quota", "server", "sink-format", "source-changed",
     "superseded", "tenant", "timeout", "unusable",

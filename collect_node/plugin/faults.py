@@ -64,6 +64,8 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 NO_FAULT = Fault()
+LOCAL_FAULT = Fault(may_be_local=True)
+"""For an error that another host may not have, if its code does not say so; see `local_faults`."""
 
 _OLD_CAUSES = {
     "it was written by another task with the same name": OTHER_WRITER,

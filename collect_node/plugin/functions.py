@@ -55,6 +55,10 @@ class InvalidFunction(ValueError):
     """The function cannot be used. The text says what to change."""
 
 
+class MissingCode(InvalidFunction):
+    """This host lacks the code of the function, or has another version of it."""
+
+
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class FunctionFault:
     """Why a call has no result.

@@ -130,6 +130,10 @@ class InvalidOption(ValueError):
         self.code = code
 
 
+class MissingPackage(InvalidOption):
+    """An option needs a package that this host lacks. It may be valid on another host."""
+
+
 @functools.cache
 def _is_installed(module: str) -> bool:
     return importlib.util.find_spec(module) is not None
@@ -145,7 +149,7 @@ def require_package(field: str, module: str, extra: str) -> None:
 
     """
     if not _is_installed(module):
-        raise InvalidOption(
+        raise MissingPackage(
             field,
             f"needs the package {module}, which is not installed here",
             remedy=f"run pip install '.[{extra}]' in the clone of collect-node on every host, then restart the node",

@@ -23,6 +23,7 @@ from collect_node.platform.processes import build_child_options, kill_process_gr
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
 from collect_node.plugin.context import Program
 from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.faults import LOCAL_FAULT
 from collect_node.plugin.options import AnySecret, about
 from collect_node.plugin.remedies import Phrase
 from plugins.bridges.rotation import ConfigWatcher
@@ -227,6 +228,7 @@ class ProgramProcess:
                 f"{self.name} cannot start ({error.filename}: {error.strerror}); correct its command in "
                 f"[exec.programs], or run {Phrase('install', values={'name': self.name})}",
                 code="program",
+                fault=LOCAL_FAULT,
             ) from None
 
     def _find_working_folder(self) -> Path | None:
@@ -286,6 +288,7 @@ def _get_allowed_program(context: PluginContext) -> Program:
             f"the program {name!r} is not allowed here; install it with "
             f"{Phrase('install', values={'name': 'NAME'})}, or add it to [exec.programs] in node.toml",
             code="program",
+            fault=LOCAL_FAULT,
         )
     return context.programs[name]
 

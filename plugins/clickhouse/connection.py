@@ -13,6 +13,7 @@ import msgspec
 
 from collect_node.platform.sockets import enable_keepalive
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
+from collect_node.plugin.errors import NOT_ADMITTED
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url, require_package
 from collect_node.plugin.remedies import THE_URL
 from collect_node.schema.connections import TlsFiles
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 CONNECT_TIMEOUT = 10
 _ERROR_CODES = {
     **dict.fromkeys((192, 193, 194, 516), "credentials"),
+    195: NOT_ADMITTED,
     **dict.fromkeys((164, 497), "permission"),
     **dict.fromkeys((6, 36, 43, 44, 47, 48, 53, 62, 70, 81, 115, 122, 344, 349, 469, 524, 675, 676, 691), "refused"),
 }

@@ -11,6 +11,7 @@ import msgspec
 
 from collect_node.plugin import Permanent, Retryable
 from collect_node.plugin.context import AwsKeys
+from collect_node.plugin.faults import LOCAL_FAULT
 from plugins.credentials.commands import SecretCommand
 from plugins.credentials.renewal import Issued
 
@@ -68,6 +69,7 @@ def issue_role_keys(
         raise Permanent(
             f"{label}: a role needs the package botocore; run pip install '.[s3]' in the clone of collect-node",
             code="role",
+            fault=LOCAL_FAULT,
         )
     output = _ask_botocore(label, environment, *(() if role == HOST_ROLE else (role, external_id, session_name)))
     if not output.access_key_id:  # also if the metadata service was slow

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from collect_node.platform.processes import build_child_options, kill_process_group
 from collect_node.plugin import Permanent, Retryable
+from collect_node.plugin.faults import LOCAL_FAULT
 from plugins.credentials.renewal import Issued
 
 COMMAND_TIMEOUT = 60.0
@@ -42,6 +43,7 @@ class SecretCommand(NamedTuple):
                 f"{self.label}: "
                 f"{self.words[0]} cannot be started ({error.strerror}); install it, or give its full path",
                 code="secret-command",
+                fault=LOCAL_FAULT,
             ) from None
 
         with process:

@@ -19,6 +19,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Retryable, ordering
+from collect_node.plugin.faults import Fault
+from collect_node.plugin.local_faults import may_refuse_address
 from collect_node.plugin.options import InvalidOption, about
 from collect_node.plugin.remedies import Phrase
 from plugins.http.fetch import HttpResponse
@@ -110,7 +112,8 @@ def build_response_error(response: HttpResponse, action: Action, after: float | 
         return Retryable(response.summary, after=after, give_up_after=max_wait, code=code)
     if response.status in _HINTS:
         return Permanent(f"{response.summary}; {_HINTS[response.status]}", code=code)
-    return Permanent(response.summary, code=code)
+    fault = Fault(may_be_local=may_refuse_address(response.status, response.excerpt))
+    return Permanent(response.summary, code=code, fault=fault)
 
 
 def _classify_without_rules(response: HttpResponse) -> Action:

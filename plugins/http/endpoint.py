@@ -96,9 +96,11 @@ class EndpointReader:
             if response.status != 404 and not may_be_past_end:
                 raise
             if reason := self._explain_expected_page(response, state):  # to ignore the status would lose rows
-                raise Permanent(f"{error}; {reason}", code=error.code) from None
+                raise Permanent(f"{error}; {reason}", code=error.code, fault=error.fault) from None
             rule = f'response_actions = [{{status = {response.status}, action = "ignore"}}]'
-            raise Permanent(f"{error}; if this means that there are no rows, set {rule}", code=error.code) from None
+            raise Permanent(
+                f"{error}; if this means that there are no rows, set {rule}", code=error.code, fault=error.fault
+            ) from None
 
     def _explain_expected_page(self, response: HttpResponse, state: PageState) -> str:
         """Explain why a response without records is not the end of the pages; "" if it may be."""

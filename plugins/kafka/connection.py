@@ -93,7 +93,7 @@ class _Faults:
             return asyncio.run(resolve_host(network, host, port))
         except Permanent as error:
             prefix = f"the cluster names {host}:{port} as a broker, but " if is_advertised else ""
-            self.permanent = Permanent(f"{prefix}{error}", code=error.code)
+            self.permanent = Permanent(f"{prefix}{error}", code=error.code, fault=error.fault)
             return ""
 
 

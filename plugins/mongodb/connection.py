@@ -11,6 +11,7 @@ from urllib.parse import parse_qs, unquote, urlsplit
 from collect_node.platform.files import open_as_file
 from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryable
 from collect_node.plugin.context import Network
+from collect_node.plugin.faults import LOCAL_FAULT
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url
 from collect_node.plugin.remedies import THE_URL, Rerun
 from plugins.mongodb.system import SYSTEM
@@ -285,7 +286,7 @@ def _translate_error(error: Exception, options: MongoOptions) -> CollectError:  
     match error:
         case errors.ServerSelectionTimeoutError() if refusal := _REFUSAL.search(str(error).replace("\\", "")):
             # A connection that was not allowed shows only in the text of the driver's timeout. A retry would not help.
-            return Permanent(f"{server}: {refusal[1]}", code="network")
+            return Permanent(f"{server}: {refusal[1]}", code="network", fault=LOCAL_FAULT)
         case errors.ServerSelectionTimeoutError():
             reason = text.partition(" (configured timeouts")[0]
             return Retryable(

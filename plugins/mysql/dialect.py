@@ -21,6 +21,7 @@ import msgspec
 
 from collect_node.grouping import group_by
 from collect_node.plugin import CollectError, Permanent, Retryable, ordering
+from collect_node.plugin.errors import NOT_ADMITTED
 from collect_node.plugin.exact_json import JsonText, from_json, to_json
 from collect_node.plugin.remedies import Phrase, Remedy
 from collect_node.plugin.types import INTEGER_RANGES, Field, Type
@@ -203,6 +204,7 @@ _ERRORS: dict[int, tuple[type[CollectError], str, Remedy]] = {
     1045: (Permanent, "credentials", CREDENTIALS_REMEDY),
     1046: (Permanent, "options", "name the database in the URL, as in mysql://user@host/database"),
     1049: (Permanent, "source-missing", "check the database in the URL"),
+    1130: (Permanent, NOT_ADMITTED, "create the user for the address of this host too"),
     1142: (Permanent, "permission", _PRIVILEGE_REMEDY),
     NO_TABLE: (Permanent, "source-missing", "check the name of the table"),
     **dict.fromkeys(_BAD_VALUE, (Permanent, "value", "")),

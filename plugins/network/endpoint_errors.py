@@ -13,7 +13,9 @@ class EndpointUnavailable(Retryable):
     """A temporary failure of the endpoint `role`, whichever plugin was running."""
 
     def __init__(self, role: Role, cause: Retryable) -> None:
-        super().__init__(str(cause), after=cause.after, give_up_after=cause.give_up_after, code=cause.code)
+        super().__init__(
+            str(cause), after=cause.after, give_up_after=cause.give_up_after, code=cause.code, fault=cause.fault
+        )
         self.role = role
 
 

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from collect_node.platform.sockets import describe_errno
 from collect_node.plugin import CollectError, Permanent, Retryable, context
+from collect_node.plugin.faults import LOCAL_FAULT
 from collect_node.plugin.hosts import InvalidHost, normalize_host
 from collect_node.plugin.remedies import Phrase, Remedy
 
@@ -214,7 +215,9 @@ class NetworkRules:
         if self.is_command and NetworkRules().find_block_reason(address) == METADATA_ADDRESS:
             reason = METADATA_ADDRESS
             remedy = "a list of targets must not lead there"
-        raise Permanent(f"{describe_refused_address(host, address)}, which is {reason}; {remedy}", code="network")
+        raise Permanent(
+            f"{describe_refused_address(host, address)}, which is {reason}; {remedy}", code="network", fault=LOCAL_FAULT
+        )
 
     def check_tunnel_target(self, host: str, port: int) -> None:  # noqa: ARG002 -- for subclasses
         """Raise Permanent if a tunnel must not lead there. Only `deny` applies, and only to a literal address."""
@@ -301,7 +304,9 @@ def explain_certificate_error(server: str, error: object, remedy: Remedy = CA_RE
         return Permanent(f"{server}: the certificate has expired; renew it on the server", code="tls")
     if "mismatch" in reason:
         remedy = "use a host name that the certificate lists"
-    return Permanent(f"{server}: the certificate is not trusted ({reason})", code="tls", remedy=remedy)
+    return Permanent(
+        f"{server}: the certificate is not trusted ({reason})", code="tls", remedy=remedy, fault=LOCAL_FAULT
+    )
 
 
 def explain_connection_error(request: str, error: Exception) -> CollectError:

@@ -104,7 +104,7 @@ class SshSession:
                 keepalive_interval=KEEPALIVE_INTERVAL,
             )
         except CollectError as error:
-            raise type(error)(f"{self._label}: {error}", code=error.code) from None
+            raise type(error)(f"{self._label}: {error}", code=error.code, fault=error.fault) from None
         except (asyncssh.Error, OSError, ValueError) as error:
             raise explain_ssh_error(ssh, error, self._suggest_host_key()) from None
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Self
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
+from collect_node.plugin.errors import NOT_ADMITTED
 from collect_node.plugin.exact_json import from_json
 from collect_node.plugin.types import Field, Type
 from collect_node.plugin.values import ZERO_DATE
@@ -426,6 +427,8 @@ class Postgresql(ServerDatabase):
         if not state or (state == _WRONG_STATE and not self._has_answered):
             state = "08"
         kind, code, remedy = _ERRORS.get(state) or _ERRORS.get(state[:2]) or (Permanent, "query", "")
+        if code == "credentials" and "pg_hba.conf" in str(error):  # an unknown role has the same SQLSTATE
+            code, remedy = NOT_ADMITTED, "allow this host, user and database in pg_hba.conf"
         if code == "permission" and _STATE_NAME.search(str(error)):
             remedy = _STATE_REMEDY
 

@@ -19,7 +19,9 @@ from collect_node.plugin import (
     Retryable,
     Source,
 )
+from collect_node.plugin.faults import Fault
 from collect_node.plugin.functions import InvalidFunction, describe_exception
+from collect_node.plugin.local_faults import may_be_local
 from collect_node.plugin.options import AnySecret, InvalidOption, about
 from plugins.python.call import FunctionCall, select_arguments
 from plugins.python.segments import RowsDiffer, RowSegments
@@ -134,4 +136,6 @@ class PythonSource(Source[PythonSourceOptions]):
             return error
         fault = describe_exception(error, self.options.function.rpartition(":")[2], has_row=False)
         text = fault.describe(hides_values=self.context.hides_values)
-        return Permanent(text, code="function") if fault.is_fatal else Retryable(text, code="exception")
+        converted = Permanent(text, code="function") if fault.is_fatal else Retryable(text, code="exception")
+        converted.fault = Fault(may_be_local=may_be_local(error))
+        return converted

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
 from urllib.parse import urlsplit
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Record, Retryable, Source
-from collect_node.plugin.errors import READ_ONLY
+from collect_node.plugin.errors import NOT_ADMITTED, READ_ONLY
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import Secret, about, check_driver_url
 from collect_node.plugin.remedies import THE_URL
@@ -175,6 +175,8 @@ def _translate_error(error: Exception, options: RedisOptions) -> CollectError:
             )
         case errors.ResponseError() if "DB index" in str(error):
             return Permanent(f"{server}: {error}; check the number of the database in the URL", code="source-missing")
+        case errors.ResponseError() if str(error).startswith("DENIED"):  # protected mode admits only its own host
+            return Permanent(f"{server}: {error}", code=NOT_ADMITTED)
         case errors.NoPermissionError():
             return Permanent(f"{server}: {error}", code="permission")
         case errors.ConnectionError() | errors.TimeoutError() | OSError():

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 from urllib.parse import SplitResult, unquote, unquote_plus, urlsplit
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
+from collect_node.plugin.faults import LOCAL_FAULT
 from collect_node.plugin.options import NEEDS_SECRET, InvalidOption, Secret, about, check_hosts, require_package
 from collect_node.plugin.remedies import THE_URL
 from plugins.network.net import get_route, is_command
@@ -231,6 +232,7 @@ class DriverConnection:
                 f"the dialect or driver {url.drivername} is not installed ({error}); "
                 f"check its spelling, or run `pip install {package}` on every host and restart the node",
                 code="plugin",
+                fault=LOCAL_FAULT,
             ) from None
         if engine.dialect.is_async:
             raise Permanent(f"{url.drivername} is a driver for asyncio; name another one in {THE_URL}", code="options")

@@ -22,7 +22,7 @@ from typing import Any
 from collect_node.launcher import INTERNAL_PACKAGES
 from collect_node.platform.installation import INTERNAL_ROOT
 from collect_node.plugin import Retryable
-from collect_node.plugin.functions import LIBRARY_FOLDERS, InvalidFunction, describe_exception
+from collect_node.plugin.functions import LIBRARY_FOLDERS, InvalidFunction, MissingCode, describe_exception
 from collect_node.plugin.remedies import Phrase
 from plugins.options.decoding import find_nearest_name
 
@@ -73,7 +73,7 @@ class FunctionCode:
             self._file = _find_file(self._root, self._module) or Path()
             if not self._file.name:
                 _refuse_name_clash(self._module, self._root)
-                raise InvalidFunction(f"there is no module {self._module!r}; install it, or write path/file.py:name")
+                raise MissingCode(f"there is no module {self._module!r}; install it, or write path/file.py:name")
 
         self._add_module("" if self._is_file else self._module, self._file)
         digests = sorted((name, _analyze_source(source)[0]) for name, (_, source) in self._sources.items())
@@ -84,7 +84,7 @@ class FunctionCode:
             self._sources[name] = file, file.read_bytes()
             imports = _analyze_source(self._sources[name][1])[1]
         except OSError as error:
-            raise InvalidFunction(f"{file} cannot be read: {error.strerror}; check the path") from None
+            raise MissingCode(f"{file} cannot be read: {error.strerror}; check the path") from None
         except SyntaxError as error:
             raise InvalidFunction(f"SyntaxError in {file}, line {error.lineno}: {error.msg}") from None
         except (ValueError, RecursionError):
@@ -184,7 +184,7 @@ def read_pinned_code(reference: str, digest: str, allowed: Mapping[str, str]) ->
     """Return the code that a task was submitted with. Raises Retryable and InvalidFunction."""
     code = FunctionCode(reference, get_allowed_folder(reference, allowed))
     if code.digest != digest:
-        raise InvalidFunction(
+        raise MissingCode(
             f"the code of {reference} has changed, and a copy must not mix two versions; undo the change, or adopt "
             f"it: {Phrase('apply')}"
         )

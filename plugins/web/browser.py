@@ -21,6 +21,7 @@ from yarl import URL
 
 from collect_node.platform.machine import is_root_user
 from collect_node.plugin import CollectError, Permanent, Retryable
+from collect_node.plugin.faults import LOCAL_FAULT
 from plugins.options.masking import mask_text
 from plugins.web.client import SiteClient, SiteRequest, SiteResponse
 from plugins.web.urls import get_origin, get_site, is_login_url, normalize_url
@@ -224,6 +225,7 @@ class Browser:
                 f"render needs Chromium, which does not start: {str(error).splitlines()[0]}; install it on every host, "
                 "with `apt install chromium` or `playwright install --with-deps chromium`",
                 code="browser",
+                fault=LOCAL_FAULT,
             ) from None
         self._stack.push_async_callback(browser.close)
         return browser

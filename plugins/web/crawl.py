@@ -41,6 +41,7 @@ from collect_node.plugin import (
     Stream,
 )
 from collect_node.plugin.data import SelectorMatches
+from collect_node.plugin.faults import Fault
 from collect_node.plugin.remedies import SET_KEY
 from plugins.concurrency import cancel_and_wait
 from plugins.files.stores.address import list_hosts, list_paths
@@ -585,7 +586,8 @@ class _Crawl:
         result = CrawlResult("gone" if is_page_gone(why) else "failed", reason)
         if isinstance(why, Dropped):
             if url in self._seeds:
-                why = Permanent(f"the crawl cannot start: {reason}; correct urls", code="url")
+                fault = Fault(may_be_local=why.example.startswith("403"))  # the site may admit only some addresses
+                why = Permanent(f"the crawl cannot start: {reason}; correct urls", code="url", fault=fault)
             elif self._frontier.is_sitemap(url):
                 why = Permanent(f"a sitemap of the index cannot be read: {reason}", code="sitemap")
             elif _is_page_refused(why) and why.example.startswith(("401", "403")):

@@ -25,7 +25,7 @@ import msgspec
 from collect_node.platform.paths import FILE_SYSTEM_ROOT
 from collect_node.plugin import CollectError, Verifiable
 from collect_node.plugin.bookmarks import CURSOR_MOVED
-from collect_node.plugin.errors import READ_ONLY
+from collect_node.plugin.errors import NOT_ADMITTED, READ_ONLY
 from collect_node.plurals import format_count
 from collect_node.schema.copy import CopyResult
 from collect_node.schema.spec import Retry, TaskSpec
@@ -79,7 +79,7 @@ from state.storage.durable import replace_file
 
 POLL_INTERVAL = 0.2
 """Seconds between two updates of the progress bars. The end of a run is noticed at once."""
-FATAL_CODES = ("disk-full", "credentials")
+FATAL_CODES = ("disk-full", "credentials", NOT_ADMITTED)
 """A node retries these errors, because an operator may remove the cause. A command reports them at once."""
 INSPECT_ATTEMPTS = 4
 """For a server that answers, but asks to come back later."""

@@ -20,6 +20,7 @@ from collect_node.client.task_files import FORMATS
 from collect_node.client.variables import escape_variables
 from collect_node.platform.files import lock_file, open_descriptor
 from collect_node.platform.loops import handle_signal, list_stop_signals, run_loop
+from collect_node.plugin.errors import NOT_ADMITTED
 from collect_node.plugin.functions import SOCKET_SUFFIX
 from collect_node.plugin.remedies import use_wording
 from collect_node.plugin.system import CHANGE_EVENTS_CODE, CHANGE_EVENTS_OPTION
@@ -244,7 +245,13 @@ def _copy_tables(arguments: CopyArguments, options: CopyOptions, scratch: Path, 
         try:
             _copy_addresses(table, connections, options, scratch, result)
         except CopyFailed as error:
-            affects_all_tables = error.reason in ("credentials", "unconfirmed", "unreachable", "disk-full")
+            affects_all_tables = error.reason in (
+                "credentials",
+                NOT_ADMITTED,
+                "unconfirmed",
+                "unreachable",
+                "disk-full",
+            )
             if len(tables) == 1 or affects_all_tables:
                 raise
             if error.reason == NO_PARTS:

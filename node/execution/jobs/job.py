@@ -34,7 +34,9 @@ from collect_node.plugin import (
     Verifiable,
 )
 from collect_node.plugin.changes import SlotSize
-from collect_node.plugin.faults import NO_FAULT
+from collect_node.plugin.errors import NOT_ADMITTED
+from collect_node.plugin.faults import NO_FAULT, Fault
+from collect_node.plugin.local_faults import may_be_local
 from collect_node.plugin.notices import merge_notices
 from collect_node.plugin.remedies import KEEP_SLOT, Phrase
 from node.core.protocol.jobs import (
@@ -449,7 +451,10 @@ class JobRun:
             return {"state": "stopped"}
         limit = self.plugins.facts.spec.limits.timeout
         message = f"took longer than limits.timeout ({limit:g} s); the next attempt continues from the last commit"
-        return {"state": "failed", "code": "timeout", "error": message}
+        # This limit may be shorter than the timeout of a connection whose packets are dropped.
+        has_read = self._pipeline is not None and self._pipeline.progress.has_read_records
+        fault = Fault(code="timeout", may_be_local=not has_read)
+        return {"state": "failed", "code": "timeout", "error": message, "fault": fault}
 
     def _describe_error(self, error: BaseException) -> dict[str, Any]:
         step = self._step or (self._pipeline.step if self._pipeline is not None else "")
@@ -461,7 +466,7 @@ class JobRun:
         # The job has rejected too many records. Report the uncommitted ones too, so that the user can see the reasons.
         if fields["code"] == "dead-letters":
             progress.keep_uncommitted_letters()
-        if fields["code"] == "credentials" and self.plugins.facts.captures_changes:
+        if fields["code"] in ("credentials", NOT_ADMITTED) and self.plugins.facts.captures_changes:
             # A password is changed in the database first, and in the connection a moment later.
             fields["retryable"] |= progress.has_read_records or self.job.attempt > 1
         has_position = progress.position is not None
@@ -528,8 +533,11 @@ def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins) -
     fault = error.to_fault() if isinstance(error, CollectError) else NO_FAULT
     remedy = plugins.notices.mask_text(getattr(error, "remedy", "")) if isinstance(error, CollectError) else ""
     side, plugin = _split_step(step)
+    # A sink that another node runs fails in the same way wherever its job is.
+    is_remote = side == "sink" and any(plugins.facts.job.sink_nodes)
     fault = msgspec.structs.replace(
         fault,
+        may_be_local=may_be_local(error) and not is_remote,
         code=code,
         side=side,
         plugin=plugin,
@@ -558,8 +566,11 @@ def build_report(job: Job, state: str, **fields: Any) -> JobReport:
 
 def build_refusal_report(job: Job, error: BaseException, secrets: Sequence[str] = ()) -> JobReport:
     """Build the final report of a job that could not start."""
-    fault = classify_error(error, "", secrets)
-    return build_report(job, "failed", error=fault.message, code=fault.code, retryable=fault.retryable)
+    failure = classify_error(error, "", secrets)
+    fault = Fault(code=failure.code, may_be_local=may_be_local(error))
+    return build_report(
+        job, "failed", error=failure.message, code=failure.code, retryable=failure.retryable, fault=fault
+    )
 
 
 class JobFailure(msgspec.Struct, frozen=True):

@@ -9,6 +9,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from collect_node.plugin.errors import NOT_ADMITTED
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import (
     TERMINAL,
@@ -58,7 +59,18 @@ from node.spec.endpoints import add_endpoints
 from plugins.registry import Registry
 
 _CONNECTION_CODES = frozenset(
-    {"credentials", "access", "sign-in", "http-401", "http-403", "unreachable", "tls", "ssh", "source-missing"}
+    {
+        "credentials",
+        NOT_ADMITTED,
+        "access",
+        "sign-in",
+        "http-401",
+        "http-403",
+        "unreachable",
+        "tls",
+        "ssh",
+        "source-missing",
+    }
 )
 """The codes of the errors that a wrong address or login can cause."""
 NO_STEWARD = "no node schedules it now: its replicas are gone or not ready; it continues when one is back"

@@ -32,8 +32,8 @@ from plugins.traits import TRAITS, get_traits
 
 _SETUP_CODES = frozenset({
     "access", "buffer", "buffer-full", "buffer-size", "busy", "connection", "credentials", "disk-full", "network",
-    "hidden-rows", "no-stream", "options", "path", "permission", "secret", "source-missing", "ssh", "tenant", "timeout",
-    "tls", "unreachable", "expired", "role", "secret-command",
+    "not-admitted", "hidden-rows", "no-stream", "options", "path", "permission", "secret", "source-missing", "ssh",
+    "tenant", "timeout", "tls", "unreachable", "expired", "role", "secret-command",
 })  # fmt: skip
 _SCHEMA_CODES = frozenset({"column", "key", "schema", UNMASKED_CODE})
 """In the change stream of an SQL database, these errors have only the names of tables and columns."""

@@ -11,6 +11,7 @@ import msgspec
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable
 from collect_node.plugin.context import AwsKeys, RenewedSecret
+from collect_node.plugin.faults import Fault
 from collect_node.plugin.hosts import parse_hosts
 from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret, about
 from collect_node.plugin.remedies import Phrase, Remedy, format_remedy
@@ -259,7 +260,9 @@ class Bucket:
             if self._role is not None:
                 self._role.discard()
                 remedy = "check what the role may do in this bucket"
-            return Permanent(f"{self._where}: access is refused{detail}; {remedy}", code="access")
+            # A policy may admit only some addresses. Wrong keys have other codes.
+            fault = Fault(may_be_local=code in ("AccessDenied", "AuthorizationFailure"))
+            return Permanent(f"{self._where}: access is refused{detail}; {remedy}", code="access", fault=fault)
 
         if status and status != "404":
             error_type = Retryable if status >= "500" else Permanent

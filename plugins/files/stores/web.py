@@ -21,6 +21,8 @@ import aiohttp
 from yarl import URL
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable
+from collect_node.plugin.faults import Fault
+from collect_node.plugin.local_faults import may_refuse_address
 from collect_node.plugin.remedies import Phrase
 from plugins.files.stores.inputs import FileLocation, StoredFile, build_file_changed_error
 from plugins.files.stores.ranged import MIN_BLOCK_BYTES, open_range_reader
@@ -182,10 +184,12 @@ class WebFile(FileLocation):
     def _build_status_error(self, status: int, reason: str) -> CollectError:
         message = f"{self._name}: the server answers {status} {reason}".rstrip()
         if status == 429 or status >= 500:
-            return Retryable(message, code="unreachable")
+            return Retryable(message, code=f"http-{status}")
         if status in (401, 403):
             return Permanent(
-                f"{message}; {Phrase('http-login', 'if it wants a token, set the option headers')}", code="access"
+                f"{message}; {Phrase('http-login', 'if it wants a token, set the option headers')}",
+                code="access",
+                fault=Fault(may_be_local=may_refuse_address(status)),
             )
         return Permanent(f"{message}; check the URL", code="source-missing")
 

@@ -34,4 +34,4 @@ def test_the_result_has_the_error_as_a_value() -> None:
     error = read_result("postgresql://ann:hunter22@127.0.0.1:1/shop", "out/", code=1).error
     assert error is not None
     assert error.message.startswith("source: ")
-    assert error.fault == Fault(code="unreachable", side="source", plugin="sql")
+    assert error.fault == Fault(code="unreachable", side="source", plugin="sql", may_be_local=True)
