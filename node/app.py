@@ -22,6 +22,7 @@ from node.api.access import TokenClients
 from node.api.app import create_app
 from node.api.auth import ApiToken
 from node.api.server import BoundApi, bind_http
+from node.api.sessions import SessionClients
 from node.clock import read_boottime
 from node.config.config import Config
 from node.core.departure import HANDOVER_TIMEOUT, find_pending_handover
@@ -209,7 +210,8 @@ class NodeApp(LocalNode):
         self._background = background = BackgroundTasks()
         stack.push_async_callback(background.stop)
         bearers = TokenClients(host.access)
-        self.api_token = ApiToken(host.data, self.config.http.token_file, lambda: host.ring.current, bearers)
+        browsers = SessionClients(host.rpc, host.core.ownership.get_live_nodes)
+        self.api_token = ApiToken(host.data, self.config.http.token_file, lambda: host.ring.current, bearers, browsers)
         stack.callback(tokens.link_token(web.server.address[1], self.api_token.path))
         await self._serve_api(host, web)
         stack.push_async_callback(web.server.stop)  # stopped first: requests in progress need the other parts
@@ -218,6 +220,7 @@ class NodeApp(LocalNode):
             background.spawn_task(web.certificate.reload_forever())
         background.spawn_task(self.api_token.reload_forever())
         background.spawn_task(bearers.disconnect_invalid_clients_forever())
+        background.spawn_task(browsers.disconnect_ended_sessions_forever())
         for service in host.services:
             background.spawn_task(service.run())
         background.spawn_task(self._monitor_health())

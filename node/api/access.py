@@ -10,10 +10,11 @@ import time
 from aiohttp import web
 
 from collect_node.schema.access import ROLES
+from node.api.connections import CONNECTIONS, ConnectionLimits
 from node.api.context import Caller, get_caller
 from node.api.route import Route
 from node.problems import Refused, build_refusal
-from node.security.access_tokens import PREFIX, AccessTokenRecord, AccessTokens, hash_access_token, is_token_damaged
+from node.security.access_tokens import AccessTokens, is_token_damaged
 
 CHECK_INTERVAL = 0.25
 """Seconds between two checks for tokens that have become invalid."""
@@ -21,49 +22,47 @@ REMEDY = "An admin makes another with `collect access create NAME`. After `colle
 
 
 class TokenClients:
-    """Tracks clients with access tokens. Connections and streams end soon after a token expires or is revoked."""
+    """Tracks clients with access tokens. Their requests and streams end soon after a token expires or is revoked."""
 
     def __init__(self, tokens: AccessTokens) -> None:
         self._tokens = tokens
-        self._connected: dict[web.RequestHandler, bytes] = {}
+        self._connected: dict[web.RequestHandler, tuple[bytes, ConnectionLimits]] = {}
 
     def forget_connection(self, request: web.Request) -> None:
         """Forget the connection's previous token: a proxy sends the requests of several clients over one connection."""
         self._connected.pop(request.protocol, None)
 
-    def identify_caller(self, request: web.Request, text: str) -> Caller | None:
-        """Return the owner of this token, or None if the text is not an access token. Raises Refused 401."""
-        if not text.startswith(PREFIX):
+    def identify_caller(self, request: web.Request, key: bytes) -> Caller | None:
+        """Return the owner of the access token with this hash, or None if it is unknown. Raises Refused 401."""
+        record = self._tokens.get(key)
+        if record is None:
             return None
         now = time.time()
-        key = hash_access_token(text)
-        record = self._tokens.get(key)
-        if record is None or not record.is_valid(now):
-            raise build_refusal(
-                401, "unauthorized", f"the access token {_explain_invalid_token(text, record)}. {REMEDY}"
-            )
+        if not record.is_valid(now):
+            problem = "was revoked" if record.withdrawn else "has expired"
+            raise build_refusal(401, "unauthorized", f"the access token {record.name!r} {problem}. {REMEDY}")
         self._tokens.uses[key] = int(now)
-        self._connected[request.protocol] = key
+        self._connected[request.protocol] = key, request.app[CONNECTIONS]
         return Caller(record.name, record.plain_role, record.tenant, record.expires, record.tenant_epoch)
 
     async def disconnect_invalid_clients_forever(self) -> None:
         """End the connections of invalid tokens, for as long as the node runs."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL)
-            for connection, key in list(self._connected.items()):
+            for connection, (key, limits) in list(self._connected.items()):
                 record = self._tokens.get(key)
-                if connection.transport is None:
+                # An idle connection stays open: a proxy may be about to send the request of another client over it.
+                if connection.transport is None or connection not in limits.busy:
                     del self._connected[connection]
                 elif record is None or not record.is_valid(time.time()):
                     connection.transport.abort()
 
 
-def _explain_invalid_token(token: str, record: AccessTokenRecord | None) -> str:
-    if record is not None:
-        return f"{record.name!r} {'was revoked' if record.withdrawn else 'has expired'}"
+def explain_unknown_token(token: str) -> str:
+    """Say why an access token has no record, and what to do."""
     if is_token_damaged(token):
-        return "is damaged (its checksum is wrong): copy the whole token again"
-    return "is not known here: it is for another mesh, or expired long ago"
+        return f"the access token is damaged (its checksum is wrong): copy the whole token again. {REMEDY}"
+    return f"the access token is not known here: it is for another mesh, or expired long ago. {REMEDY}"
 
 
 def require_role(caller: Caller, route: Route) -> None:

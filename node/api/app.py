@@ -15,7 +15,6 @@ from node.api.context import CONTEXT, ApiContext, get_request_id
 from node.api.openapi import OpenApiRoutes
 from node.api.response import ENCODER, PROBLEM
 from node.api.route import ROUTES, Route
-from node.api.sessions import SESSIONS, Sessions
 from node.problems import Refused, build_problem
 
 log = logging.getLogger(__name__)
@@ -139,7 +138,6 @@ def create_app(
     app = web.Application(middlewares=[build_middleware(limits, guards, response_hooks)], client_max_size=MAX_BODY)
     app[CONTEXT] = ApiContext(node_id=node_id)
     app[CONNECTIONS] = limits
-    app[SESSIONS] = Sessions()
     app.on_response_prepare.append(add_headers)
     app.on_shutdown.append(_on_shutdown)
     app[ROUTES] = {

@@ -18,13 +18,14 @@ from aiohttp import web
 
 from collect_node.platform.files import get_permissions
 from collect_node.schema.access import ROLES
-from node.api.access import TokenClients, require_role, require_scope
-from node.api.context import CALLER, Caller
+from node.api.access import TokenClients, explain_unknown_token, require_role, require_scope
+from node.api.context import CALLER, VERIFIER, Caller
 from node.api.route import get_route
-from node.api.sessions import SESSIONS
+from node.api.sessions import SessionClients, read_session_proof
 from node.clock import read_boottime
 from node.files import CannotStart
 from node.problems import Refused, build_refusal
+from node.security.access_tokens import PREFIX, hash_access_token
 from node.security.keys import ClusterKey
 from state.storage.durable import replace_file
 
@@ -35,6 +36,10 @@ WARNING_INTERVAL = 10.0
 """Seconds between two log lines about wrong tokens."""
 OWNER = Caller(TOKEN_FILE, ROLES[-1])
 """The identity of a client that sends the API token."""
+_NO_CREDENTIALS = (
+    "this node needs its token: send Authorization: Bearer TOKEN. The token is in the file api.token of "
+    "the node's data directory; `collect` finds it if it runs as the same user"
+)
 _TOKEN = re.compile(r"[\x21-\x7e]{16,}")
 
 log = logging.getLogger(__name__)
@@ -50,28 +55,37 @@ class ApiToken:
     Args:
         given: `http.token_file`. Without it, the token is derived from `key()` and written to the data directory.
         bearers: The clients with access tokens.
+        browsers: The clients with sessions.
 
     """
 
     def __init__(
-        self, data_dir: Path, given: Path | None, key: Callable[[], ClusterKey], bearers: TokenClients
+        self,
+        data_dir: Path,
+        given: Path | None,
+        key: Callable[[], ClusterKey],
+        bearers: TokenClients,
+        browsers: SessionClients,
     ) -> None:
         self.path = given or data_dir / TOKEN_FILE
         self._token_file = given
         self._key = key
         self._bearers = bearers
+        self._browsers = browsers
         self._value = ""
+        self._verifier = b""
         self._next_warning_at = 0.0
         self._reload_token()
 
     def _reload_token(self) -> None:
         if self._token_file is not None:
-            self._value = read_token(self._token_file)
-            return
-        value = derive_api_token(self._key())
-        if value != self._value:
-            replace_file(self.path, f"{value}\n".encode())
-            self._value = value
+            value = read_token(self._token_file)
+        else:
+            value = derive_api_token(self._key())
+            if value != self._value:
+                replace_file(self.path, f"{value}\n".encode())
+        self._value = value
+        self._verifier = hash_access_token(value)
 
     async def reload_forever(self) -> None:
         """Look for a new token for as long as the node runs. If it cannot be read or written, the old one stays."""
@@ -85,38 +99,52 @@ class ApiToken:
     async def authorize_request(self, request: web.Request) -> None:
         """Refuse a request unless it has a valid token with a sufficient role."""
         self._bearers.forget_connection(request)
+        self._browsers.forget_connection(request)
         header = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
         if hmac.compare_digest(header, f"Bearer {self._value}".encode()):  # a shortcut: the owner may do everything
             request[CALLER] = OWNER
+            request[VERIFIER] = self._verifier
             return
 
         route = get_route(request)
         try:
-            request[CALLER] = self._identify_caller(request)
-        except Refused:
+            request[CALLER] = await self._identify_caller(request)
+        except Refused as refused:
             if route is not None and route.open:
                 return
-            self._log_wrong_token(request)
+            if refused.problem.status == 401:
+                self._log_wrong_token(request)
             raise
         if route is not None and not route.open:
             require_scope(request, route)
             require_role(request[CALLER], route)
 
-    def _identify_caller(self, request: web.Request) -> Caller:
-        """Return the owner of the request's token. Raises Refused 401."""
-        scheme, _, given = request.app[SESSIONS].get_authorization(request).partition(" ")
-        text = given.strip() if scheme.lower() == "bearer" else ""
-        if hmac.compare_digest(text.encode("utf-8", "surrogateescape"), self._value.encode()):
+    async def _identify_caller(self, request: web.Request) -> Caller:
+        """Return the owner of the request's token, code or session. Raises Refused 401, 503."""
+        scheme, _, given = request.headers.get("Authorization", "").partition(" ")
+        given = given.strip()
+        request[VERIFIER] = verifier = await self._find_verifier(request, scheme.lower(), given)
+        if hmac.compare_digest(verifier, self._verifier):
             return OWNER
-        caller = self._bearers.identify_caller(request, text)
-        if caller is None:
-            raise build_refusal(
-                401,
-                "unauthorized",
-                "this node needs its token: send Authorization: Bearer TOKEN. The token is in the file api.token of "
-                "the node's data directory; `collect` finds it if it runs as the same user",
-            )
-        return caller
+        if (caller := self._bearers.identify_caller(request, verifier)) is not None:
+            return caller
+
+        if scheme.lower() != "bearer":
+            detail = "this node does not accept the token with which you signed in: sign in again"
+            raise build_refusal(401, "session-ended", detail)
+        detail = explain_unknown_token(given) if given.startswith(PREFIX) else _NO_CREDENTIALS
+        raise build_refusal(401, "unauthorized", detail)
+
+    async def _find_verifier(self, request: web.Request, scheme: str, given: str) -> bytes:
+        """Return the hash of the token that the request sends or stands for. `scheme`, `given`: its Authorization."""
+        if scheme == "bearer":
+            return hash_access_token(given)
+        if scheme == "code":
+            return await self._browsers.redeem_code(given)
+        # Any other scheme is meant for a proxy in front of the node, such as its Basic authentication.
+        if (proof := read_session_proof(request)) is not None:
+            return await self._browsers.check_session(request, proof)
+        raise build_refusal(401, "unauthorized", _NO_CREDENTIALS)
 
     def _log_wrong_token(self, request: web.Request) -> None:
         if request.headers.get("Authorization") and read_boottime() >= self._next_warning_at:

@@ -36,6 +36,8 @@ CONTEXT = web.AppKey("context", ApiContext)
 _REQUEST_ID = web.RequestKey("request_id", str)
 _VALID_REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
 CALLER = web.RequestKey("caller", Caller)
+VERIFIER = web.RequestKey("verifier", bytes)
+"""The hash of the caller's token."""
 CHANGE = web.RequestKey("change", tuple[Any, Any])
 
 

@@ -1,5 +1,7 @@
 """Creates, lists and revokes access tokens. All members learn of a change at once."""
 
+import asyncio
+import contextlib
 import time
 from typing import Annotated, Literal
 
@@ -13,6 +15,7 @@ from node.api.auth import OWNER
 from node.api.context import Caller, record_change
 from node.api.response import Reply
 from node.api.route import delete, get, post
+from node.calls import Call, handles
 from node.core.task_view import format_timestamp
 from node.logs import get_logger
 from node.membership.enrollment import Enrollment
@@ -29,6 +32,9 @@ MAX_TOKENS_PER_TENANT = 200
 MAX_TOKENS_PER_PERSON = 100
 MAX_LIFE = 3650 * 86_400
 """Seconds from now to the latest expiry."""
+SPREAD_TIMEOUT = 1.0
+"""Seconds for which a node waits for the broadcast of a changed token."""
+SPREAD_POLL_INTERVAL = 0.005
 
 log = get_logger(__name__)
 
@@ -49,6 +55,15 @@ class AccessTokenBody(RequestBody):
     role: Role
     expires: Life | None = None
     tenant: Name | None = None
+
+
+class AwaitTokens(Call[None], name="access-await"):
+    """Any node -> all nodes: answer when the broadcast of these new or revoked tokens has arrived.
+
+    Behind a load balancer, the client's next request goes to another node, and could overtake the broadcast.
+    """
+
+    records: list[AccessTokenRecord]
 
 
 class TokenManager:
@@ -147,6 +162,7 @@ class TokenManager:
             await run_enrollment(self._host.membership, add_and_share)
         except BadRoster as error:  # the store holds as many tokens as a mesh may have
             raise build_refusal(409, "too-many-tokens", str(error)) from None
+        await self._host.ask_live_nodes(AwaitTokens([record]))
         log.info("an access token was created", name=name, id=record.id, role=record.role)
         return CreatedAccessToken(**msgspec.structs.asdict(self._describe_token(record)), token=text)
 
@@ -174,8 +190,20 @@ class TokenManager:
             raise build_not_found(f"there is no valid access token {name!r}; `collect access list` names them")
 
         await self._host.share_records(self._store, *revoked)
+        await self._host.ask_live_nodes(AwaitTokens(revoked))
         log.info("an access token was revoked", name=name, ids=[record.id for record in revoked])
         return list(map(self._describe_token, revoked))
+
+    @handles
+    async def _await_tokens(self, call: AwaitTokens) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(SPREAD_TIMEOUT):
+                while not all(map(self._has_arrived, call.records)):
+                    await asyncio.sleep(SPREAD_POLL_INTERVAL)
+
+    def _has_arrived(self, record: AccessTokenRecord) -> bool:
+        known = self._store.get(record.key)
+        return known is not None and known.withdrawn == record.withdrawn
 
     def _describe_token(self, record: AccessTokenRecord) -> AccessToken:
         used = max(record.used, self._store.uses.get(record.key, 0))

@@ -9,11 +9,12 @@ from aiohttp import web
 
 from collect_node.schema.access import SessionCode, SessionKey
 from collect_node.schema.tasks import Problem
+from node.api.context import VERIFIER
 from node.api.openapi import build_openapi
 from node.api.response import respond_json
 from node.api.route import delete, get, post
-from node.api.sessions import CODE_TTL, SESSIONS, get_cookie_name
-from node.service import Service
+from node.api.sessions import CODE_TTL, EndSession, SessionStore, ask_issuer, get_cookie_name, read_session_proof
+from node.service import Service, ServiceHost
 from node.services.page.assets import FILES, MEDIA_TYPES, load_asset
 from node.services.page.reference import render_reference
 
@@ -31,6 +32,11 @@ SECURITY_HEADERS = {
 
 class PageService(Service):
     tag = "page"
+
+    def __init__(self, host: ServiceHost) -> None:
+        super().__init__(host)
+        self._sessions = SessionStore(host.core.me)
+        self.parts = (self._sessions,)
 
     @get("/", open=True, strict=False, answer_media=MEDIA)
     async def read_page(self, request: web.Request) -> web.StreamResponse:
@@ -70,23 +76,32 @@ class PageService(Service):
 
         Send the code as `Authorization: Code CODE` within two minutes.
         """
-        return SessionCode(code=request.app[SESSIONS].issue_code(request), expires_in=CODE_TTL)
+        return SessionCode(code=self._sessions.issue_code(request[VERIFIER]), expires_in=CODE_TTL)
 
     @post("/v1/sessions", role="viewer", scope="shared", answers={201: SessionKey}, destroys=False)
     async def create_session(self, request: web.Request) -> web.Response:
         """Sign a browser in with a cookie. The session expires after 12 hours without use.
 
-        The cookie is valid only together with the key, sent as `X-Collect-Session`.
+        The cookie is valid only together with the key, sent as `X-Collect-Session`. All nodes accept it for as long
+        as this node runs.
         """
-        cookie, key = request.app[SESSIONS].open(request)
+        cookie, key = self._sessions.open_session(request[VERIFIER])
         answer = respond_json(SessionKey(key=key), status=201)
-        answer.set_cookie(get_cookie_name(request), cookie, httponly=True, samesite="Strict", secure=request.secure)
+        name = get_cookie_name(self.host.core.me)
+        answer.set_cookie(name, cookie, httponly=True, samesite="Strict", secure=_is_browser_on_https(request))
         return answer
 
     @delete("/v1/sessions", role="viewer", scope="shared", answers={204: None}, destroys=False)
     async def delete_session(self, request: web.Request) -> web.Response:
-        """End the session of this browser."""
-        request.app[SESSIONS].close(request.cookies.get(get_cookie_name(request), ""))
+        """End the session of this browser, on all nodes."""
         answer = web.Response(status=204)
-        answer.del_cookie(get_cookie_name(request))
+        if (proof := read_session_proof(request)) is not None:
+            await ask_issuer(self.host.rpc, proof.issuer, EndSession(proof.digest))
+            answer.del_cookie(get_cookie_name(proof.issuer))
         return answer
+
+
+def _is_browser_on_https(request: web.Request) -> bool:
+    """Check for TLS, which a load balancer may have terminated. A forged header only restricts its sender's cookie."""
+    headers = (request.headers.get(name, "") for name in ("Origin", "X-Forwarded-Proto"))
+    return request.secure or any(value.startswith("https") for value in headers)

@@ -8,10 +8,13 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 
 from collect_node.client import tokens
+from gossip.identity import NodeId
 from node.api.access import TokenClients
 from node.api.app import create_app
 from node.api.auth import ApiToken, TokenFileError, read_token
+from node.api.sessions import SessionClients
 from node.problems import Refused
+from node.runtime.calls import Rpc
 from node.security.access_tokens import AccessTokens
 from node.security.keys import generate_cluster_key
 from tests.support.waiting import HANG_TIMEOUT
@@ -55,9 +58,13 @@ def test_a_world_readable_token_file_logs_a_warning(
     assert "secret" not in caplog.text
 
 
+def make_session_clients() -> SessionClients:
+    return SessionClients(Rpc(NodeId("me"), lambda _to, _message: False), frozenset)
+
+
 def test_all_nodes_of_a_mesh_have_one_token_which_only_their_user_can_read(tmp_path: Path) -> None:
     key, bearers = generate_cluster_key(), TokenClients(AccessTokens())
-    first, two = (ApiToken(tmp_path / name, None, lambda: key, bearers) for name in ("a", "b"))
+    first, two = (ApiToken(tmp_path / name, None, lambda: key, bearers, make_session_clients()) for name in ("a", "b"))
     assert first.path.read_text() == two.path.read_text()
     assert first.path.stat().st_mode & 0o777 == 0o600
     assert key.secret.hex() not in first.path.read_text()
@@ -86,7 +93,7 @@ async def test_a_replaced_token_is_accepted_and_wrong_tokens_are_logged(
     monkeypatch.setattr("node.api.auth.REFRESH_INTERVAL", 0.01)
     file = tmp_path / "token"
     file.write_text("the-first-token-1\n")
-    token = ApiToken(tmp_path, file, generate_cluster_key, TokenClients(AccessTokens()))
+    token = ApiToken(tmp_path, file, generate_cluster_key, TokenClients(AccessTokens()), make_session_clients())
     app, path = create_app((), node_id="a1", version="1.2.3"), "/v1/tasks"
 
     async def is_accepted(value: str) -> bool:

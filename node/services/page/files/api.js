@@ -8,6 +8,7 @@ export class Problem extends Error {
   constructor(told) {
     super(told.detail);
     this.status = told.status;
+    this.type = told.type ?? '';
     this.errors = told.errors ?? [];
     this.losses = told.losses ?? [];
     this.code = told.fault?.code;

@@ -70,7 +70,7 @@ const renderOutage = (error) => {
 const renderProblem = (error) => {
   if (error.status === 401) {
     mesh = null;
-    return renderSignIn(refresh);
+    return renderSignIn(refresh, error.type.endsWith('session-ended') ? error.message : '');
   }
   if (error.status === 404) return renderNotFound(error.message);
   if (error.status) return [h('section.notice.bad', { role: 'alert' }, prose(error.message))];

@@ -43,8 +43,8 @@ export const finishLogin = async () => {
   await signIn(`Bearer ${token}`);
 };
 
-/** Show the ways to sign in. `refresh` is called after each attempt. */
-export const renderSignIn = async (refresh) => {
+/** Show the ways to sign in. `refresh` is called after each attempt. `reason`: why the last session has ended. */
+export const renderSignIn = async (refresh, reason) => {
   const { oidc } = await get('/v1/login').catch(() => ({}));
   const submitToken = async (event) => {
     event.preventDefault();
@@ -61,6 +61,6 @@ export const renderSignIn = async (refresh) => {
       h('label', null, 'Or paste an access token',
         h('input', { name: 'token', type: 'password', required: true, autocomplete: 'current-password' }),
         h('small', null, prose('`collect token api` prints one.'))),
-      h('p.error', { id: 'sign-in-error', role: 'alert' }, prose(lastError)),
+      h('p.error', { id: 'sign-in-error', role: 'alert' }, prose(lastError || reason)),
       h('button.primary', null, 'Sign in')));
 };
