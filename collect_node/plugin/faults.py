@@ -5,6 +5,8 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
+from collect_node.plurals import abbreviate_names
+
 MAX_NAME_LENGTH = 300
 """Characters of a name that are kept, because every replica stores it."""
 
@@ -95,6 +97,17 @@ def split_remedy(text: str, fault: Fault | None) -> tuple[str, str]:
     # The error was raised in one piece, or its text was cut or extended since.
     problem, _, remedy = text.partition(REMEDY_SEPARATOR)
     return problem, remedy
+
+
+def name_host(text: str, fault: Fault | None) -> str:
+    """Return an error as a mesh shows it to people: "on h2: no connection". Unchanged if its host is unknown."""
+    return name_hosts(text, [fault.host] if fault else [])
+
+
+def name_hosts(text: str, hosts: Iterable[str]) -> str:
+    """Put the hosts in front of their error, where they stay if a long text is cut off."""
+    names = sorted(set(hosts) - {""})
+    return f"on {abbreviate_names(names)}: {text}" if names else text
 
 
 def convert_old_error(text: str | None) -> Fault:
