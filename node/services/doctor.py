@@ -21,6 +21,7 @@ from node.calls import Call, handles
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import Service
+from plugins.extras import find_missing_modules
 
 MAX_CLOCK_SKEW = 1.0
 """Seconds. Schedules may have steps of a second."""
@@ -39,7 +40,7 @@ class Examination(msgspec.Struct, kw_only=True):
 
     `unreached`: name -> address of each member that did not answer it. `skew`: name -> seconds by which that member's
     clock is at least ahead. `certificate_days`: days until expiry. `finds_others`: the node has seeds or uses mDNS.
-    `root_errors`: root -> why the node cannot use it.
+    `root_errors`: root -> why the node cannot use it. `missing_modules`: extra -> its modules that the node lacks.
     """
 
     name: str
@@ -54,6 +55,7 @@ class Examination(msgspec.Struct, kw_only=True):
     secrets: frozenset[str] = frozenset()
     shared_roots: dict[str, str] = {}
     root_errors: dict[str, str] = {}
+    missing_modules: dict[str, list[str]] = {}
 
 
 Examinations = Sequence[Examination]
@@ -114,6 +116,21 @@ def _check_same_names(field: str, remedy: str, nodes: Examinations) -> Findings:
             yield f"{node.name} lacks {', '.join(sorted(missing))}", remedy
 
 
+def _check_extras(nodes: Examinations) -> Findings:
+    installed = {extra for node in nodes for extra, missing in node.missing_modules.items() if not missing}
+    for node in nodes:
+        if installed and not node.missing_modules:
+            yield f"{node.name} does not report its extras", "upgrade it"
+
+        lacking = [extra for extra in sorted(installed) if node.missing_modules.get(extra)]
+        if lacking:
+            listed = ", ".join(f"{extra} ({', '.join(node.missing_modules[extra])})" for extra in lacking)
+            yield (
+                f"{node.name} lacks {listed}",
+                f"run pip install '.[{','.join(lacking)}]' in its clone of collect-node, then restart the node",
+            )
+
+
 def _check_roots(nodes: Examinations) -> Findings:
     first: dict[str, Examination] = {}
     for node in nodes:
@@ -137,6 +154,7 @@ CHECKS: dict[str, tuple[Callable[[Examinations], Findings], str]] = {
     "discovery": (_check_discovery, "the mesh has seeds or mDNS, or only one node"),
     "versions": (_check_versions, "all nodes run the same"),
     "plugins": (partial(_check_same_names, "plugins", "install the same packages there"), "all nodes have the same"),
+    "extras": (_check_extras, "all nodes have the same"),
     "secrets": (partial(_check_same_names, "secrets", "repeat `collect secrets set`"), "all nodes have the same"),
     "roots": (_check_roots, "shared roots are the same folder on all nodes"),
 }
@@ -220,6 +238,7 @@ class DoctorService(Service):
             secrets=unlimited_secrets,
             shared_roots=shared_roots,
             root_errors=facts.root_errors,
+            missing_modules=find_missing_modules(),
         )
 
         peers = host.core.ownership.get_live_nodes() - {host.core.me}
