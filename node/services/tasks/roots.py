@@ -18,7 +18,7 @@ from node.spec.plugins import RESERVED_KEYS
 from node.spec.streams import list_all_transforms
 from node.spec.target_templates import build_sample_source
 from plugins.capabilities import RunsSql
-from plugins.options.decoding import decode_options
+from plugins.options.decoding import OptionErrors, decode_options
 from plugins.registry import Registry
 from plugins.traits import get_traits
 
@@ -54,10 +54,14 @@ class TaskRoots:
                     "set the option schema, and remove it from table"
                 )
 
+        try:
+            roots = self._list_root_names(spec)
+        except OptionErrors:  # the options need an extra that only other nodes have
+            roots = set()
         messages += [
             f"root {name} is not shared: the task runs only on machines that see the same folder as this node; set "
             f"shared = true in [roots.{name}] if all nodes see the same files there"
-            for name in sorted(self._list_root_names(spec))
+            for name in sorted(roots)
             if self._is_root_missing_on_peer(name) and not has_placed_sides(spec)
         ]
 

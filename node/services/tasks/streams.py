@@ -57,7 +57,7 @@ from node.source_slots import SLOT_LAG
 from node.spec.companions import DIFFERENT
 from node.spec.endpoints import describe_endpoint, describe_sink
 from node.spec.streams import add_subfolder, fill_stream_name, hash_stream_rules
-from plugins.registry import Registry
+from plugins.registry import Registry, UnknownPlugin
 from sharding.ids import TaskId, parse_task_id
 from state import merge
 from state.facts import Totals, make_publish_key, split_shard_key
@@ -515,8 +515,12 @@ def _add_table_details(reader: TaskReader, tables: list[StreamDetail], registry:
         for run in reversed(reader.list_runs())
         for text in run.schema_changes
     ]
-    sinks = choose_change_modes(reader.effective.spec, registry).sink
-    can_replay = can_replay_letters(reader.effective.spec, registry)
+    try:
+        sinks = choose_change_modes(reader.effective.spec, registry).sink
+        can_replay = can_replay_letters(reader.effective.spec, registry)
+    except UnknownPlugin:  # only other nodes have the sink, so its write mode is not known here
+        sinks = []
+        can_replay = False
     for table in tables:
         table.can_replay = can_replay
         table.write_modes = [sink.get("mode") or "append" for sink in sinks]
