@@ -1189,7 +1189,10 @@ class AsyncClient(Connection):
     async def test_connection(
         self, name: str, *, tenant: str | None = None, streams: bool = False, schema: str | None = None
     ) -> ConnectionTest:
-        """Have a node connect and sign in. `streams`: also list the tables, collections or files."""
+        """Have every eligible node connect and sign in. Raises ProblemError only if all fail; see `attempts`.
+
+        `streams`: have one node list the tables, collections or files.
+        """
         query: Query = {"tenant": tenant, "streams": streams, "schema": schema}
         return await self._change("POST", ConnectionTest, "connections", name, "test", query=query)
 

@@ -148,8 +148,15 @@ class ConnectionStream(msgspec.Struct, kw_only=True):
     bytes: int | None = None
 
 
+class ConnectionAttempt(msgspec.Struct):
+    """A node that has tried a connection. `error` is null if it has connected."""
+
+    node: str
+    error: str | None = None
+
+
 class ConnectionTest(msgspec.Struct, kw_only=True):
-    """A successful test. `node` made the connection.
+    """A test that has succeeded on `node`. `attempts` has all nodes that have tried, and some of them may have failed.
 
     `streams` is filled only if they were asked for. `schemas` then names the other SQL schemas that have tables.
     Without them, `read_only` says why the user cannot create tables in the schema. Only PostgreSQL is asked for that.
@@ -160,3 +167,4 @@ class ConnectionTest(msgspec.Struct, kw_only=True):
     streams: list[ConnectionStream] = []
     schemas: list[str] = []
     read_only: str = ""
+    attempts: list[ConnectionAttempt] = []

@@ -17,6 +17,7 @@ from collect_node.platform.loops import run_standard_loop
 from collect_node.plugin import Permanent
 from collect_node.plurals import abbreviate_names
 from collect_node.schema.connections import (
+    ConnectionAttempt,
     ConnectionChange,
     ConnectionInfo,
     ConnectionSpec,
@@ -25,7 +26,7 @@ from collect_node.schema.connections import (
 )
 from node.cli import local_connections as local
 from node.cli.access.secrets import Nodes, print_node_results, split_node_names
-from node.cli.failures import OK, UNREACHABLE, CommandError, UsageError, sanitize_text
+from node.cli.failures import FAILED, OK, UNREACHABLE, CommandError, UsageError, sanitize_text
 from node.cli.inputs import load_node_config, parse_value
 from node.cli.output import print_items, print_result, print_warning, print_warnings
 from node.cli.passwords import name_password_sources, prompt_password
@@ -267,20 +268,28 @@ def try_connection(
     is_local: Local = False,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT_ENDPOINT,
-) -> None:
-    """Connect and sign in, as a task would. If that fails, print the cause and exit with 1.
+) -> int:
+    """Connect and sign in from every node that could run a task. If one fails, print the cause and exit with 1.
 
     For example:
 
         collect connections test shop
     """
     result = _probe_connection(name, tenant, endpoint, is_local=is_local, streams=False)
+    attempts = result.attempts or [ConnectionAttempt(result.node)]  # a local test has none
+    failed = [attempt for attempt in attempts if attempt.error]
+
     if output == "table":
-        place = f" from {result.node}" if result.node else ""
+        nodes = ", ".join(attempt.node for attempt in attempts if not attempt.error)
+        place = f" from {nodes}" if nodes else ""
         note = f"; {result.note}" if result.note else ""
         print(f"{name} works{place}{note}")
+        for attempt in failed:
+            print(sanitize_text(f"{name} fails from {attempt.node}: {attempt.error}"))
     else:
-        print_result(result, [{"node": result.node, "note": result.note}], output)
+        rows = [{"node": attempt.node, "note": result.note, "error": attempt.error} for attempt in attempts]
+        print_result(result, rows, output)
+    return FAILED if failed else OK
 
 
 def list_streams(
@@ -328,7 +337,7 @@ def _probe_connection(
                     f"add --local, or send it to the mesh with `collect connections add {name}`"
                 ) from None
             if error.problem.status == 422:
-                raise CommandError(sanitize_text(error.problem.detail)) from None
+                raise CommandError("\n".join(map(sanitize_text, error.problem.detail.splitlines()))) from None
             raise
 
     return call_mesh(endpoint, ask_mesh, timeout=60)

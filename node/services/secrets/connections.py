@@ -1,8 +1,6 @@
 """/v1/connections: adds, lists, tests and removes named connections. No answer contains their credentials."""
 
 import contextlib
-import uuid
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated
 
@@ -30,17 +28,15 @@ from node.api.signature import From, Param
 from node.calls import Call, handles
 from node.clock import read_wall_ms
 from node.core.scheduling.task import LiveTask
-from node.execution.jobs.probe import PROBE_TIMEOUT, build_probe_job
 from node.problems import (
     Refused,
     build_not_found,
-    build_problem,
     build_refusal,
     build_validation_error,
     require_confirmation,
 )
-from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
+from node.services.secrets.connection_tests import ConnectionTester, ProbeConnection
 from node.services.secrets.distribution import SecretDistribution, SecretValue
 from node.spec.connections import (
     Connection,
@@ -57,8 +53,6 @@ from plugins.options.masking import MIN_LENGTH_IN_DATA
 
 MAX_CONNECTIONS_PER_TENANT = 200
 """Connections that the admin of a tenant may add. Every node sends all others their names."""
-MAX_CONCURRENT_TESTS = 4
-"""Tests of one tenant's connections on one node."""
 MAX_NAMED_TASKS = 20
 DEPENDENTS_TIMEOUT = 5.0
 """Seconds that each node has to name the tasks whose copies a change would replace."""
@@ -92,22 +86,13 @@ class MapDependentTasks(Call[dict[str, list[str]]], name="connection-users"):
     only_full_copies: bool = False
 
 
-class ProbeConnection(Call[ConnectionTest], name="connection-probe"):
-    """Any node -> a node that has the connection: connect in a worker. `isolated`: see `TaskSpec`."""
-
-    connection: ConnectionInfo
-    isolated: bool
-    streams: bool
-    schema: str = ""
-
-
 class ConnectionRoutes:
     tag = "connections"
 
-    def __init__(self, host: ServiceHost, distribution: SecretDistribution) -> None:
+    def __init__(self, host: ServiceHost, distribution: SecretDistribution, tester: ConnectionTester) -> None:
         self._host = host
         self._distribution = distribution
-        self._running = Counter[str]()
+        self._tester = tester
 
     @get("/v1/connections", role="viewer", scope="tenant")
     async def list_connections(
@@ -371,40 +356,13 @@ class ConnectionRoutes:
         streams: Annotated[bool, Param("Also list its tables, collections or files.")] = False,
         schema: Annotated[str, Param("The SQL schema whose tables to list.")] = "",
     ) -> ConnectionTest:
-        """Connect and sign in, from a node that has the connection. It answers 422 with the cause if that fails."""
-        host = self._host
-        info = await self.get_connection(name, owner)
-        key = make_connection_key(owner, name)
-        live = host.core.ownership.get_live_nodes()
-        holders = [node for node, facts in host.node_facts.items() if node in live and key in facts.secrets]
-        if not holders:
-            raise build_refusal(409, "no-node", f"no live node has the connection {name!r}; add it again")
-        node = min(holders, key=lambda node: (not host.node_facts[node].collects, node != host.core.me, node))
-        isolated = caller.tenant is not None or (owner != DEFAULT and owner in host.quotas.tenants)
-        try:
-            return await host.rpc.call_node(
-                node, ProbeConnection(info, isolated, streams, schema), timeout=3 * PROBE_TIMEOUT
-            )
-        except NoAnswer as silence:
-            raise build_refusal(503, "unanswered", f"{silence}; try again") from None
+        """Connect and sign in, from every node that has the connection and takes work.
 
-    @handles
-    async def _probe_here(self, call: ProbeConnection) -> ConnectionTest:
-        tenant = call.connection.tenant
-        if self._running[tenant] >= MAX_CONCURRENT_TESTS:
-            raise build_refusal(429, "busy", "other connections of the tenant are being tested", retry_after=2)
-        job = build_probe_job(
-            call.connection, uuid.uuid4().hex, isolated=call.isolated, streams=call.streams, schema=call.schema
-        )
-        self._running[tenant] += 1
-        try:
-            report = await self._host.run_in_worker(job, 2 * PROBE_TIMEOUT)
-        finally:
-            self._running -= Counter([tenant])
-        if report.state != "done":
-            problem = build_problem(422, "connection-failed", report.error or "the test was interrupted; try again")
-            raise Refused(replace(problem, fault=report.fault))
-        return replace(msgspec.convert(report.result, ConnectionTest), node=self._host.config.node.name)
+        `attempts` says where that has failed. If it fails on all of them, the answer is 422 with the causes.
+        """
+        info = await self.get_connection(name, owner)
+        isolated = caller.tenant is not None or (owner != DEFAULT and owner in self._host.quotas.tenants)
+        return await self._tester.test_connection(ProbeConnection(info, isolated, streams, schema))
 
 
 @contextlib.contextmanager

@@ -21,6 +21,7 @@ from node.execution.host.secrets import is_valid_secret_name
 from node.problems import Refused, build_not_found, build_parameter_error, build_refusal
 from node.security.secret_catalog import SecretCatalog
 from node.service import Service, ServiceHost
+from node.services.secrets.connection_tests import ConnectionTester
 from node.services.secrets.connections import ConnectionRoutes
 from node.services.secrets.distribution import SecretDistribution, SecretValue
 from node.spec.model import RequestBody
@@ -83,7 +84,8 @@ class SecretService(Service):
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self._distribution = SecretDistribution(host)
-        self.parts = (self._distribution, ConnectionRoutes(host, self._distribution))
+        tester = ConnectionTester(host)
+        self.parts = (self._distribution, tester, ConnectionRoutes(host, self._distribution, tester))
 
     @get("/v1/secrets", role="viewer", scope="tenant")
     async def list_secrets(self, caller: Caller) -> list[Secret]:

@@ -24,7 +24,8 @@ const hasFailed = (task) => task.state === 'failed' || (task.last_run === 'faile
 const linkTask = (task) =>
   h('a', { href: `#/tasks/${encodeURIComponent(task.id ?? task.name)}` }, task.name ?? task.id);
 
-const describeCause = ({ message }) => capitalize(message.replace(/^connection \S+: (\S+: )?/, ''));
+const describeCause = ({ message }) => capitalize(message.replace(/^(on [^:]+: )?connection \S+: (\S+: )?/gm, '$1'));
+const listFailedAttempts = (test) => test?.result?.attempts.filter(({ error }) => error) ?? [];
 
 function linkConnection({ name, tenant }, mesh) {
   return `#/connections/${name}${tenant === (mesh.tenant ?? 'default') ? '' : `?tenant=${tenant}`}`;
@@ -124,6 +125,7 @@ function drawRow(connection, mesh) {
       h('div.actions', null,
         button('Test', () => runTest(connection), { kind: 'small', role: 'operator' }),
         test && (test.problem ? state('failed', 'Fails') : state('good', 'Works')),
+        listFailedAttempts(test).map(({ node }) => state('failed', `Fails on ${node}`)),
         test?.problem && drawRepair(connection, mesh, 'small')),
       test?.problem && h('p.reason', { title: test.problem.message }, describeCause(test.problem)),
     ],
@@ -176,8 +178,14 @@ function drawTest(connection, tasks, mesh) {
     await control('run', failed.map(({ id }) => id));
     usage.readAt = 0;
   };
+  const nodes = test.result.attempts.filter(({ error }) => !error).map(({ node }) => node).join(', ');
+  const causes = listFailedAttempts(test).map(({ node, error }) => describeCause({ message: `on ${node}: ${error}` }));
+  if (causes.length) {
+    return h('section.notice', null,
+      h('strong', null, `The connection works only from ${nodes}.`), causes.map((cause) => h('p', null, cause)));
+  }
   return h('p.notice.good', null,
-    h('strong', null, 'The connection works. '), `Tested from ${test.result.node}, `, when(test.at), '. ',
+    h('strong', null, 'The connection works. '), `Tested from ${nodes}, `, when(test.at), '. ',
     test.result.note && `${capitalize(test.result.note)}.`,
     failed.length > 0 && button(`Run ${count(failed.length, 'failed task')} again`, runAgain, { kind: 'small' }));
 }
