@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 
 from collect_node.grouping import group_by
-from collect_node.plugin.faults import REMEDY_SEPARATOR
+from collect_node.plugin.faults import REMEDY_SEPARATOR, name_hosts
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import ErrorEntry, explain_reload
 
@@ -34,9 +34,12 @@ def summarize_errors(errors: Iterable[ErrorEntry]) -> list[str]:
     groups = group_by(
         errors, lambda entry: (entry.step, entry.reason if entry.attempt else entry.code, entry.attempt > 0)
     )
-    return [
-        f"{_describe_error_location(group)}: {group[0].reason}{_describe_attempts(group)}" for group in groups.values()
-    ]
+    return list(map(_describe_errors, groups.values()))
+
+
+def _describe_errors(group: list[ErrorEntry]) -> str:
+    text = f"{_describe_error_location(group)}: {group[0].reason}{_describe_attempts(group)}"
+    return name_hosts(text, (entry.fault.host for entry in group if entry.fault))
 
 
 def _describe_error_location(group: list[ErrorEntry]) -> str:

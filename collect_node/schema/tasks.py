@@ -286,7 +286,7 @@ class Task(msgspec.Struct, kw_only=True):
     - `lag_records`: for a log of messages, about how many are not in the sinks yet. It is measured every ten seconds.
     - `late_s`: the seconds by which a run is overdue.
     - `last_run`, `last_error`: the state and error of the last run that has ended, even while the next one runs.
-      `last_fault`: that error as a value.
+      `last_fault`: that error as a value, with its host. `reason_fault`: the same for an error that `reason` quotes.
     - `dead_letters`: the rejected rows of all runs that still wait to be replayed or discarded.
     - `streams`: one entry for each table or collection. It is filled only when a single task is read.
     - `started_run`: in the answer to a run, a retry or a repeated submit, the id of the run that the request started.
@@ -338,6 +338,7 @@ class Task(msgspec.Struct, kw_only=True):
     copied_at: str | None = None
     last_fault: Fault | None = None
     reason_code: str | None = ""
+    reason_fault: Fault | None = None
     targets: TargetSummary | None = None
     avoided_hosts: list[AvoidedHost] = []
 
@@ -420,6 +421,7 @@ class Shard(msgspec.Struct, kw_only=True):
     seconds: dict[str, float] = {}
     started_at: str | None = None
     updated_at: str | None = None
+    fault: Fault | None = None
 
 
 class ResultPage(msgspec.Struct, kw_only=True):
@@ -574,6 +576,7 @@ class StreamSummary(msgspec.Struct, kw_only=True):
     lag_s: float | None = None
     error: str | None = None
     dead_letters: int = 0
+    fault: Fault | None = None
 
 
 class StreamPage(ResultPage, kw_only=True):
@@ -608,12 +611,13 @@ class EditPlan(msgspec.Struct, kw_only=True):
 
 
 class FailureGroup(msgspec.Struct, kw_only=True):
-    """The `tasks` (names by id) that failed for one `cause`. Where their errors differ, the cause has "…"."""
+    """The `tasks` (names by id) that failed on `hosts` for one `cause`. Where their errors differ, it has "…"."""
 
     cause: str
     first_at: str
     last_at: str
     tasks: dict[str, str]
+    hosts: list[str] = []
 
 
 class FailureSummary(msgspec.Struct, kw_only=True):

@@ -511,8 +511,18 @@ class TaskReader:
 
         if spec.targets:
             _add_targets(task, self.live_task.find_target_totals() or TargetTotals())
+        if reason:
+            task.reason_fault = self._find_reason_fault(task)
         task.status = choose_task_status(task, self.live_task)
         return task
+
+    def _find_reason_fault(self, task: Task) -> Fault | None:
+        """Return the fault of the error that the task's reason quotes, if it quotes one."""
+        if task.reason_code == "retrying" and self.live_run is not None:
+            shard = self.live_run.find_retried_shard()
+            return shard.fault if shard else None
+        quotes_last_error = task.reason_code == "last-run" or task.reason == task.last_error
+        return task.last_fault if quotes_last_error else None
 
     def _find_copy_time(self, run: Run | None) -> str | None:
         """Return the start of the last run over the source in which no stream has failed."""
@@ -601,6 +611,7 @@ class TaskReader:
                 position=position,
                 records=totals_to_records(known.totals),
                 error=known.error or None,
+                fault=known.fault if known.error else None,
                 seconds={stage: ms / 1000 for stage, ms in zip(STAGES, known.spent, strict=False)},
                 started_at=started_at,
                 updated_at=updated_at,

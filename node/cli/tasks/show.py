@@ -9,6 +9,7 @@ import msgspec
 from cyclopts import Parameter
 
 from collect_node import AsyncClient, ProblemError
+from collect_node.plugin.faults import name_host
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.diff import DiffResult, describe_stream_diff
 from collect_node.schema.targets import format_states
@@ -415,7 +416,7 @@ def _describe_task(task: Task, names: NodeNames) -> dict[str, Any]:
         "tenant": task.tenant,
         "state": task.state,
         "status": status or None,
-        "reason": task.reason,
+        "reason": task.reason and name_host(task.reason, task.reason_fault),
         "last run": task.last_run if is_running else None,
         "dead letters": task.dead_letters or None,
         "mode": task.mode,
@@ -442,7 +443,7 @@ def _describe_task(task: Task, names: NodeNames) -> dict[str, Any]:
 def _list_table_problems(changes: ChangeStatus) -> list[str]:
     """Return a line for each table of a change stream that is not streaming, or has dead letters."""
     lines = [
-        f"table {table.name} is {table.state}" + (f": {table.reason}" if table.reason else "")
+        name_host(f"table {table.name} is {table.state}" + (f": {table.reason}" if table.reason else ""), table.fault)
         for table in changes.tables
     ]
     for name, count in changes.dead_letters.items():
@@ -473,7 +474,7 @@ def format_streams(streams: Sequence[StreamStatus]) -> str:
     notes = (
         sanitize_text(f"{stream.name or 'the table'}: {text}")
         for stream in streams
-        for text in filter(None, (stream.error, *stream.warnings))
+        for text in filter(None, (stream.error and name_host(stream.error, stream.fault), *stream.warnings))
     )
     return "\n".join([format_table(list(map(_build_stream_row, streams)), colour=should_use_colour()), *notes])
 
@@ -544,7 +545,7 @@ def build_run_row(run: Run) -> dict[str, Any]:
         "shards": shards or None,
         "started": run.started_at,
         "finished": run.finished_at,
-        "error": run.error,
+        "error": run.error and name_host(run.error, run.fault),
         "unusual": anomalies or None,
     }
 
@@ -559,7 +560,8 @@ def _build_shard_row(shard: Shard, names: NodeNames) -> dict[str, Any]:
     fields = msgspec.to_builtins(shard) | {"node": names.get(shard.node or "", shard.node)}
     fields["position"] = _shorten_position(shard.position)
     columns = ("id", "state", "node", "attempt", "from", "to", "position")
-    return {**{name: fields[name] for name in columns}, "written": shard.records.written, "error": shard.error}
+    error = shard.error and name_host(shard.error, shard.fault)
+    return {**{name: fields[name] for name in columns}, "written": shard.records.written, "error": error}
 
 
 def _build_error_row(entry: ErrorEntry) -> dict[str, Any]:

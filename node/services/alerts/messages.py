@@ -3,7 +3,7 @@
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from collect_node.plugin.faults import split_remedy
+from collect_node.plugin.faults import name_host, name_hosts, split_remedy
 from collect_node.schema.alerts import Alert, AlertGroup
 from collect_node.schema.cluster import Concern
 from collect_node.schema.tasks import QUARANTINED
@@ -32,6 +32,7 @@ def summarize_alert(alert: AlertGroup) -> str:
     alike = alert.cause != OTHER_CAUSES and len({example.text for example in alert.examples}) == 1
     quotable = alert.rule in ("failed", "blocked", "stalled", "dead_letters", "health", "plugin")
     what = split_remedy(first.text, first.fault)[0] if alike and quotable else alert.cause
+    what = name_hosts(what, (example.fault.host for example in alert.examples if example.fault))
     if alert.rule != "failed":
         return f"{who}: {what}"
     is_partial = sum(example.partial for example in alert.examples) == count
@@ -124,7 +125,10 @@ class AlertMessage(NamedTuple):
 
     @property
     def _examples(self) -> str:
-        lines = [f"{item.name}: {item.text}" if item.name else item.text for item in self.alert.examples]
+        lines = [
+            f"{item.name}: {name_host(item.text, item.fault)}" if item.name else item.text
+            for item in self.alert.examples
+        ]
         more = self.alert.count - self.alert.muted - len(lines)
         return "\n".join([*lines, f"and {more:,} more"] if lines and more > 0 else lines)
 

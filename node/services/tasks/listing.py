@@ -253,6 +253,7 @@ def _group_failures(common: str, tasks: list[Task]) -> FailureGroup:
         first_at=times[0],
         last_at=times[-1],
         tasks={task.id: task.name or task.id for task in tasks},
+        hosts=sorted({task.last_fault.host for task in tasks if task.last_fault} - {""}),
     )
 
 

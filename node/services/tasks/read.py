@@ -10,6 +10,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from collect_node.plugin.errors import NOT_ADMITTED
+from collect_node.plugin.faults import name_host
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import (
     TERMINAL,
@@ -402,8 +403,10 @@ def explain_task(placement: TaskPlacement) -> TaskExplanation:
 
     # A stopped table is named unless one of the errors has done that.
     tables = task.changes.tables if task.changes else ()
-    stops = [f"table {table.name} is stopped: {table.reason}" for table in tables if table.state == "stopped"]
-    reasons += [stop for stop in stops if not any(stop in reason for reason in reasons)]
+    for table in tables:
+        stop = f"table {table.name} is stopped: {table.reason}"
+        if table.state == "stopped" and not any(stop in reason for reason in reasons):
+            reasons.append(name_host(stop, table.fault))
 
     names: dict[str | None, str] = {node.id: node.name for node in placement.nodes}
     for shard in placement.running:
@@ -433,7 +436,7 @@ def explain_task(placement: TaskPlacement) -> TaskExplanation:
 
 def _explain_state(task: Task) -> list[str]:
     state = task.state
-    reason = task.reason
+    reason = task.reason and name_host(task.reason, task.reason_fault)
     if state == "scheduled":
         # No node can run the task, so the next run is only due, and a retry would not help.
         if reason and task.reason_code == "no-node" and task.next_run_at:

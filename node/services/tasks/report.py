@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Annotated
 
 from collect_node.grouping import group_pairs
+from collect_node.plugin.faults import name_host
 from collect_node.schema.results import NodeTime, RunReport, ShardTime, TargetLatency
 from collect_node.schema.tasks import ErrorEntry, Run, Shard, Task, TaskEndpoint
 from collect_node.site_status import explain_site_runs
@@ -152,5 +153,7 @@ def _name_endpoint(endpoint: TaskEndpoint) -> str:
 
 def _list_errors(run: Run, others: Sequence[Run], entries: Sequence[ErrorEntry]) -> list[str]:
     own = summarize_errors(entry for entry in entries if entry.run == run.id)
-    earlier = Counter(other.error for other in others if other.error).most_common()
-    return [*(own or filter(None, [run.error])), *(f"{count} of the other runs: {error}" for error, count in earlier)]
+    earlier = Counter(name_host(other.error, other.fault) for other in others if other.error).most_common()
+    if run.error and not own:
+        own = [name_host(run.error, run.fault)]
+    return [*own, *(f"{count} of the other runs: {error}" for error, count in earlier)]

@@ -294,6 +294,7 @@ def _summarize_streams(task: Task, streams: list[StreamDetail], registry: Regist
                 lag_s=stream.lag_s,
                 error=stream.error or _explain_status(stream.status, task),
                 dead_letters=stream.dead_letters,
+                fault=stream.fault if stream.error else task.reason_fault,
             )
         )
     return summaries

@@ -3,7 +3,9 @@
 import { asked, button, normalButton, say } from './act.js';
 import { get, post, remove } from './api.js';
 import { h } from './dom.js';
-import { card, emptyState, formatError, lasting, number, pageTitle, prose, state, table, when } from './show.js';
+import {
+  card, emptyState, formatError, lasting, nameHost, number, pageTitle, prose, state, table, when,
+} from './show.js';
 
 const OPERATOR = { role: 'operator' };
 
@@ -29,9 +31,9 @@ const startSilence = async (alert) => {
 };
 
 const renderExamples = ({ examples, count: total, rule }) => {
-  const renderExample = ({ name, text, task, site }) => h('li', null,
+  const renderExample = ({ name, text, task, site, fault }) => h('li', null,
     site || task ? h('a', { href: site ? `#/sites/${site}` : `#/tasks/${task}` }, name) : name, ' ',
-    prose(rule === 'failed' ? formatError(text) : text),
+    prose(rule === 'failed' ? formatError(nameHost(text, fault)) : nameHost(text, fault)),
     rule === 'anomaly' && normalButton(task));
   const more = total > examples.length && h('li', null, `and ${number(total - examples.length)} more`);
   return examples.length > 0 && h('ul.quiet', null, examples.map(renderExample), more);

@@ -7,7 +7,7 @@ import { hasPassword, openEditor, openNewConnection, openPasswordChange } from '
 import { drawConnectionProblem, locateConnection, testConnection } from './connection-form.js';
 import { h } from './dom.js';
 import {
-  badge, capitalize, card, count, emptyState, facts, formatError, pageTitle, state, table, when,
+  badge, capitalize, card, count, emptyState, facts, formatError, nameHost, pageTitle, state, table, when,
 } from './show.js';
 import { isStreaming } from './task-cells.js';
 
@@ -205,7 +205,7 @@ function drawTasks(connection, tasks) {
       linkTask(task),
       task.spec ? describeUse(task.spec) : '–',
       state(hasFailed(task) ? 'failed' : task.state ?? 'active'),
-      hasFailed(task) ? h('p.reason', null, formatError(task.last_error ?? '')) : '–',
+      hasFailed(task) ? h('p.reason', null, formatError(nameHost(task.last_error, task.last_fault) ?? '')) : '–',
     ],
   })));
 }

@@ -3,7 +3,7 @@
 import { openDialog, say } from './act.js';
 import { Problem, get, getFile, post, remove, taskPath } from './api.js';
 import { h } from './dom.js';
-import { count } from './show.js';
+import { count, nameHost } from './show.js';
 import { formatValue, hasEnded, renderSentence, saveFile } from './task-parts.js';
 
 const MAX_REPLAY_BYTES = 400 * 1024; // a node accepts 512 KiB of records at once
@@ -83,7 +83,7 @@ async function reportReplay(task, letters, run) {
   const left = (await readLetters(task)).filter(({ id }) => ids.has(id)).length;
   const replayed = `${count(letters.length - left, 'row')} replayed.`;
   if (left === 0) say(replayed);
-  else if (run.error) say(`The replay failed: ${run.error}`, { bad: true });
+  else if (run.error) say(`The replay failed: ${nameHost(run.error, run.fault)}`, { bad: true });
   else say(`${replayed} ${count(left, 'row was', 'rows were')} rejected again.`, { bad: true });
 }
 

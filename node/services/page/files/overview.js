@@ -7,7 +7,7 @@ import { h } from './dom.js';
 import { icon } from './icons.js';
 import { renderConcerns, renderHints } from './nodes.js';
 import { renderTemporarySettings } from './settings.js';
-import { bar, card, count, formatError, number, pageTitle, prose, state, table, when } from './show.js';
+import { bar, card, count, formatError, nameHosts, number, pageTitle, prose, state, table, when } from './show.js';
 import { MAX_SORTED_TASKS, renderNoTasks, renderTaskTable } from './tasks.js';
 import { renderThroughput } from './throughput.js';
 import { countTasks, judgeNodes, listChecks } from './verdict.js';
@@ -55,12 +55,13 @@ const renderTaskLinks = (tasks, total, moreAddress) => {
   ];
 };
 
-const renderFailure = ({ cause, last_at: lastAt, tasks }) => {
+const renderFailure = ({ cause, last_at: lastAt, tasks, hosts }) => {
+  const text = nameHosts(cause, hosts);
   const ids = Object.keys(tasks);
   const links = renderTaskLinks(Object.entries(tasks), ids.length, `#/tasks?${new URLSearchParams({ cause })}`);
   const label = ids.length > 1 ? `Retry all ${number(ids.length)}` : 'Retry';
   return renderProblemRow(cause, state('failing'),
-    [h('p', null, links, h('span.quiet', null, ' · ', when(lastAt))), h('p.quiet', null, prose(formatError(cause)))],
+    [h('p', null, links, h('span.quiet', null, ' · ', when(lastAt))), h('p.quiet', null, prose(formatError(text)))],
     button(label, () => control('retry', ids), { role: 'operator' }));
 };
 
@@ -71,10 +72,11 @@ const renderProblem = ({ id, rule, cause, count: total, examples }, tone) => {
   const detail = hasCommand ? examples[0].text.split('; ')[0] : examples[0].text;
   const text = isAlike ? [rule === 'diff' && cause, detail].filter(Boolean).join(': ') : cause;
   const links = renderTaskLinks(tasks, total - examples.length + tasks.length);
+  const hosts = examples.map(({ fault }) => fault?.host);
   const ofAllTasks = rule === 'dead_letters' && '#/dead-letters';
   const address = tasks.length === 1 ? `#/tasks/${tasks[0][0]}${RULE_TABS[rule] ?? ''}` : ofAllTasks;
   return renderProblemRow(id, state(tone, rule.startsWith('site_') ? 'at sites' : RULE_LABELS[rule] ?? rule),
-    [h('p', null, links), h('p.quiet', null, prose(formatError(text)))],
+    [h('p', null, links), h('p.quiet', null, prose(formatError(nameHosts(text, hosts))))],
     address && h('a.button', { href: address }, 'Review'));
 };
 

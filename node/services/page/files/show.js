@@ -46,7 +46,15 @@ export const duration = (seconds) => {
 export const capitalize = (text) => (/^\w+[_.]\w/.test(text) ? text : text.charAt(0).toUpperCase() + text.slice(1));
 
 /** Put the error of a run into the words of the page, which names no plugins. */
-export const formatError = (text) => capitalize(text.replace(/^(source|sink) [\w-]+: /, '$1: '));
+export const formatError = (text) => capitalize(text.replace(/^(on [^:]+: )?(source|sink) [\w-]+: /, '$1$2: '));
+
+/** Put the hosts of an error in front of it, as the commands do. */
+export const nameHosts = (text, hosts) => {
+  const names = [...new Set(hosts)].filter(Boolean).sort().join(', ');
+  return text && names ? `on ${names}: ${text}` : text;
+};
+
+export const nameHost = (text, fault) => nameHosts(text, [fault?.host]);
 
 /** Format an instant in full, in the user's time zone. */
 export const formatExactTime = (instant) => exactTime.format(new Date(instant));

@@ -2,7 +2,7 @@
 
 import { get } from './api.js';
 import { h } from './dom.js';
-import { capitalize, card, count, emptyState, number, pageTitle, state, table } from './show.js';
+import { capitalize, card, count, emptyState, nameHost, number, pageTitle, state, table } from './show.js';
 import { renderCopyAge, renderEndpoint } from './task-cells.js';
 import { changeQuery, renderChip, renderNoTasks, renderPaging, renderSearch } from './tasks.js';
 import { countTasks } from './verdict.js';
@@ -55,7 +55,7 @@ const renderList = (page, mesh) => {
       renderStatus(stream),
       renderCopyAge(stream),
     ],
-    remark: stream.error,
+    remark: nameHost(stream.error, stream.fault),
   });
   const clear = h('a.button', { href: '#/tables' }, 'Show all tables');
   const empty = emptyState('search', 'No table matches', 'Try another word, or remove a filter.', clear);

@@ -2,7 +2,9 @@
 
 import { h } from './dom.js';
 import { icon } from './icons.js';
-import { bar, capitalize, count, duration, formatError, formatExactTime, number, state, when } from './show.js';
+import {
+  bar, capitalize, count, duration, formatError, formatExactTime, nameHost, number, state, when,
+} from './show.js';
 import { findTasksOfCheck } from './verdict.js';
 
 const STRIP_LENGTH = 12;
@@ -87,14 +89,15 @@ export const renderSchedule = (task) => [
   task.next_run_at && renderNote('next ', when(task.next_run_at)),
 ];
 
+const describeReason = (task) => nameHost(task.reason, task.reason_fault);
 const listWarnings = ({ run }) => [...(run?.warnings ?? []), ...Object.keys(run?.records.changed_values ?? {})];
 
 /** Return the error or the warnings of a task, which need the whole width of a list. */
 export const findRemark = (task) => {
   if (task.sites) return null;
-  if (['retrying', 'blocked'].includes(task.status)) return task.reason;
+  if (['retrying', 'blocked'].includes(task.status)) return describeReason(task);
   const error = !isStreaming(task) && (task.last_error ?? (task.state === 'failed' && task.reason));
-  return error || listWarnings(task).join('; ');
+  return nameHost(error, task.last_fault) || listWarnings(task).join('; ');
 };
 
 const renderSiteStatus = ({ state: taskState, sites }) => [
@@ -113,7 +116,7 @@ export const renderStatus = (task, mesh) => {
   const isOutdated = ['healthy', 'streaming'].includes(task.status) && (differs || isLate);
   const stopped = task.changes?.tables.filter((table) => table.state === 'stopped').length;
   const warnings = listWarnings(task).length;
-  const hasReason = task.reason && task.reason_code !== 'last-run' && task.reason !== findRemark(task);
+  const hasReason = task.reason && task.reason_code !== 'last-run' && describeReason(task) !== findRemark(task);
   return [
     h('div.badges', null,
       !isOutdated && state(task.status),
@@ -125,7 +128,7 @@ export const renderStatus = (task, mesh) => {
       task.run?.anomalies.length > 0 && state('unusual'),
       task.dead_letters > 0 && state('warning', count(task.dead_letters, 'dead letter')),
       warnings > 0 && state('warning', count(warnings, 'warning'))),
-    hasReason && h('div.note.cut', { title: task.reason }, formatError(task.reason)),
+    hasReason && h('div.note.cut', { title: task.reason }, formatError(describeReason(task))),
   ];
 };
 

@@ -5,7 +5,7 @@ import { get, getFile, hasRole, taskPath } from './api.js';
 import { h, svg } from './dom.js';
 import {
   amount, bar, bytes, capitalize, card, count, duration, emptyState, facts, formatError, formatExactTime, localTime,
-  number, state, table,
+  nameHost, number, state, table,
 } from './show.js';
 import { renderSentence, saveFile, taskAddress } from './task-parts.js';
 import { renderShards } from './task-shards.js';
@@ -75,7 +75,7 @@ function listWarnings({ warnings, anomalies, schema_changes: changes, records })
 function renderRemarks(run) {
   const warnings = listWarnings(run);
   return [
-    run.error && h('p.notice.bad', null, renderSentence(formatError(run.error))),
+    run.error && h('p.notice.bad', null, renderSentence(formatError(nameHost(run.error, run.fault)))),
     warnings.length > 0 && h('div.notice', null, warnings.map((text) => h('p', null, renderSentence(text)))),
   ];
 }
@@ -91,7 +91,7 @@ function renderRunTable(task, runs) {
       number(run.records.written),
       number(run.records.dead),
       [
-        [run.error, ...listWarnings(run)].filter(Boolean).slice(0, 2).map(renderRemark),
+        [nameHost(run.error, run.fault), ...listWarnings(run)].filter(Boolean).slice(0, 2).map(renderRemark),
         run.anomalies.length > 0 && hasRole('operator') && normalButton(task.id, run.id),
       ],
     ],
@@ -152,7 +152,7 @@ function renderLane(task, runs, { place, ticks }, { title, measure, format }) {
 
 function describeRun(run) {
   const figures = `${count(run.records.read, 'row')} in ${duration(measureSeconds(run))}`;
-  const lines = [formatExactTime(run.started_at), `${capitalize(run.state)}: ${figures}`, run.error];
+  const lines = [formatExactTime(run.started_at), `${capitalize(run.state)}: ${figures}`, nameHost(run.error, run.fault)];
   return lines.filter(Boolean).join('\n');
 }
 

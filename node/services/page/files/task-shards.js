@@ -2,7 +2,7 @@
 
 import { get, taskPath } from './api.js';
 import { h, svg } from './dom.js';
-import { capitalize, card, count, duration, number, state, table } from './show.js';
+import { capitalize, card, count, duration, nameHost, number, state, table } from './show.js';
 import { renderCardTitle } from './task-parts.js';
 import { listTicks, makeScale, renderAxis, renderGrid, toPercent } from './time-axis.js';
 
@@ -102,14 +102,14 @@ function describeStages({ seconds }) {
 
 function summarizeShard(shard) {
   const outcome = `${capitalize(shard.state)}: ${count(shard.records.written, 'row')} in ${formatDuration(shard)}`;
-  return [shard.label, outcome, describeStages(shard), shard.error].filter(Boolean).join('\n');
+  return [shard.label, outcome, describeStages(shard), nameHost(shard.error, shard.fault)].filter(Boolean).join('\n');
 }
 
 function renderTable(shards) {
   const rows = shards.slice(0, MAX_TABLE_ROWS).map((shard) => ({
     key: shard.id,
     cells: [
-      [shard.label, shard.error && h('div.error', null, capitalize(shard.error))],
+      [shard.label, shard.error && h('div.error', null, capitalize(nameHost(shard.error, shard.fault)))],
       [state(shard.state), shard.attempt > 1 && h('small.below', null, `attempt ${shard.attempt}`)],
       shard.node ?? '–',
       number(shard.records.written),

@@ -4,7 +4,7 @@ import { button } from './act.js';
 import { Problem, get, hasRole, post, taskPath } from './api.js';
 import { h } from './dom.js';
 import {
-  badge, capitalize, card, count, facts, formatError, lasting, localTime, number, state, table,
+  badge, capitalize, card, count, facts, formatError, lasting, localTime, nameHost, number, state, table,
 } from './show.js';
 import { renderCopyAge } from './task-cells.js';
 import { renderStreamOutcome } from './task-compare.js';
@@ -54,7 +54,7 @@ export function renderStreamTable(task, streams, comparison) {
   const rows = streams.toSorted((one, other) => isSkipped(one) - isSkipped(other)).map((stream) => ({
     key: stream.name,
     cells: listCells(task, stream, comparison, hasCursors),
-    remark: stream.error ?? stream.warnings[0],
+    remark: nameHost(stream.error, stream.fault) ?? stream.warnings[0],
   }));
   return table(columns.filter(Boolean), rows, 'The tables appear here when the first run has started.');
 }
@@ -102,7 +102,7 @@ function renderStream(task, stream, comparison) {
   const since = stream.rows_since && h('small.below', null, 'since ', localTime(stream.rows_since));
   return card(null,
     renderCardTitle(title, null, renderReloadButton(task, stream)),
-    stream.error && h('p.notice.bad', null, renderSentence(formatError(stream.error))),
+    stream.error && h('p.notice.bad', null, renderSentence(formatError(nameHost(stream.error, stream.fault)))),
     stream.warnings.map((warning) => h('p.notice', null, renderSentence(warning))),
     facts([
       ['Rows written', [number(stream.rows), since]],

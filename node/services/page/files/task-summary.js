@@ -3,7 +3,7 @@
 import { normalButton } from './act.js';
 import { get, hasRole, taskPath } from './api.js';
 import { h } from './dom.js';
-import { amount, bytes, card, count, duration, facts, formatError, when } from './show.js';
+import { amount, bytes, card, count, duration, facts, formatError, nameHost, when } from './show.js';
 import { isStreaming } from './task-cells.js';
 import { renderCoverage } from './task-coverage.js';
 import { readComparison, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
@@ -60,7 +60,7 @@ function renderFailure(task, why) {
   const isRetrying = task.reason_code === 'retrying';
   const hasFailed = !isStreaming(task) && (task.last_run === 'failed' || task.last_error);
   if (!isRetrying && !hasFailed) return null;
-  const causes = isRetrying || !task.last_error ? why.errors : [task.last_error];
+  const causes = isRetrying || !task.last_error ? why.errors : [nameHost(task.last_error, task.last_fault)];
   const sides = isRetrying || !task.last_fault ? why.failed_sides : [task.last_fault.side];
   const outcome = task.last_run === 'partial' ? 'The last run failed in part' : 'The last run failed';
   return h('section.notice.bad', null,
@@ -72,8 +72,8 @@ function renderFailure(task, why) {
 /** Show cause and remedy in full, because the list of streams cuts them off. A run that ends fails with them. */
 function renderStoppedTables(task) {
   const stopped = task.changes?.tables.filter(({ state }) => state === 'stopped') ?? [];
-  return isStreaming(task) && stopped.slice(0, 5).map(({ name, reason }) =>
-    h('p.notice.bad', null, renderSentence(`table ${name} is stopped: ${reason}`)));
+  return isStreaming(task) && stopped.slice(0, 5).map(({ name, reason, fault }) =>
+    h('p.notice.bad', null, renderSentence(nameHost(`table ${name} is stopped: ${reason}`, fault))));
 }
 
 /** Link to the connection of the source or the sink that has failed. It can be tested and repaired there. */
