@@ -24,9 +24,10 @@ from node.execution.jobs.job import JobRun, build_failure_fields, build_report
 from node.spec.targets import Target
 from node.targets.logs import enter_log
 from node.targets.model import ListedTarget, TargetStatus
+from node.targets.moves import DEFAULT_ATTEMPTS, MOVE_MEMORY, describe_local_failure, forget_earlier_run, should_move
 from node.targets.planning import TARGETS_PER_SHARD, refresh_list
 from node.targets.scope import enter_target
-from node.targets.shards import DEFAULT_ATTEMPTS, TICK_INTERVAL, count_targets
+from node.targets.shards import TICK_INTERVAL, count_targets
 from node.targets.slots import SYNC_INTERVAL
 from node.targets.store import TargetStore
 from state.facts import BoundNames, Totals
@@ -61,6 +62,7 @@ class FollowedTarget:
     def __init__(self, task: JobPlugins, target: Target, status: TargetStatus, *, is_endless: bool) -> None:
         job = task.facts.job
         self.target = target
+        status = forget_earlier_run(task.facts, status)
         self.status = replace(status, run=job.key.run, attempt_ms=job.load_ms, rows=0, tables={"": ""})
         if job.is_command:  # a command waits until each target has caught up or has failed again
             self.status = replace(self.status, success_ms=0, error="", fault=None)
@@ -69,6 +71,7 @@ class FollowedTarget:
         self.loading_until = 0.0
         self.failures = 0
         self.has_begun = False
+        self.needs_other_host = False
 
         self._task = task
         self._host = task.process_host
@@ -157,6 +160,21 @@ class FollowedTarget:
                 retry, attempt, random.Random(), after=report.after
             )
 
+        is_first_interruption = self.has_begun and self.failures == 1 and self.due_at < math.inf
+        if not is_first_interruption:  # a new connection usually repairs that
+            self._request_move()
+
+    def _request_move(self) -> None:
+        """Ask for another host, if that may help. A success does not renew the moves: if two targets need different
+        hosts, their shard would never rest.
+        """
+        now = self._host.clock()
+        if self._is_endless and now - self.status.moved_ms / 1000 > MOVE_MEMORY:
+            self.status = replace(self.status, moves=0)
+        if should_move(self._task.facts, self.status):
+            self.status = replace(self.status, moves=self.status.moves + 1, moved_ms=int(now * 1000))
+            self.needs_other_host = True
+
 
 def _name_target(name: str, counts: Totals) -> Totals:
     """The mesh learns the columns, which are accepted once for all targets. Other names must match in each."""
@@ -207,7 +225,9 @@ class FollowingShard:
             await asyncio.wait(watchers)
 
         await self._sync_store()
-        return {"state": "stopped" if self._control.stop_reason else "done", **self._build_fields()}
+        if self._control.stop_reason:
+            return {"state": "stopped", **self._build_fields(), **describe_local_failure(self._list_moving())}
+        return {"state": "done", **self._build_fields(), **describe_local_failure(self._list_failing())}
 
     async def _follow_targets(self) -> None:
         reported_at = -math.inf
@@ -215,12 +235,22 @@ class FollowingShard:
             if not self._control.stop_reason:
                 self._start_targets()
             await self._await_targets(self._control.stop_reason)
+            if self._list_moving() and not self._control.stop_reason:
+                self._control.request_stop(StopReason.DRAIN)
             if self._now() - reported_at >= self._plugins.process_host.cadence.report_seconds:
                 reported_at = self._now()
-                self._emit(replace(build_report(self._job, "progress"), **self._build_fields()))
+                fields = self._build_fields() | describe_local_failure(self._list_failing())
+                self._emit(replace(build_report(self._job, "progress"), **fields))
 
     def _list_attempts(self) -> list[asyncio.Task[None]]:
         return [followed.attempt for followed in self._followed.values() if followed.attempt]
+
+    def _list_failing(self) -> list[TargetStatus]:
+        """List those that have failed on this host. Another status may still have the error of the previous one."""
+        return [followed.status for followed in self._list_wanted().values() if followed.failures]
+
+    def _list_moving(self) -> list[TargetStatus]:
+        return [followed.status for followed in self._followed.values() if followed.needs_other_host]
 
     def _list_wanted(self) -> dict[str, FollowedTarget]:
         listed = (name for name, entry in self._listed.items() if not entry.is_missing)
@@ -297,7 +327,7 @@ class FollowingShard:
                 self._plugins.notices.log_masked_event("targets", "their status was not saved", error=str(error))
 
     async def _refresh_list(self) -> None:
-        targets, self._list_error = await refresh_list(self._plugins)
+        targets, self._list_error, _ = await refresh_list(self._plugins)
         if self._job.is_command and not (self._list_error and self._own_list):
             self._own_list = {target.id: target for target in targets}
 

@@ -26,6 +26,8 @@ class TargetStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         rows: Those that the last run has written.
         cursors: By table. A cursor that the task hides is left out.
         tables: Each table that it may have written -> its `StreamPlan.label`.
+        moves, moved_ms: How often it has made its shard move to another host in that run, and when it last has.
+        has_given_up: That run has no attempt left for it.
 
     """
 
@@ -38,3 +40,6 @@ class TargetStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     tables: dict[str, str] = {}
     error: str = ""
     fault: Fault | None = None
+    moves: int = 0
+    moved_ms: int = 0
+    has_given_up: bool = False

@@ -9,6 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from collect_node.plugin import ShardPlan
+from collect_node.plugin.faults import Fault
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import build_failure_fields
@@ -16,6 +17,7 @@ from node.execution.jobs.target_list import find_target, read_targets
 from node.execution.pipeline.bookmarks import hash_parts
 from node.spec.targets import ROW_LABEL, Target, require_few_logs
 from node.targets.model import ListedTarget
+from node.targets.moves import count_allowed_moves
 from node.targets.scope import TARGETS_PER_NODE
 from node.targets.slots import require_free_slots
 from node.targets.store import TargetStore
@@ -31,8 +33,11 @@ TARGETS_PER_SHARD = 8
 _SAME_DIGEST = "its id has the same digest as that of another target; give it another id"
 
 
-async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str]:
-    """Return the targets, and the error for which they are those of the previous list. Raises it if there is none."""
+async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str, Fault | None]:
+    """Return the targets, and the error for which they are those of the previous list.
+
+    Raises that error if there is no previous list, or if the plan should be tried on another host.
+    """
     store = TargetStore(plugins)
     stored = {listed.target.id: listed for listed, _ in await store.read_targets()}
     try:
@@ -43,7 +48,15 @@ async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str]:
     except Exception as error:
         if not (previous := [listed.target for listed in stored.values() if not listed.is_missing]):
             raise
-        return previous, build_failure_fields(error, "", plugins)["error"]
+        failure = build_failure_fields(error, "", plugins)
+        job = plugins.facts.job
+        if (
+            failure["fault"].may_be_local
+            and job.key.kind == "plan"
+            and job.attempt <= count_allowed_moves(plugins.facts)
+        ):
+            raise
+        return previous, failure["error"], failure["fault"]
 
     targets = list(_separate_digests(targets, stored))
     entries = {name: replace(listed, is_missing=True) for name, listed in stored.items()}
@@ -57,7 +70,7 @@ async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str]:
     await store.remove_target(*(entries.pop(name).target.id for name in corrected))
     if changed := [listed for name, listed in entries.items() if listed != stored.get(name)]:
         await store.write_list(changed)
-    return targets, ""
+    return targets, "", None
 
 
 def _separate_digests(targets: Sequence[Target], stored: Iterable[str]) -> Iterator[Target]:
@@ -75,7 +88,7 @@ def _separate_digests(targets: Sequence[Target], stored: Iterable[str]) -> Itera
 async def plan_targets(plugins: JobPlugins) -> dict[str, Any]:
     """Return the fields of the report. The `snapshot` of the first shard is the error of the list, if it has one."""
     job = plugins.facts.job
-    targets, list_error = await refresh_list(plugins)
+    targets, list_error, fault = await refresh_list(plugins)
     if plugins.facts.spec.source.get("idle_timeout") == "never":  # no other run would follow the other targets
         chosen = targets
         for name in sorted(set(job.targets) - {target.id for target in targets}):
@@ -93,7 +106,8 @@ async def plan_targets(plugins: JobPlugins) -> dict[str, Any]:
     if list_error:
         plugins.notices.warn(f"the run uses the previous list of targets: {list_error}")
         shards[0] = replace(shards[0], snapshot=list_error)
-    return {"state": "planned", "plans": tuple(shards), "counts": plugins.notices.pending.select_warnings()}
+    counts = plugins.notices.pending.select_warnings()
+    return {"state": "planned", "plans": tuple(shards), "counts": counts, "error": list_error, "fault": fault}
 
 
 def hash_list(targets: Iterable[Target]) -> str:

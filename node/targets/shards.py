@@ -1,7 +1,7 @@
 """Runs the targets of one shard, several at once, and reports their sums.
 
 A failure of a target is never one of the shard. Retries queue last, and so do the targets that have failed before. A
-node that takes the shard over skips the targets that the run has published.
+node that takes the shard over skips the targets that the run has published or given up.
 """
 
 import asyncio
@@ -26,13 +26,13 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import build_report
 from node.spec.schedule import find_next_instant
 from node.targets.model import ListedTarget, TargetStatus
+from node.targets.moves import DEFAULT_ATTEMPTS, describe_local_failure, forget_earlier_run, should_move
 from node.targets.planning import TARGETS_PER_SHARD, hash_list
 from node.targets.runs import TargetRun
 from node.targets.store import TargetStore
 from plugins.tables.scopes import hash_scope
 from state.facts import MAX_TARGET_ERRORS, TargetTotals, Totals
 
-DEFAULT_ATTEMPTS = 3
 SLOW_FAILURE = 10.0
 """Seconds after which an attempt that has read nothing counts as hanging."""
 HANG_MEMORY = 3600.0
@@ -62,6 +62,9 @@ class TargetShard:
         self._queue = deque[tuple[str, int]]()
         """The id of each target that waits, and the number of its attempt."""
         self._retries: list[tuple[float, str, int]] = []
+        self._moving: list[TargetStatus] = []
+        """The targets that wait for another host."""
+        self._is_first_host = True
         self._throttled_since: dict[str, float] = {}
         self._running: dict[asyncio.Task[None], TargetRun] = {}
         self._warnings: dict[str, tuple[str, int]] = {}
@@ -93,7 +96,10 @@ class TargetShard:
         # The plan passes an error in reading the list of targets as the `snapshot` of its first shard.
         list_error = (self._job.plan and self._job.plan.snapshot) or ""
         fields = self._build_fields(count_targets(self._listed, self._statuses, list_error))
-        return {"state": "stopped" if self._queue or self._retries else "done", **fields}
+        if self._moving or self._queue or self._retries:
+            return {"state": "stopped", **fields, **describe_local_failure(self._moving)}
+        given_up = (status for status in self._statuses.values() if status.has_given_up)
+        return {"state": "done", **fields, **describe_local_failure(given_up)}
 
     async def _read_range(self) -> list[tuple[ListedTarget, TargetStatus]]:
         """Read the targets of this shard. A command checks that the stored list is still the one that it planned."""
@@ -108,16 +114,18 @@ class TargetShard:
     async def _queue_targets(self) -> None:
         job = self._job
         stored = await self._read_range()
-        for listed, status in sorted(stored, key=lambda entry: bool(entry[1].error)):
+        for listed, saved in sorted(stored, key=lambda entry: bool(entry[1].error)):
+            status = forget_earlier_run(self._plugins.facts, saved)
             name = listed.target.id
             self._listed[name] = listed
             self._statuses[name] = status
             if listed.is_missing or (job.targets and name not in job.targets):
                 continue
-            if (status.run, status.success_ms) == (job.key.run, job.load_ms):
+            if status.has_given_up or (status.run, status.success_ms) == (job.key.run, job.load_ms):
                 self._count_end(status)
             else:
-                self._queue.append((name, 1))
+                self._queue.append((name, status.moves + 1))
+        self._is_first_host = not any(status.moves for status in self._statuses.values())
 
     def _start_targets(self) -> None:
         while self._retries and self._retries[0][0] <= self._now():
@@ -126,6 +134,10 @@ class TargetShard:
         quota = self._plugins.facts.byte_quota
         if quota is not None and self._totals.bytes > max(quota, self._plugins.process_host.cadence.commit_bytes):
             self._control.request_stop(StopReason.DRAIN)  # a quota only keeps a shard from starting
+
+        # This host seems to reach no target, and each of the remaining ones could wait for a timeout.
+        if self._is_first_host and len(self._moving) >= TARGETS_PER_SHARD and not self._ended:
+            self._control.request_stop(StopReason.DRAIN)
 
         places = 0 if self._control.stop_reason else self._job.hints.get(CONCURRENCY_HINT, TARGETS_PER_SHARD)
         while self._queue and len(self._running) < places:
@@ -191,11 +203,17 @@ class TargetShard:
         elif self._now() < run.first_row_deadline:
             status = replace(status, hung_ms=int(self._plugins.process_host.clock() * 1000))
 
-        self._statuses[name] = status
-        if not any(failure.code == "superseded" for failure in run.failures):  # the status of the newer run stays
-            self._unsaved[name] = status
-        if not any(self._schedule_retry(run, failure) for failure in run.failures):
+        is_superseded = any(failure.code == "superseded" for failure in run.failures)
+        if should_move(self._plugins.facts, status) and not is_superseded:
+            status = replace(status, moves=status.moves + 1)
+            self._moving.append(status)
+        elif not any(self._schedule_retry(run, failure) for failure in run.failures):
+            status = replace(status, has_given_up=bool(run.failures))
             self._count_end(status)
+
+        self._statuses[name] = status
+        if not is_superseded:  # the status of the newer run stays
+            self._unsaved[name] = status
 
     def _schedule_retry(self, run: TargetRun, failure: JobReport) -> bool:
         """Queue another attempt if the failure allows it. A source that only asks to wait uses up no attempt."""

@@ -1,0 +1,43 @@
+"""Decides when a shard moves to another host, because one of its targets may fail only on this one.
+
+A failure of a target never fails its shard. The shard stops instead, with that fault in its report, and the steward
+leases it elsewhere. The status of each target counts the moves that it has caused, so a target that is down for every
+host ends within its attempts.
+"""
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from collect_node.plugin.faults import Fault
+from node.execution.host.facts import JobFacts
+from node.targets.model import TargetStatus
+
+DEFAULT_ATTEMPTS = 3
+MOVE_MEMORY = 900.0
+"""Seconds after which a followed target may move its shard again. Each move interrupts the other targets."""
+
+
+def count_allowed_moves(facts: JobFacts) -> int:
+    hosts: int = facts.job.hints.get("nodes", 1)  # the eligible ones
+    return min(hosts, facts.spec.retry.attempts or DEFAULT_ATTEMPTS) - 1
+
+
+def should_move(facts: JobFacts, status: TargetStatus) -> bool:
+    """Check whether the next attempt at a target that has just failed belongs on another host."""
+    return status.fault is not None and status.fault.may_be_local and status.moves < count_allowed_moves(facts)
+
+
+def forget_earlier_run(facts: JobFacts, status: TargetStatus) -> TargetStatus:
+    """Give a target all its attempts again, unless its status is from the current run."""
+    if (status.run, status.attempt_ms) == (facts.job.key.run, facts.job.load_ms):
+        return status
+    return replace(status, moves=0, has_given_up=False)
+
+
+def describe_local_failure(statuses: Iterable[TargetStatus]) -> dict[str, str | Fault]:
+    """Return the fields of a report for the first failure that may lie with the host, if there is one."""
+    for status in statuses:
+        if status.fault is not None and status.fault.may_be_local:
+            return {"error": status.error, "fault": status.fault}
+    return {}
