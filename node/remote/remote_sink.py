@@ -29,6 +29,7 @@ from collect_node.plugin import (
     TableError,
 )
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection
+from collect_node.plugin.faults import NO_FAULT
 from node.calls import Ask, Call, R
 from node.core.protocol.jobs import Job, JobCounts, JobKey
 from node.problems import Refused
@@ -93,7 +94,8 @@ class _Session:
             self._drain_job()
         if output.has_ended:
             kind = Retryable if output.retryable else Permanent
-            self.error = kind(output.error or "its node has ended the session", code=output.code or SINK_NODE_LOST)
+            message = output.error or "its node has ended the session"
+            self.error = kind(message, code=output.code or SINK_NODE_LOST, fault=output.fault or NO_FAULT)
         return output
 
     async def _send_heartbeats(self) -> None:
@@ -186,7 +188,13 @@ class _SinkProxy:
 
 def _restore_failure(failure: sink_calls.SinkFailure) -> CollectError:
     if failure.retryable:
-        return Retryable(failure.error, after=failure.after, give_up_after=failure.give_up_after, code=failure.code)
+        return Retryable(
+            failure.error,
+            after=failure.after,
+            give_up_after=failure.give_up_after,
+            code=failure.code,
+            fault=failure.fault,
+        )
     if failure.table:
         return TableError(failure.table, failure.error, code=failure.code, fault=failure.fault)
     return Permanent(failure.error, code=failure.code, fault=failure.fault)

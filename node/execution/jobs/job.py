@@ -533,11 +533,9 @@ def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins) -
     fault = error.to_fault() if isinstance(error, CollectError) else NO_FAULT
     remedy = plugins.notices.mask_text(getattr(error, "remedy", "")) if isinstance(error, CollectError) else ""
     side, plugin = _split_step(step)
-    # A sink that another node runs fails in the same way wherever its job is.
-    is_remote = side == "sink" and any(plugins.facts.job.sink_nodes)
     fault = msgspec.structs.replace(
         fault,
-        may_be_local=may_be_local(error) and not is_remote,
+        may_be_local=may_be_local(error),
         code=code,
         side=side,
         plugin=plugin,

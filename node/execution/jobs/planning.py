@@ -28,7 +28,6 @@ from collect_node.plugin import (
     Source,
     Verifiable,
 )
-from collect_node.plugin.local_faults import may_be_local
 from collect_node.plugin.remedies import Phrase
 from node.core.protocol.jobs import FixedPlan
 from node.core.protocol.streams import narrow_job
@@ -269,8 +268,6 @@ class RunPlanner:
             self._temporary.append(error)
             if self._facts.job.attempt <= PATIENT_ATTEMPTS or len(self._temporary) >= MAX_FAILURES_IN_A_ROW:
                 raise error
-        elif self._hints.get("nodes", 1) > 1 and may_be_local(error):
-            self._temporary.append(error)  # if no stream can run here, another host gets the plan
         generation = error.generation if isinstance(error, SinkConflict) else stream.sink_generation
         return replace(
             stream, status="failed", error=failure["error"], fault=failure.get("fault"), sink_generation=generation
