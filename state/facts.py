@@ -88,7 +88,7 @@ class SubmitPart(Fact, frozen=True, array_like=True):
 
 
 class OutcomeGroup(Fact, frozen=True, array_like=True):
-    """Tasks whose first run ended the same way. bits: their indices as a serialised bitmap."""
+    """Tasks whose first run ended the same way. bits: their indices as a serialised bitmap. node: it ran them."""
 
     state: str
     bits: builtins.bytes  # from Python 3.14 on, plain `bytes` would mean the field below
@@ -96,6 +96,7 @@ class OutcomeGroup(Fact, frozen=True, array_like=True):
     written: BoundedInt = 0
     skipped: BoundedInt = 0
     bytes: BoundedInt = 0
+    node: str = ""
 
 
 class Outcomes(Fact, frozen=True, array_like=True):

@@ -7,16 +7,21 @@ from rich.panel import Panel
 from rich.table import Column, Table
 from rich.text import Text
 
-from tui import view
+from collect_node.schema.cluster import Node
+from collect_node.schema.tasks import Task
+from tui import runs, view
 from tui.panels import (
     BORDER_LINES,
+    MIN_NODE_ROWS,
     WrappedText,
     render_bar,
     render_events,
     render_header,
     render_help,
     render_members,
+    render_notices,
     render_plain,
+    render_recent_runs,
     render_shards,
     render_sites,
     render_state,
@@ -41,9 +46,12 @@ def render_frame(
         return Group(render_tabs(mesh_tabs), render_frame(snapshot, ui, now, height - 1))
 
     top = view.build_header(snapshot, now)
-    lines_left = height - 3 - min(3, len(top.warnings)) - len(top.hint_lines) - 1
     if ui.help:
-        return Group(render_header(top), render_help(has_sites=snapshot.has_sites), render_status_line(ui, snapshot))
+        return Group(
+            render_header(top, ()), render_help(has_sites=snapshot.has_sites), render_status_line(ui, snapshot)
+        )
+    notices = render_notices(top, height=max(1, height // 7))
+    lines_left = height - 3 - len(notices) - 1
 
     renderers = {
         "cluster": _render_cluster,
@@ -57,12 +65,14 @@ def render_frame(
     if ui.unconfirmed is not None and ui.unconfirmed.losses:
         lines = [render_plain(line) for line in ui.unconfirmed.losses.split("\n")[: max(1, height // 4)]]
         body = [Panel(Group(*lines), title="this would destroy data", title_align="left", border_style="yellow")]
-    return Group(render_header(top), *body, render_status_line(ui, snapshot))
+    return Group(render_header(top, notices), *body, render_status_line(ui, snapshot))
 
 
 def _render_cluster(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
     member_rows = view.build_member_rows(snapshot)
-    lines = max(1, min(len(member_rows), lines_left // 3 - BORDER_LINES))
+    share = max(MIN_NODE_ROWS, lines_left // 3 - BORDER_LINES)
+    beside_one_task = lines_left - 2 * BORDER_LINES - 1
+    lines = max(1, min(len(member_rows), share, beside_one_task))
     yield render_members(member_rows, ui, height=lines)
     lines_left -= lines + BORDER_LINES
 
@@ -105,12 +115,15 @@ def _render_node(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         yield Text(f"node {ui.ref} is not in the mesh any more", style="yellow")
         return
 
+    free, total = (view.format_size(node.load.get(name)) for name in ("disk_free", "disk_total"))
     facts = {
         "id": node.id,
         "state": render_state(node.state),
         "addresses": "  ".join(f"{k} {v}" for k, v in sorted(node.addresses.items())),
         "slots": f"{view.format_number(node.slots)}   version {node.version}   boot {node.boot}",
         "cpu": render_bar(node.load.get("cpu")),
+        "disk": f"{free} free of {total}" if "disk_free" in node.load else "-",
+        "failures": _describe_failures(node, snapshot.tasks),
         "plugins": " ".join(sorted({name.rpartition(":")[2] for name in node.plugins})),
         "note": node.reason or "-",
     }
@@ -120,8 +133,17 @@ def _render_node(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         view.build_task_rows(snapshot, ui),
         ui,
         height=lines_left - len(facts) - 2 - BORDER_LINES,
-        title="tasks that this node schedules",
+        title="tasks that this node runs, schedules or has failed",
     )
+
+
+def _describe_failures(node: Node, tasks: Iterable[Task]) -> str:
+    """Count the failed jobs of a node, and give the error of one task as an example."""
+    count = f"{node.load['failed_jobs']:,.0f} in the last hour" if "failed_jobs" in node.load else "-"
+    for task in tasks:
+        if error := runs.find_error_on_host(task, node.name):
+            return f"{count}; {task.name or task.id}: {error}"
+    return count
 
 
 def _render_details(title: str, facts: Mapping[str, object]) -> Panel:
@@ -144,10 +166,11 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
     note_height = max(1, min(len(row.note) // NOTE_WIDTH + 1, lines_left // 4))
     lines_left -= note_height - 1
     facts = {
-        "status": render_state(row.state),
+        "status": render_state(row.state) + render_plain(f"   on {', '.join(task.hosts)}" if task.hosts else ""),
         "copies": f"{row.source}  →  {row.sink}",
         "progress": render_bar(row.progress, 40),
         "rows": f"{row.records}   rate {row.rate}   eta {row.eta}{lag}",
+        "runs": render_recent_runs(row.recent) + f"   last {row.last_run}   next {row.next_run}   (h lists them)",
         **view.describe_forecast(task),
         "kind": f"{row.mode}   priority {row.priority}   tenant {task.tenant}   scheduler {row.steward}",
         "note": WrappedText(render_plain(row.note or "-"), note_height),
@@ -157,7 +180,7 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         failed = f"; failed: {', '.join(task.targets.errors)}" if task.targets.errors else ""
         facts["targets"] = f"the key a lists them{failed}"
     if task.sites is not None:
-        del facts["progress"]
+        del facts["progress"], facts["runs"]
         facts["rows"] = f"{row.records} delivered   backlog {view.format_number(task.sites.backlog_records)}"
         facts["keys"] = "p r n act on all sites; after Tab, on the selected site"
 

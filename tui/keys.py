@@ -9,7 +9,7 @@ from tui import view
 from tui.pages import MESH_PAGES
 from tui.view import ControlCommand, Snapshot, TextPage, UiState
 
-VIEWS = ("tasks", "nodes", "events", *MESH_PAGES)
+VIEWS = ("tasks", "nodes", "events", "warnings", *MESH_PAGES)
 SETTINGS = ("priority", "rate")
 HELP = (
     ("↑ ↓ j k", "move; also PgUp PgDn, and Home End or g G"),
@@ -18,7 +18,7 @@ HELP = (
     ("s", "sort by " + ", ".join(view.SORTS)),
     (":", " ".join(VIEWS)),
     (":tenant NAME", "only the tasks of this tenant"),
-    ("w e l y a", "why it waits; its errors; its log; its spec; its targets"),
+    ("w e h l y a", "why it waits; its errors; run history; log; spec; targets"),
     ("Space *", "mark a task; all listed tasks. Keys then act on all marks"),
     ("p r c", "pause; resume or retry; cancel"),
     ("n d", "run now; delete"),
@@ -28,7 +28,7 @@ HELP = (
 )
 SITES_HELP = ((":sites", "the sites; there, p r n act on all tasks of the selected site"),)
 ALIASES = {"j": "down", "k": "up", "g": "home", "G": "end"}
-PAGES = {"w": "why", "e": "errors", "l": "log", "y": "spec", "a": "targets"}
+PAGES = {"w": "why", "e": "errors", "h": "runs", "l": "log", "y": "spec", "a": "targets"}
 ACTIONS = {"p": "pause", "c": "cancel", "n": "run", "d": "delete"}
 STEPS = {"up": -1, "down": 1, "pageup": -10, "pagedown": 10, "home": -(10**9), "end": 10**9}
 """Rows by which a key moves the cursor, which stays within the list."""

@@ -1,12 +1,17 @@
 """Views that are lines of text: more about one task, and the views that `:` opens."""
 
 from collections.abc import Awaitable, Callable
+from datetime import datetime
 
 import msgspec
 
 from collect_node import AsyncClient
+from collect_node.plugin.faults import name_host
+from collect_node.plurals import format_count
 from collect_node.schema.targets import format_cursors, format_states
+from collect_node.schema.tasks import FailureGroup, Run
 from collect_node.site_status import describe_task_state
+from tui.runs import format_interval
 
 
 async def _fetch_task_explanation(client: AsyncClient, ref: str) -> list[str]:
@@ -22,6 +27,23 @@ async def _fetch_task_events(client: AsyncClient, ref: str) -> list[str]:
     return [f"{entry.at}  {entry.text}".strip() for entry in await client.get_task_log(ref, full=True)]
 
 
+async def _fetch_runs(client: AsyncClient, ref: str) -> list[str]:
+    """Fetch the runs of the task, newest first, each with its error below it."""
+    lines = []
+    for run in reversed(await client.list_runs(ref)):
+        lines.append(_format_run(run))
+        if run.error:
+            lines.append(f"  {name_host(run.error, run.fault)}")
+    return lines
+
+
+def _format_run(run: Run) -> str:
+    start = f"{datetime.fromisoformat(run.started_at).astimezone():%Y-%m-%d %X}" if run.started_at else "-"
+    duration = format_interval(run.started_at, run.finished_at) if run.started_at and run.finished_at else "-"
+    rows = format_count(run.records.written, "row")
+    return f"{start:<19}  {run.state:<9}  {duration:>4}  {rows:>14}  {', '.join(run.hosts)}"
+
+
 async def _fetch_spec(client: AsyncClient, ref: str) -> list[str]:
     return msgspec.json.format(msgspec.json.encode((await client.get_task(ref)).spec)).decode().splitlines()
 
@@ -31,7 +53,7 @@ async def _fetch_targets(client: AsyncClient, ref: str) -> list[str]:
     width = max((len(target.id) for target in page.items), default=0)
     lines = [
         f"{target.id:<{width}}  {target.state:<9}  last success {target.last_success or 'never':<24}  "
-        f"wrote {target.rows:<9,}  {target.error or format_cursors(target)}"
+        f"wrote {target.rows:<9,}  {name_host(target.error, target.fault) if target.error else format_cursors(target)}"
         for target in page.items
     ]
     hint = "; `collect show --targets` has all" if page.next else ""
@@ -39,8 +61,12 @@ async def _fetch_targets(client: AsyncClient, ref: str) -> list[str]:
 
 
 async def _fetch_failures(client: AsyncClient, _: str) -> list[str]:
-    groups = (await client.summarize_failures()).groups
-    return [f"{len(group.tasks):>5,}  {group.cause}  [{' '.join(list(group.tasks.values())[:3])}]" for group in groups]
+    return [_format_failure_group(group) for group in (await client.summarize_failures()).groups]
+
+
+def _format_failure_group(group: FailureGroup) -> str:
+    hosts = f"on {', '.join(group.hosts)}: " if group.hosts else ""
+    return f"{len(group.tasks):>5,}  {hosts}{group.cause}  [{' '.join(list(group.tasks.values())[:3])}]"
 
 
 async def _fetch_diagnoses(client: AsyncClient, _: str) -> list[str]:
@@ -85,6 +111,7 @@ PageFetcher = Callable[[AsyncClient, str], Awaitable[list[str]]]
 TASK_PAGES: dict[str, PageFetcher] = {
     "why": _fetch_task_explanation,
     "errors": _fetch_errors,
+    "runs": _fetch_runs,
     "log": _fetch_task_events,
     "spec": _fetch_spec,
     "targets": _fetch_targets,

@@ -2,8 +2,8 @@
 
 - state colours and progress bars
 - the header: health, rates, backlog, sparkline, and the source and age of the data
-- the members of the mesh: state, slots, load
-- tasks with their progress, and the streams and shards of one task
+- the members of the mesh: state, slots, load, disk, failures
+- tasks with their progress and runs, and the streams and shards of one task
 - sites
 - the latest events, the help, and the bottom line
 """
@@ -33,6 +33,7 @@ from tui.view import (
     describe_tasks,
     find_visible_rows,
     format_counts,
+    format_number,
 )
 
 Row = TypeVar("Row")
@@ -62,9 +63,17 @@ COLOURS = {
     "partial": "yellow",
     "paused": "magenta",
     "failed": "red",
+    "failing": "red",
     "cancelled": "bright_black",
 }
+RUN_MARKS = {"succeeded": "✓", "partial": "!", "failed": "✗", "cancelled": "·"}
+"""They differ in shape, for terminals and readers without colours."""
+LISTED_RUNS = 6
+"""Recent runs in the row of a task."""
 
+MAX_WARNINGS = 3
+MIN_NODE_ROWS = 3
+"""Neither warnings nor notes hide any of this many nodes."""
 BORDER_LINES = 3
 """Lines that a list needs in addition to its rows: two borders and the column names."""
 MIN_TEXT_WIDTH = 10
@@ -79,10 +88,25 @@ MIN_SCREEN_WIDTHS = {
     **dict.fromkeys(("mode", "pr", "scheduler"), 150),
 }
 """Column -> the terminal width from which it is shown. `ROUTE_COLUMN` stands in for source and sink."""
+OPTIONAL_TASK_COLUMNS = (
+    "pr",
+    "mode",
+    "scheduler",
+    "progress",
+    ROUTE_COLUMN,
+    "sink",
+    "source",
+    "rate",
+    "eta",
+    "rows",
+    "done",
+)
+"""While a row is too wide, these go in this order. "done" stands in for "progress", without the bar."""
+MAX_HOST_WIDTH = 12
 MAX_ENDPOINT_WIDTH = 28
 NUMERIC_COLUMNS = frozenset(
     {"memory", "slots", "running", "queued", "rows/s", "pr", "rows", "rate", "eta", "attempt"}
-    | {"last seen", "backlog", "data age", "buffer", "dead"}
+    | {"last seen", "backlog", "data age", "buffer", "dead", "disk free", "failed/h", "done", "last run", "next run"}
 )
 
 
@@ -103,6 +127,11 @@ def render_bar(share: float | None, width: int = 16) -> Text:
     return Text.assemble(("━" * full, "green"), ("─" * (width - full), "bright_black"), f" {share:4.0%}")
 
 
+def render_recent_runs(states: Sequence[str]) -> Text:
+    """Render a mark for each run; "-" for none."""
+    return Text.assemble(*((RUN_MARKS.get(state, "?"), COLOURS.get(state, "")) for state in states)) or Text("-")
+
+
 def render_tabs(mesh_tabs: Sequence[Tab]) -> RenderableType:
     return Text("  ", no_wrap=True, overflow="ellipsis").join(
         Text.assemble(render_plain(f" {mesh_tab.title} "), style=_choose_tab_style(mesh_tab)) for mesh_tab in mesh_tabs
@@ -113,7 +142,7 @@ def _choose_tab_style(mesh_tab: Tab) -> str:
     return f"{'bold red' if mesh_tab.unhealthy else 'bold green'}{' reverse' if mesh_tab.active else ''}"
 
 
-def render_header(row: Header) -> RenderableType:
+def render_header(row: Header, notices: Sequence[Text]) -> RenderableType:
     line = Table.grid(expand=True, padding=(0, 2))
     for _ in range(5):
         line.add_column(no_wrap=True)
@@ -128,9 +157,17 @@ def render_header(row: Header) -> RenderableType:
     )
     second = Table.grid(Column(no_wrap=True, ratio=1), Column(no_wrap=True), expand=True)
     second.add_row(Text(row.spark, style="cyan"), Text(row.source, style="bright_black"))
-    warnings = [render_plain(f"! {warning}", style="yellow", no_wrap=True) for warning in row.warnings[:3]]
+    return Group(line, second, Text(row.states or " ", no_wrap=True), *notices)
+
+
+def render_notices(row: Header, *, height: int) -> list[Text]:
+    """Render the warnings in at most `height` lines, and the hints if there is room. Omitted warnings are counted."""
+    shown = list(row.warnings[: min(MAX_WARNINGS, height)])
+    if omitted := len(row.warnings) - len(shown):
+        shown[-1] = f"(+{omitted} in :warnings) {shown[-1]}"
+    warnings = [render_plain(f"! {text}", style="yellow", no_wrap=True, overflow="ellipsis") for text in shown]
     hints = [render_plain(text, style="bright_black", no_wrap=True) for text in row.hint_lines]
-    return Group(line, second, Text(row.states or " ", no_wrap=True), *warnings, *hints)
+    return [*warnings, *hints][:height]
 
 
 @dataclass
@@ -153,7 +190,7 @@ class Listing(Generic[Row]):
 
     The column without a name takes the remaining width. Its text for the marked row is also shown in the lower border,
     or wrapped below the rows if it is too long for that.
-    `cursor`: the row to mark, None if this list does not have the focus.
+    `cursor`: the row to mark, None if this list does not have the focus. `min_rows`: a long note leaves these.
     """
 
     columns: Sequence[str]
@@ -162,6 +199,7 @@ class Listing(Generic[Row]):
     cursor: int | None
     title: str
     height: int
+    min_rows: int = 0
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         height = max(1, self.height)
@@ -170,7 +208,7 @@ class Listing(Generic[Row]):
         # The note of the marked row goes into the lower border, or takes lines from the rows if it is too long.
         note = Text.assemble(self.render_cells(self.rows[cursor])[-1] if self.rows and cursor is not None else "")
         is_long = note.cell_len > options.max_width - 6
-        room = max(height // 2, height - len(self.rows))
+        room = max(0, min(height // 2, height - self.min_rows), height - len(self.rows))
         note_height = min(room, len(note.wrap(console, options.max_width - 4))) if is_long else 0
 
         indexes = find_visible_rows(len(self.rows), cursor or 0, height - note_height)
@@ -202,8 +240,8 @@ class Listing(Generic[Row]):
         widths = {
             position: max([len(name), *(len(cells[position]) for cells in rows)]) for position, name in shown.items()
         }
-        if ROUTE_COLUMN in self.columns and screen < WIDE_SCREEN:
-            self._make_room_for_route(widths, rows, screen)
+        if ROUTE_COLUMN in self.columns:
+            self._drop_task_columns(widths, rows, screen)
 
         left = screen - 2 - sum(width + 2 for width in widths.values())
         widths[0] = min(widths[0], max(MIN_TEXT_WIDTH, widths[0] + left))
@@ -211,14 +249,25 @@ class Listing(Generic[Row]):
             widths[len(self.columns) - 1] = left - 2
         return widths
 
-    def _make_room_for_route(self, widths: dict[int, int], rows: Collection[Cells], screen: int) -> None:
-        """Remove the columns without values. If the row is still too wide, remove the route."""
+    def _drop_task_columns(self, widths: dict[int, int], rows: Collection[Cells], screen: int) -> None:
+        """Remove the columns without values, and then optional ones until a row fits."""
         for position in list(widths)[1:]:
             if rows and all(str(cells[position]) == "-" for cells in rows):
                 del widths[position]
-        needed = 2 + sum(width + 2 for width in widths.values()) - max(0, widths[0] - 2 * MIN_TEXT_WIDTH)
-        if needed > screen:
-            widths.pop(self.columns.index(ROUTE_COLUMN), None)
+
+        # A long name may be cut to a fifth of the screen. A wide screen keeps room for the start of the notes.
+        name_excess = max(0, widths[0] - screen // 5)
+        note_width = max(0, screen - WIDE_SCREEN) // 2
+        room = screen - 2 + name_excess - note_width
+
+        bar, percentage = self.columns.index("progress"), self.columns.index("done")
+        for name in OPTIONAL_TASK_COLUMNS:
+            unused = percentage if bar in widths else None
+            if sum(width + 2 for position, width in widths.items() if position != unused) <= room:
+                break
+            widths.pop(self.columns.index(name), None)
+        if bar in widths:
+            widths.pop(percentage, None)
 
 
 def _is_column_shown(name: str, screen: int) -> bool:
@@ -231,13 +280,29 @@ def _shorten_middle(name: Text | str, width: int) -> Text | str:
 
 
 def render_members(rows: Sequence[MemberRow], ui: UiState, *, height: int) -> Listing[MemberRow]:
-    columns = ("name", "state", "region", "cpu", "memory", "slots", "running", "queued", "rows/s", "")
+    columns = (
+        "name",
+        "state",
+        "region",
+        "cpu",
+        "memory",
+        "disk free",
+        "slots",
+        "running",
+        "queued",
+        "rows/s",
+        "failed/h",
+        "",
+    )
     title = f"nodes  {format_counts(row.state for row in rows)}"
-    return Listing(columns, rows, _render_member_cells, ui.cursor if ui.focus == "members" else None, title, height)
+    cursor = ui.cursor if ui.focus == "members" else None
+    return Listing(columns, rows, _render_member_cells, cursor, title, height, min_rows=MIN_NODE_ROWS)
 
 
 def _render_member_cells(row: MemberRow) -> Cells:
-    load = (render_bar(row.cpu, 8), row.memory, row.slots, row.running, row.queued, row.rate)
+    disk = Text(row.disk_free, style="red" if row.is_disk_low else "")
+    failures = Text(format_number(row.failures), style="red" if row.failures else "")
+    load = (render_bar(row.cpu, 4), row.memory, disk, row.slots, row.running, row.queued, row.rate, failures)
     return [render_plain(row.name), render_state(row.state), render_plain(row.region), *load, render_plain(row.note)]
 
 
@@ -251,9 +316,14 @@ def render_tasks(rows: Sequence[TaskRow], ui: UiState, *, height: int, title: st
         "mode",
         "pr",
         "progress",
+        "done",
         "rows",
         "rate",
         "eta",
+        "host",
+        "recent",
+        "last run",
+        "next run",
         "scheduler",
         "",
     )
@@ -263,10 +333,13 @@ def render_tasks(rows: Sequence[TaskRow], ui: UiState, *, height: int, title: st
 
 def _render_task_cells(row: TaskRow, marks: frozenset[str]) -> Cells:
     progress = render_state(row.trouble) if row.trouble else render_bar(row.progress, 8)
-    facts = (row.mode, row.priority, progress, row.records, row.rate, row.eta)
+    done = progress if row.trouble or row.progress is None else f"{row.progress:.0%}"
+    facts = (row.mode, row.priority, progress, done, row.records, row.rate, row.eta)
+    host = _shorten_middle(render_plain(row.host), MAX_HOST_WIDTH)
+    runs = (host, render_recent_runs(row.recent[-LISTED_RUNS:]), row.last_run, row.next_run)
     name = Text.assemble(("● " if row.id in marks else "", "bold yellow"), render_plain(row.name))
     ends = (_shorten_middle(render_plain(text), MAX_ENDPOINT_WIDTH) for text in (row.route, row.source, row.sink))
-    return [name, render_state(row.state), *ends, *facts, render_plain(row.steward), render_plain(row.note)]
+    return [name, render_state(row.state), *ends, *facts, *runs, render_plain(row.steward), render_plain(row.note)]
 
 
 def render_streams(rows: Sequence[StreamRow], *, height: int, cursor: int | None) -> Listing[StreamRow]:

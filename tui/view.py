@@ -7,23 +7,26 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
+from collect_node.plugin.faults import name_host
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Cluster, Node
 from collect_node.schema.sites import Site
 from collect_node.schema.targets import format_states
 from collect_node.schema.tasks import TASK_STATES, ForecastRange, Shard, StreamDetail, Task, TaskEndpoint
 from collect_node.site_status import PROBLEM_RULES, describe_task_state, format_summary
+from tui import runs
 
 Screen = Literal["cluster", "nodes", "node", "task", "sites"]
 SORTS = ("state", "name", "rate", "progress", "priority")
 STATE_ORDER = (("running",), ("failed", "partial"), ("pending", "paused", "scheduled"), ("succeeded", "cancelled"))
 """The order by state."""
 HISTORY_LENGTH = 48
+LOW_DISK_SHARE = 0.1
 SPARKS = " ▁▂▃▄▅▆▇█"
 
 
 class TextPage(NamedTuple):
-    """A view of `tui.pages`, or "events". `ref`: the task or the site that it is about."""
+    """A view of `tui.pages`, "events" or "warnings". `ref`: the task or the site that it is about."""
 
     name: str
     ref: str = ""
@@ -143,13 +146,16 @@ class MemberRow(NamedTuple):
     queued: str
     rate: str
     note: str
+    disk_free: str
+    is_disk_low: bool
+    failures: float | None
 
 
 class TaskRow(NamedTuple):
     """One row of the table of tasks.
 
     `trouble`: a word for a problem that the state does not show: stopped, unusual, or that of a site.
-    `route`: `source` and `sink` in short, for a narrow screen.
+    `route`: `source` and `sink` in short, for a narrow screen. `recent`: the states of the last runs, oldest first.
     """
 
     id: str
@@ -167,6 +173,10 @@ class TaskRow(NamedTuple):
     source: str = "-"
     sink: str = "-"
     route: str = "-"
+    host: str = "-"
+    last_run: str = "-"
+    next_run: str = "-"
+    recent: tuple[str, ...] = ()
 
 
 class StreamRow(NamedTuple):
@@ -322,18 +332,25 @@ def _build_member_row(node: Node) -> MemberRow:
         queued=format_number(load.get("queued")),
         rate=format_number(load.get("written_per_s", load.get("records_per_s", 0))),
         note=", ".join(filter(None, remarks)),
+        disk_free=format_size(load.get("disk_free")),
+        is_disk_low=load.get("disk_free", 0) < LOW_DISK_SHARE * load.get("disk_total", 0),
+        failures=load.get("failed_jobs"),
     )
 
 
 def build_task_rows(snapshot: Snapshot, ui: UiState) -> list[TaskRow]:
-    """Return the sorted rows of the tasks that match the filter in their id, name, tenant, state or steward."""
+    """Return the sorted rows of the tasks that match the filter in their id, name, tenant, state or nodes."""
     names = snapshot.node_names
     matching = list(snapshot.tasks)
     if ui.screen == "node":
-        matching = [task for task in matching if task.steward == ui.ref]
+        matching = [task for task in matching if _concerns_node(task, ui.ref, names.get(ui.ref, ""))]
     for word in ui.filter.lower().split():
         matching = [task for task in matching if any(word in text for text in _list_searchable_texts(task, names))]
     return [build_task_row(task, names) for task in sorted(matching, key=lambda task: _make_sort_key(task, ui.sort))]
+
+
+def _concerns_node(task: Task, node: str, name: str) -> bool:
+    return task.steward == node or name in task.hosts or runs.find_error_on_host(task, name) is not None
 
 
 def format_list_title(snapshot: Snapshot, shown: int) -> str:
@@ -355,13 +372,16 @@ def describe_tasks(snapshot: Snapshot, refs: Sequence[str]) -> str:
 def get_page_lines(snapshot: Snapshot, page: TextPage) -> tuple[str, ...]:
     if page.name == "events":
         return snapshot.events[::-1] or ("none yet",)
+    if page.name == "warnings":
+        header = build_header(snapshot, 0)
+        return (*header.warnings, *header.hint_lines) or ("none",)
     return (snapshot.lines or ("none",)) if snapshot.page == page else ("asking…",)
 
 
 def _list_searchable_texts(task: Task, names: dict[str, str]) -> tuple[str, ...]:
     steward = names.get(task.steward or "", task.steward or "")
     states = f"{task.state} {task.status} {_get_listed_state(task)}"
-    return (task.id.lower(), (task.name or "").lower(), task.tenant.lower(), states, steward.lower())
+    return tuple(text.lower() for text in (task.id, task.name or "", task.tenant, states, steward, *task.hosts))
 
 
 def _get_listed_state(task: Task) -> str:
@@ -410,6 +430,10 @@ def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
         source=source,
         sink=sinks,
         route=route,
+        host=runs.format_hosts(task.hosts),
+        last_run=runs.format_last_run(task),
+        next_run=runs.format_next_run(task),
+        recent=tuple(ended.state for ended in task.recent_runs),
     )
 
 
@@ -425,11 +449,11 @@ def _format_task_note(task: Task) -> str:
         parts.append(format_summary(task.sites))
     if task.targets:
         parts.append(format_states(task.targets.states))
-    error = task.run.error if task.run else None
     parts += [
         format_change_lag(task),
         _format_dead_letters(task.dead_letters),
-        _format_task_remark(task) or task.reason or error,
+        _format_task_remark(task) or runs.explain_state(task),
+        *runs.describe_avoided_hosts(task),
     ]
     return "; ".join(filter(None, parts))
 
@@ -447,6 +471,7 @@ def build_stream_rows(snapshot: Snapshot) -> list[StreamRow]:
 def _build_stream_row(stream: StreamDetail, task: Task | None) -> StreamRow:
     cursor = f"{stream.cursor_field} {format_position(stream.cursor)}" if stream.cursor_field else "-"
     key = ", ".join(stream.key) or "-"
+    error = stream.error and name_host(stream.error, stream.fault)
     return StreamRow(
         name=stream.name or "(all)",
         state=stream.status or stream.state,
@@ -455,7 +480,7 @@ def _build_stream_row(stream: StreamDetail, task: Task | None) -> StreamRow:
         cursor=cursor,
         records=format_number(stream.rows),
         lag=_format_stream_lag(stream, task),
-        note="; ".join(filter(None, (stream.error, _format_dead_letters(stream.dead_letters), *stream.warnings))),
+        note="; ".join(filter(None, (error, _format_dead_letters(stream.dead_letters), *stream.warnings))),
     )
 
 
@@ -495,7 +520,7 @@ def _classify_task_trouble(task: Task) -> str:
 
 def _format_task_remark(task: Task) -> str:
     if task.late_s:
-        return "; ".join(filter(None, (f"late by {format_duration(task.late_s)}", task.reason)))
+        return "; ".join(filter(None, (f"late by {format_duration(task.late_s)}", runs.explain_state(task))))
     return "; ".join(anomaly.text for anomaly in task.run.anomalies) if task.run else ""
 
 
@@ -532,7 +557,7 @@ def build_shard_rows(snapshot: Snapshot) -> list[ShardRow]:
             span=format_span(shard.from_, shard.to),
             position=format_position(shard.position),
             records=format_number(shard.records.written),
-            error=shard.error or "",
+            error=name_host(shard.error, shard.fault) if shard.error else "",
         )
         for shard in ranked
     ]
@@ -597,6 +622,13 @@ def format_number(value: float | None) -> str:
     if abs(value) >= 1e5:
         return f"{value / 1e3:.1f}k"
     return f"{value:,.0f}" if value >= 10 or value == int(value) else f"{value:.1f}"
+
+
+def format_size(size: float | None) -> str:
+    """Format bytes as `512 MB` or `1.5 GB`. None becomes "-"."""
+    if size is None:
+        return "-"
+    return f"{format_number(size / 2**30)} GB" if size >= 2**30 else f"{size / 2**20:,.0f} MB"
 
 
 def format_duration(seconds: float) -> str:

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from collect_node import AsyncClient, ProblemError, Unconfirmed, Unreachable
+from collect_node.plugin.faults import name_hosts
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Cluster
 from collect_node.schema.tasks import TASK_STATES, Task
@@ -182,7 +183,8 @@ class MeshWatcher:
                     self.events.extend(format_earlier_runs(page.items))
                 async for event in self.client.stream_events():
                     subject = next(filter(None, map(event.data.get, ("name", "task", "node", "id"))), "")
-                    parts = (time.strftime("%X"), event.kind, subject, *map(event.data.get, ("state", "error")))
+                    error = name_hosts(event.data.get("error") or "", [event.data.get("host", "")])
+                    parts = (time.strftime("%X"), event.kind, subject, event.data.get("state"), error)
                     self.events.append("  ".join(map(str, filter(None, parts))))
             await asyncio.sleep(RECONNECT_DELAY)
 

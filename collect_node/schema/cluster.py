@@ -54,7 +54,8 @@ class Node(msgspec.Struct, kw_only=True):
     - `load`: `cpu` (0 to 1, of all CPUs), `rss` (bytes), `running`, `queued`, `tasks_per_s` and `records_per_s` (of the
       tasks that it manages), `written_per_s` (rows that it copies itself), `refused` (rejected connections and
       messages) and `replica_lag_p99` (seconds until another node has a write on disk). `cpu` and `rss` include its
-      workers.
+      workers. `disk_free` and `disk_total` are bytes on the disk of its data directory. `failed_jobs` counts the
+      attempts that have failed on it in the last hour, since its start.
     - `slots`, `weight`: how many partitions of the tasks it manages now, and its share relative to other nodes.
     - `reason`: why it is not ready.
     - `draining`, `drain`: whether it is being emptied, and its progress if the node answered.

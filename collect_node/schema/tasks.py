@@ -78,6 +78,7 @@ class Run(msgspec.Struct, kw_only=True):
       of this run.
     - `sink_wait`: why changes are not in a lake table yet, and until when.
     - `notices`: some of the `warnings` and `schema_changes` as values, by their text.
+    - `hosts`: the names of the nodes that work on it now, or else of those that have worked on it.
     """
 
     id: str
@@ -102,6 +103,7 @@ class Run(msgspec.Struct, kw_only=True):
     sink_wait: str | None = None
     fault: Fault | None = None
     notices: dict[str, Notice] | None = None
+    hosts: list[str] = []
 
     def __post_init__(self) -> None:
         """Complete the answer of a node of version 3.1.0."""
@@ -292,10 +294,11 @@ class Task(msgspec.Struct, kw_only=True):
     - `started_run`: in the answer to a run, a retry or a repeated submit, the id of the run that the request started.
     - `changes`: the lag and the tables of a task with change data capture, from its first checkpoint on.
     - `source`, `sinks`: where it reads and writes. They are filled when tasks are listed or read.
-    - `recent_runs`: the last 12 runs that have ended, oldest first. It is filled only when tasks are listed.
+    - `recent_runs`: the last 12 runs that have ended, oldest first. It is filled when tasks are listed or read.
     - `sites`: for a task with `sites`, how they are doing. It is filled when tasks are listed or read.
     - `targets`: for a task with `[targets]`, how they are doing. `copied_at` and `lag_s` are those of the stalest one.
     - `avoided_hosts`: the hosts that get its jobs only if no other can take them, or to see whether they are repaired.
+    - `hosts`: the names of the nodes that run it now, or have run it last.
     - `lost_edits`: the changes that lost against concurrent edits. The next replacement of the spec clears the list.
     - `superseded_by`: the id of the task that keeps the name, if this one was paused because both have it.
     """
@@ -340,6 +343,7 @@ class Task(msgspec.Struct, kw_only=True):
     reason_code: str | None = ""
     reason_fault: Fault | None = None
     targets: TargetSummary | None = None
+    hosts: list[str] = []
     avoided_hosts: list[AvoidedHost] = []
 
 

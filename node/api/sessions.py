@@ -62,7 +62,7 @@ class EndSession(Call[None], name="sign-in-end"):
     digest: bytes
 
 
-class Grant(NamedTuple):
+class SessionGrant(NamedTuple):
     """What an issuer keeps of a session or a code: the verifier of the token, and the time of its expiry."""
 
     verifier: bytes
@@ -81,20 +81,22 @@ class SessionStore:
 
     def __init__(self, me: NodeId) -> None:
         self._me = me
-        self._codes: dict[bytes, Grant] = {}
-        self._sessions: dict[bytes, Grant] = {}
+        self._codes: dict[bytes, SessionGrant] = {}
+        self._sessions: dict[bytes, SessionGrant] = {}
 
     def issue_code(self, verifier: bytes) -> str:
         """Issue a single-use code that stands for the token with this verifier."""
         code = self._generate_secret()
-        _store_grant(self._codes, _compute_digest(code), Grant(verifier, read_boottime() + CODE_TTL))
+        _store_grant(self._codes, _compute_digest(code), SessionGrant(verifier, read_boottime() + CODE_TTL))
         return code
 
     def open_session(self, verifier: bytes) -> tuple[str, str]:
         """Open a session for the token with this verifier. Returns the cookie and the key."""
         cookie = secrets.token_urlsafe(32)
         key = self._generate_secret()
-        _store_grant(self._sessions, _compute_digest(cookie, key), Grant(verifier, read_boottime() + SESSION_TTL))
+        _store_grant(
+            self._sessions, _compute_digest(cookie, key), SessionGrant(verifier, read_boottime() + SESSION_TTL)
+        )
         return cookie, key
 
     def _generate_secret(self) -> str:
@@ -210,7 +212,7 @@ def _compute_digest(*parts: str) -> bytes:
     return hashlib.sha256("\n".join(parts).encode("utf-8", "surrogateescape")).digest()
 
 
-def _store_grant(grants: dict[bytes, Grant], digest: bytes, grant: Grant) -> None:
+def _store_grant(grants: dict[bytes, SessionGrant], digest: bytes, grant: SessionGrant) -> None:
     now = read_boottime()
     for expired in [key for key, other in grants.items() if now >= other.until]:
         del grants[expired]

@@ -17,6 +17,8 @@ from state.facts import EndedShard, PlannedShard, ShardProgress, Totals
 
 STATE_ORDER = ("running", "leased", "failed", "pending", "cancelled", "succeeded")
 MAX_ERRORS = 1000
+MAX_SHARDS_FOR_NODES = 1000
+"""The nodes of a run are taken from this many of its ended shards."""
 
 ShardStatus = ShardProgress | EndedShard
 
@@ -68,6 +70,17 @@ class ShardReader:
         if by_state and len(self.count_states()) > 1:
             plans = sorted(plans, key=lambda plan: ranks.get(self._get_state(plan), 0))
         return [(self._get_state(plan), plan, self._get_status(plan)) for plan in plans[page]]
+
+    def collect_nodes(self) -> set[str]:
+        """Return the ids of the nodes that work on the run now, or else of those that have worked on it."""
+        if self.live and (leased := self.live.list_leased_shards()):
+            return {shard.node for shard in leased if shard.node}
+
+        ended = islice(reversed(self._facts.ended.values()), MAX_SHARDS_FOR_NODES)
+        statuses: list[ShardStatus] = [*ended, *self._running.values()]
+        nodes = {status.node for status in statuses if status.node}
+        # The planning job copies small tables itself.
+        return nodes or {plan.node for plan in self._facts.plans.values() if plan.node}
 
     def list_errors(self) -> list[tuple[str, ShardStatus]]:
         """Return the first shards whose last attempt has failed, by key."""

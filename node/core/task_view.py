@@ -6,6 +6,7 @@ in the ledger. `wall_ms` is the time of the answer.
 
 import datetime as dt
 import functools
+from collections.abc import Iterable
 
 import msgspec
 
@@ -306,7 +307,22 @@ class TaskReader:
             records=RecordCounts(group.read, group.written, group.skipped),
             bytes=group.bytes,
             progress=1.0,
+            hosts=self._name_nodes([group.node]),
         )
+
+    def _name_nodes(self, nodes: Iterable[str]) -> list[str]:
+        """Return the sorted names of these nodes. The id stands for a node that the mesh has forgotten."""
+        members = self.core.ownership.members
+        return sorted(members[NodeId(node)].meta.name if node in members else node for node in nodes if node)
+
+    def _list_hosts(self, run: Run | None) -> list[str]:
+        if run is not None:
+            return run.hosts
+        bulk = self.core.scheduler.find_bulk_group(self.id)  # a task in a bulk group has no run until it has ended
+        if bulk is None:
+            return []
+        node, _ = bulk.leased[self.id.group_index]
+        return self._name_nodes([node])
 
     def _describe_run(self, name: str) -> Run:
         if name == FIRST_RUN and self.id.group_index in self.group.done:
@@ -352,6 +368,7 @@ class TaskReader:
             held_back=self._list_held_names(name, totals),
             schema_changes=list(totals.schema_changes),
             notices=totals.notices or {},
+            hosts=self._name_nodes(shards.collect_nodes()),
             warnings=[*totals.warnings, *describe_empty_fields(totals.fields)],
         )
         run.error = error or None
@@ -360,6 +377,8 @@ class TaskReader:
             run.fault = fact.fault
         if live and error and run.fault is None:  # the run has failed, but has not ended yet
             run.fault = live.find_fault()
+        if not run.hosts and run.fault and run.fault.host:  # it has failed before it had a plan
+            run.hosts = [run.fault.host]
         if totals.writes:
             run.sink_bytes_per_day = totals.writes.day_bytes
         if state == "running":
@@ -506,6 +525,7 @@ class TaskReader:
             lost_edits=self._list_lost_edits() if self.effective.lost else [],
             superseded_by=self.desired.superseded_by or None,
             copied_at=self._find_copy_time(run),
+            hosts=self._list_hosts(run),
             avoided_hosts=list_avoided_hosts(self.live_task, self.wall_ms),
         )
 

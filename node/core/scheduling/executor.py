@@ -18,7 +18,7 @@ alone, so all rules above hold for it too. In the same way members share their f
 """
 
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from operator import itemgetter
 from typing import NamedTuple
@@ -54,6 +54,7 @@ MANY_PEERS = 8
 """With so many peers, an idle node reports half as often. Its traffic grows with their number."""
 MAX_POSITIONS = 64
 """Reported positions that are remembered for a job. A new steward continues from one of the latest."""
+FAILURE_WINDOW_MINUTES = 60
 FINAL_REPORT_STATES = frozenset({"done", "planned", "failed", "stopped"})
 
 
@@ -129,6 +130,7 @@ class Executor:
         """Records that the jobs of this node have written. It is only shown, and decides nothing."""
 
         self._steward_of = steward_of
+        self._failures_by_minute: Counter[int] = Counter()
         self._leases: dict[JobKey, _JobLease] = {}
         self._unacked_reports: dict[JobKey, tuple[JobReport, NodeId, float]] = {}
         self._bundles: dict[JobBundle, _BundleLease] = {}
@@ -340,6 +342,12 @@ class Executor:
             if stream.copied:
                 self.written += stream.copied.written
 
+        # A source that only asks to wait has not failed.
+        has_failed = report.state == "failed" and report.give_up_after is None
+        if has_failed or any(stream.error for stream in report.stream_plans):
+            self._forget_old_failures(now)
+            self._failures_by_minute[int(now // 60)] += 1
+
         if report.state in FINAL_REPORT_STATES:
             del self._leases[report.key]
             self.permits.remove(report.key)
@@ -349,6 +357,16 @@ class Executor:
                 self._record_duration(report.seconds)
             self._unacked_reports[report.key] = (report, lease.owner, now + RESEND_INTERVAL)
         self._queue_report(lease.owner, report)
+
+    def count_recent_failures(self, now: float) -> int:
+        """Count the jobs that have failed here in the last hour. It is only shown, and decides nothing."""
+        self._forget_old_failures(now)
+        return self._failures_by_minute.total()
+
+    def _forget_old_failures(self, now: float) -> None:
+        for minute in list(self._failures_by_minute):
+            if minute < now // 60 - FAILURE_WINDOW_MINUTES:
+                del self._failures_by_minute[minute]
 
     def handle_bundle_report(self, report: BundleReport, now: float) -> list[messages.BundleSucceeded]:
         """Handle the runner's report on a bundle. Returns the successes that this node's steward must record at

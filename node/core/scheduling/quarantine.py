@@ -52,5 +52,5 @@ def count_crash(scheduler: SchedulerState, task: LiveTask, run: LiveRun, shard: 
     pause = encode_command(Pause(reason), revision=revision, at_ms=scheduler.wall_ms, indices=[index], by="quarantine")
     key = make_fact_key("w", batch, f"quarantine-{scheduler.next_serial()}", scheduler.writer)
     scheduler.queue_fact(slot, batch, key, pause)
-    scheduler.emit_notice(task, "paused", run=run.name, error=reason)
+    scheduler.emit_notice(task, "paused", run=run.name, error=reason, fault=shard.fault)
     return True

@@ -244,7 +244,7 @@ class Backlog:
             self.push(item)
 
 
-OutcomeKey = tuple[str, int, int, int, int]
+OutcomeKey = tuple[str, int, int, int, int, NodeId]
 
 
 class BulkGroup:
@@ -289,10 +289,11 @@ class BulkGroup:
         return lease
 
     def mark_tasks_succeeded(self, indices: list[int], counts: JobCounts) -> None:
-        """Record that the runs of these leased tasks have succeeded, with nothing unusual to store."""
+        """Record that the runs of these tasks, leased to one node, have succeeded with nothing unusual to store."""
+        node, _ = self.leased[indices[0]]
         for index in indices:
             del self.leased[index]
-        key = ("succeeded", counts.read, counts.written, counts.skipped, counts.bytes)
+        key = ("succeeded", counts.read, counts.written, counts.skipped, counts.bytes, node)
         self.outcomes.setdefault(key, BitMap()).update(indices)
 
     def requeue_node_tasks(self, node: NodeId) -> int:
@@ -329,8 +330,8 @@ class BulkGroup:
         if not self.outcomes:
             return None
         groups = [
-            OutcomeGroup(state, bits.serialize(), read, written, skipped, size)
-            for (state, read, written, skipped, size), bits in self.outcomes.items()
+            OutcomeGroup(state, bits.serialize(), read, written, skipped, size, node)
+            for (state, read, written, skipped, size, node), bits in self.outcomes.items()
         ]
         self.outcomes = {}
         return Outcomes(at_ms, groups)

@@ -97,7 +97,7 @@ class RunCounters:
 
     def add_bulk(self, group: BulkGroup) -> None:
         """Count the outcomes of a bulk group before they are written."""
-        for (state, read, written, skipped, size), bits in group.outcomes.items():
+        for (state, read, written, skipped, size, _), bits in group.outcomes.items():
             runs = len(bits)
             self.runs[group.tenant, state] += runs
             moved = Totals(read * runs, written * runs, skipped * runs, bytes=size * runs)
@@ -450,7 +450,9 @@ class ResultRecorder:
             self.finish_run(task, run, "failed", error=error)
             return
         run.repeat_shards(set(report.lost_shards))
-        self.scheduler.emit_notice(task, "retrying", shard=report.lost_shards[0], error=report.error, after=0)
+        self.scheduler.emit_notice(
+            task, "retrying", shard=report.lost_shards[0], error=report.error, fault=report.fault, after=0
+        )
         self._advance_run(task, run)
 
     def _handle_failure(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
@@ -470,7 +472,9 @@ class ResultRecorder:
             heapq.heappush(run.retries, shard.retry_at)
             shard.retry_ms = self.scheduler.wall_ms + int(delay * 1000)
             self.scheduler.schedule_wakeup(task, shard.retry_at)
-            self.scheduler.emit_notice(task, "retrying", shard=shard.key, error=report.error, after=round(delay, 3))
+            self.scheduler.emit_notice(
+                task, "retrying", shard=shard.key, error=report.error, fault=report.fault, after=round(delay, 3)
+            )
             return
 
         # A sink may refuse to publish a stream alone, because of its foreign keys; see `streams`.
@@ -566,7 +570,7 @@ class ResultRecorder:
             self.counters.runs[task.tenant, state] += 1
         self.ended.append(task)
         changes = {"schema_changes": list(fact.totals.schema_changes)} if fact.totals.schema_changes else {}
-        self.scheduler.emit_notice(task, state, run=run.name, error=error or None, **changes)
+        self.scheduler.emit_notice(task, state, run=run.name, error=error or None, fault=fact.fault, **changes)
 
     def _finish_load(self, task: LiveTask, run: LiveRun, state: str) -> None:
         """Record the end of the shards. If the load has succeeded, the task's cursor moves, whatever the steps do."""

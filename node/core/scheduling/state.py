@@ -5,6 +5,7 @@ import random
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, count
 
+from collect_node.plugin.faults import Fault
 from collect_node.schema.spec import DEFAULT_ATTEMPTS, PluginTable, Retry
 from gossip.identity import NodeId
 from node.core.protocol.effects import Effect, Notice
@@ -239,8 +240,11 @@ class SchedulerState:
                 due_tasks.append(task)
         return due_tasks
 
-    def emit_notice(self, task: LiveTask, state: str, **data: object) -> None:
+    def emit_notice(self, task: LiveTask, state: str, *, fault: Fault | None = None, **data: object) -> None:
+        """Report a task's new state as an event. `fault`: of the error in `data`; the event names its host."""
         fields = {"task": str(task.id), "tenant": task.tenant, "name": task.group.name, "state": state, **data}
+        if fault and fault.host:
+            fields["host"] = fault.host
         self.effects.append(Notice("task", fields))
 
     def emit_bulk_notice(self, group: BulkGroup) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import heapq
 import os
+import shutil
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -97,7 +98,16 @@ class ClusterOverview:
             "queued": float(queued),
             "refused": float(self._host.count_refused()),
             "replica_lag_p99": round(self.core.replicator.ack_latency.compute_p99(), 4),
+            "failed_jobs": float(self.core.executor.count_recent_failures(self.core.now)),
+            **self._measure_disk(),
         }
+
+    def _measure_disk(self) -> dict[str, float]:
+        try:
+            usage = shutil.disk_usage(self._host.data)
+        except OSError:  # the node is not ready then, and gives the reason
+            return {}
+        return {"disk_free": float(usage.free), "disk_total": float(usage.total)}
 
     def _measure_rates(self) -> dict[str, float]:
         counters = self._host.run_counters

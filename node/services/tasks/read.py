@@ -328,6 +328,7 @@ class TaskReads:
             )
 
         task = describe_with_streams(reader, run)
+        task.recent_runs = reader.list_recent_outcomes()
         if task.run:
             task.warnings += task.run.warnings
         task.warnings += list_abandoned_runs(reader, self.host.registry)
