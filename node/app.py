@@ -120,6 +120,8 @@ class NodeApp(LocalNode):
         self.url = web.url
         self._open_sockets(stack)
 
+        self.task_logs.start(self._task_log_file, lambda: self._data.measure_free_bytes() > self._data.reserve)
+        stack.push_async_callback(self.task_logs.close)
         runner = await self._start_runner(stack)
         self._plane.start(self.driver.handle_message)
         await self._join_mesh(stack, start)

@@ -234,3 +234,22 @@ class ListLaggingTasks(Call[list[TaskLag]], name="behind"):
     """Cluster -> alerts: list the tasks of this node that are furthest behind. `tenant`: None for all tenants."""
 
     tenant: str | None
+
+
+class ExpireMeshLogs(Call[None], name="expire-mesh-logs"):
+    """Any service -> tasks: have all nodes remove the expired logs of this task, or of all tasks."""
+
+    task: str | None = None
+
+
+class TaskOwner(msgspec.Struct):
+    task: str
+    tenant: str
+    name: str | None
+    created_ms: int
+
+
+class FindTaskOwner(Call[TaskOwner], name="find-task-owner"):
+    """Retention -> tasks: say whose task this is, even if it is deleted. A companion stands for the compared task."""
+
+    task: str

@@ -37,7 +37,8 @@ from node.runtime.quotas import Quotas
 from node.runtime.settings import MeshSettings
 from node.runtime.storage import Storage
 from node.runtime.task_counts import TaskCounts
-from node.runtime.task_logs import TaskLogs
+from node.runtime.task_log_file import TaskLogFile
+from node.runtime.task_logs import TaskLogs, reencrypt_task_logs
 from node.security.access_tokens import AccessTokens
 from node.security.data_keys import DataKeys
 from node.security.keyring import KeyRing
@@ -124,7 +125,7 @@ class LocalNode(abc.ABC):
             kind: _load_shared_records(kind, folder) for service in self._services for kind in service.shared_records
         }
 
-        self._secrets, self._storage = _open_data_directory(config, salvage=self._salvage)
+        self._secrets, self._storage, self._task_log_file = _open_data_directory(config, salvage=self._salvage)
         self.core = _build_core(config, self.me, self._boot, self._registry, self._storage, founded=start.founded)
         self.core.scheduler.mesh_id = start.cluster.mesh_id
         self.events = EventStream()
@@ -231,19 +232,21 @@ class LocalNode(abc.ABC):
         return ()
 
 
-def _open_data_directory(config: Config, *, salvage: bool) -> tuple[Secrets, Storage]:
-    """Open the secrets and the state, encrypted as the configuration now requires."""
+def _open_data_directory(config: Config, *, salvage: bool) -> tuple[Secrets, Storage, TaskLogFile]:
+    """Open the secrets, the state and the logs of tasks, encrypted as the configuration now requires."""
     data = config.node.data_dir
     keys = DataKeys(data, config.encryption)
     keys.save()
     secrets = Secrets(data / "secrets", cipher=keys.secrets)
     storage = Storage(data, salvage=salvage, cipher=keys.state)
+    task_log_file = TaskLogFile(data, keys.state)
     if config.encryption.key:
         secrets.encrypt_all_files()
     if keys.needs_rewrite:
         storage.reencrypt()
+        reencrypt_task_logs(task_log_file)
         keys.mark_data_reencrypted()
-    return secrets, storage
+    return secrets, storage, task_log_file
 
 
 def _load_shared_records(kind: type[C], folder: Path) -> C:

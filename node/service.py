@@ -152,6 +152,17 @@ class ServiceHost:
         members = self.core.ownership.members.values()
         return [member.meta.name for member in members if member.state is MemberState.DEAD]
 
+    def list_down_nodes(self, *, only_expected: bool = False) -> list[str]:
+        """List the names of the members that are dead or stopped, unless an operator has forgotten or revoked them.
+
+        `only_expected`: leave out those that have left in good order, once gossip has dropped them after a day.
+        """
+        electorates = self.core.leases.electorates
+        ignored = self.core.ownership.get_live_nodes() | electorates.forgotten
+        if only_expected:
+            ignored |= electorates.resignations.resigned.difference(self.core.ownership.members)
+        return sorted(entry.name for entry in self.roster.list_entries() if not (entry.revoked or entry.id in ignored))
+
     async def share_records(self, store: SharedRecords[R], *records: R) -> None:
         """Change records on all live members and save them here. Raises Refused if the node stops or cannot write."""
         await run_enrollment(self.membership, lambda enrollment: enrollment.share_records(store, *records))

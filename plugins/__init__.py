@@ -35,7 +35,8 @@ The node finds plugins, and learns what they can do, through these modules:
     maturity      marks each plugin and platform as stable, beta or experimental
     capabilities  the capabilities that only built-in plugins have
 
-Any plugin may import those, the functions for asyncio in `concurrency`, and the shared folders:
+Any plugin may import those, the functions for asyncio in `concurrency`, the logging of printed lines in
+`output_lines`, and the shared folders:
 
     options/  decodes options, and hides secrets
     network/  allowed addresses, SSH tunnels and TLS

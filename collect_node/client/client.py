@@ -580,12 +580,21 @@ class AsyncClient(Connection):
         """Return the cursor of a task, and the ranges that are collected, missing, or collected twice."""
         return await self._get(Coverage, "tasks", ref, "coverage", tenant=tenant)
 
-    async def get_task_log(self, ref: str, *, tenant: str | None = None, full: bool = False) -> list[LogEntry]:
+    async def get_task_log(
+        self,
+        ref: str,
+        *,
+        tenant: str | None = None,
+        full: bool = False,
+        run: str | None = None,
+        since: str | None = None,
+    ) -> list[LogEntry]:
         """Return the latest changes, runs and handovers of a task, the newest first.
 
-        With `full`, the log also has errors, warnings, and the lines of plugins and programs on all nodes.
+        With `full`, the log also has errors, warnings, and the output of plugins, programs and functions on all nodes.
+        `run`: only this run, by its id or "last". `since`: an age such as "2h", or a time in ISO 8601.
         """
-        return await self._get(list[LogEntry], "tasks", ref, "log", tenant=tenant, full=full)
+        return await self._get(list[LogEntry], "tasks", ref, "log", tenant=tenant, full=full, run=run, since=since)
 
     async def get_report(self, ref: str, *, tenant: str | None = None, run: str | None = None) -> RunReport:
         """Report where the time of a run went, and its errors by cause. `run`: its id; by default the latest run."""

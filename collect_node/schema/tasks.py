@@ -517,7 +517,8 @@ class LogEntry(msgspec.Struct):
     """Something that has happened to a task. `node`: the name of the node that logged it, if only that node has it.
 
     In a full log, `at` is empty for a warning that applies now, such as that a node has not answered.
-    `kind`: "edit" for a change of the definition, "end" for the end of a run, and otherwise "".
+    `kind`: "edit" for a change of the definition, "end" for the end of a run, "function" for the output of a Python
+    function, "gap" in the place of lines that were not kept, and otherwise "". `run`: the id of its run, if it has one.
     """
 
     at: str
@@ -525,6 +526,7 @@ class LogEntry(msgspec.Struct):
     level: LogLevel = "info"
     node: str | None = None
     kind: str = ""
+    run: str | None = None
 
 
 class StreamDetail(StreamStatus, kw_only=True):
@@ -773,6 +775,7 @@ class DeletionReport(msgspec.Struct, kw_only=True):
     """The numbers of items that retention or an erasure deleted from one task, or from the `tasks` of one bulk submit.
 
     - `audit`: deleted entries of the tenant's audit log. Such a report has no task.
+    - `log_lines`: lines in the logs of runs that quoted an erased value.
     - `plan`: the items were only counted.
     - `problem`: why some of them may still exist.
     """
@@ -785,5 +788,6 @@ class DeletionReport(msgspec.Struct, kw_only=True):
     records: int = 0
     dead_letters: int = 0
     audit: int = 0
+    log_lines: int = 0
     plan: bool = False
     problem: str | None = None

@@ -1,7 +1,7 @@
 """Carries out what the core decides, on the node's event loop.
 
 - `driver`: hands events to the core, and its effects to log, network and runner
-- `storage`, `compaction`, `promises`: what this node keeps on disk
+- `storage`, `compaction`, `promises`, `task_log_file`: what this node keeps on disk
 - `calls`, `handoff`, `sharing`: requests to other nodes, slot transfers, shared records
 - `health`: whether this node may own slots and take tasks
 - `events`, `locks`, `quotas`, `settings`, `task_counts`, `task_logs`: what several services need

@@ -11,7 +11,6 @@ import os
 import re
 import subprocess
 import tempfile
-import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Annotated, Any, Self
@@ -27,6 +26,7 @@ from collect_node.plugin.faults import LOCAL_FAULT
 from collect_node.plugin.options import AnySecret, about
 from collect_node.plugin.remedies import Phrase
 from plugins.bridges.rotation import ConfigWatcher
+from plugins.output_lines import MAX_LINE_LENGTH, OutputLines, find_level, remove_colours
 
 CONFIG_FILE = "config.json"
 MANIFEST_COMMAND = "source-declarative-manifest"
@@ -38,15 +38,10 @@ LINGER_SECONDS = 5.0
 """Seconds to wait for more output after a program has ended. A child, such as `tee`, may still pass some on."""
 MAX_LOGGED_LINES = 20
 """The most warnings and errors of one process that go to the node's log. All are counted."""
-LINE_BURST = 500
-LINES_PER_SECOND = 20
-"""The task's log takes this many lines of a process at once, and this many more for each second that it runs."""
 INHERITED_VARIABLES = re.compile(r"HOME|LANG|LC_\w+|TZ|SSL_CERT_\w+|REQUESTS_CA_BUNDLE|(?i:(https?|no)_proxy)")
 """The node's environment variables that a program inherits. Others may hold secrets."""
 
 _GUARD_SCRIPT = 'trap "" INT TERM; read group; read _; [ "$group" ] && kill -s KILL -- "-$group"; rm -rf -- "$0"'
-_COLOUR = re.compile(r"\x1b\[[0-9;]*m")
-_LEVEL = re.compile(r"\b(?:(WARN(?:ING)?)|ERROR|CRITICAL|FATAL)\b(?!=0)")  # dbt ends with "WARN=0 ERROR=0"
 _COUNTER = re.compile(r'METRIC: .*"metric": ?"(record_count|http_request_count)", ?"value": ?(\d{1,12})')
 """Singer's standard counters."""
 
@@ -95,8 +90,8 @@ class ProgramProcess:
         self.name: str = context.options.program
         self.failure: CollectError | None = None
         self._last_lines: collections.deque[str] = collections.deque(maxlen=3)
-        self._problems = self._logged = self._skipped = 0
-        self._started = time.monotonic()
+        self._problems = 0
+        self._lines = OutputLines(context.log, "a program prints", self.name)
 
     async def __aenter__(self) -> Self:
         if problem := find_unsupported("run connectors and other programs"):
@@ -138,10 +133,8 @@ class ProgramProcess:
         watcher.scan_file()
 
     async def __aexit__(self, *_: object) -> None:
+        self._lines.flush()
         await self._stack.aclose()
-        if self._skipped:
-            event = "a program printed too fast, so lines are missing from this log"
-            self._context.log(event, program=self.name, missing=self._skipped, verbose=True)
 
     async def read_lines(self) -> AsyncIterator[list[bytes]]:
         """Yield the program's output, some lines at a time. Raises a CollectError at the end if the program failed."""
@@ -165,12 +158,14 @@ class ProgramProcess:
     async def wait_for_exit(self, on_output: Callable[[bytes], None]) -> str:
         """Pass the output on until the program has ended. Returns how it has failed, or "" if it has not."""
         rest = b""
-        while chunk := await self._read_output():
-            on_output(chunk)
-            *lines, rest = (rest[:READ_BYTES] + chunk).split(b"\n")
-            for line in lines:
-                self.handle_log_line(line.decode(errors="replace").rstrip())
-        self.handle_log_line(rest.decode(errors="replace").rstrip())
+        try:
+            while chunk := await self._read_output():
+                on_output(chunk)
+                *lines, rest = (rest[:READ_BYTES] + chunk).split(b"\n")
+                for line in lines:
+                    self.handle_log_line(line.decode(errors="replace").rstrip())
+        finally:  # after a timeout, an unfinished line may say what the program has waited for
+            self.handle_log_line(rest.decode(errors="replace").rstrip())
         return self._describe_exit() if self._process.returncode else ""
 
     def _describe_exit(self) -> str:
@@ -182,22 +177,21 @@ class ProgramProcess:
             self._count_event(counter[1], int(counter[2]))
         elif line.strip() and "METRIC: " not in line:
             self._last_lines.append(line.strip())
-            self._log_line(_COLOUR.sub("", line))
+            self._log_line(line)
 
     def _log_line(self, line: str) -> None:
         """Pass a line to the task's log. The first warnings and errors also go to the node's log."""
-        level = "info"
-        if marker := _LEVEL.search(line[:100]):
-            level = "warning" if marker[1] else "error"
+        level = find_level(line)
+        if level != "info":
             self._count_event(f"{level}s")
             self._problems += 1
-        verbose = not marker or self._problems > MAX_LOGGED_LINES
-        if verbose and self._logged >= LINE_BURST + LINES_PER_SECOND * (time.monotonic() - self._started):
-            self._skipped += 1
+        if level == "info" or self._problems > MAX_LOGGED_LINES:
+            self._lines.add_line(line)
             return
-        self._logged += 1
-        event = "a program prints" if verbose else "a program reports a problem"
-        self._context.log(event, program=self.name, line=line[:10_000], level=level, verbose=verbose)
+
+        self._lines.flush()
+        line = remove_colours(line)[:MAX_LINE_LENGTH]
+        self._context.log("a program reports a problem", program=self.name, line=line, level=level, verbose=False)
 
     def _count_event(self, event: str, amount: int = 1) -> None:
         self._context.metrics.count(f"{self.name}:{event}", amount)

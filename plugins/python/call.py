@@ -10,6 +10,7 @@ from typing import Any
 
 from collect_node.plugin import Permanent
 from plugins.python.segments import RowSegments
+from plugins.transforms.function_output import Capture, FunctionOutput, enter_capture
 from plugins.transforms.function_threads import watch_call
 
 CLOSE_SECONDS = 2.0
@@ -49,7 +50,9 @@ class FunctionCall:
     `error`: what has ended it. `active_at`: the monotonic time at which it has last yielded, or was continued.
     """
 
-    def __init__(self, function: Callable[[], Any], segments: RowSegments) -> None:
+    def __init__(self, function: Callable[[], Any], segments: RowSegments, output: FunctionOutput) -> None:
+        self._output = output
+        self._capture = Capture(output)
         self._function = function
         self._segments = segments
         self._thread = ThreadPoolExecutor(1, "source")
@@ -69,7 +72,8 @@ class FunctionCall:
 
     async def _take_step(self) -> None:
         try:
-            await anext(self._steps, None)
+            with enter_capture(self._capture):
+                await anext(self._steps, None)
         except BaseException as error:  # noqa: BLE001 -- the user's code may raise anything, also SystemExit
             self.error = error
             self.has_ended = True
@@ -126,10 +130,12 @@ class FunctionCall:
             if not self.has_ended or self.error:
                 _abandon_thread(self._thread)
             self._thread.shutdown(wait=False)
+            self._capture.close()
+            self._output.flush()
 
     async def _stop_steps(self) -> None:
         if self._step is not None:
             self._step.cancel()
             await asyncio.wait([self._step])
-        with contextlib.suppress(Exception, SystemExit):
+        with contextlib.suppress(Exception, SystemExit), enter_capture(self._capture):
             await self._steps.aclose()

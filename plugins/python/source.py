@@ -28,6 +28,7 @@ from plugins.python.segments import RowsDiffer, RowSegments
 from plugins.reading.states import ProgramCheckpoint, load_checkpoint
 from plugins.records.json_batches import convert_inferred_fields
 from plugins.transforms.function_code import REFERENCE, REFERENCE_FORMS, read_pinned_code
+from plugins.transforms.function_output import FunctionOutput
 from plugins.transforms.function_threads import submit_call
 
 CHECKPOINT_SECONDS = 1.0
@@ -67,10 +68,12 @@ class PythonSource(Source[PythonSourceOptions]):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
+        self._output = FunctionOutput(context, self.options.function)
         try:
             code = read_pinned_code(self.options.function, self.options.digest, context.functions)
             thread_key = code.choose_thread([self.options.function])
-            self._function = await asyncio.wrap_future(submit_call(thread_key, code.load_function))
+            with self._output.capture():
+                self._function = await asyncio.wrap_future(submit_call(thread_key, code.load_function))
         except InvalidFunction as error:
             raise Permanent(str(error), code="function") from None
         self._began_at = self._committed_at = time.monotonic()
@@ -104,7 +107,7 @@ class PythonSource(Source[PythonSourceOptions]):
         segments = RowSegments(context, start)
         offered = {"config": copy.deepcopy(self.options.config), "state": segments.state}
         arguments = select_arguments(self._function, offered)
-        call = FunctionCall(functools.partial(self._function, **arguments), segments)
+        call = FunctionCall(functools.partial(self._function, **arguments), segments, self._output)
 
         timeout = self.options.timeout
         try:

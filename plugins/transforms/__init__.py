@@ -12,6 +12,7 @@
     python            calls a function of the user
     function_code     finds, fingerprints and loads that function
     function_threads  runs it outside the event loop
+    function_output   sends what it prints or logs to the log of its run
     exact_values      the rows for that function and for transform plugins, and the types of their results
     arrow_batches     the same for a function that takes Arrow batches
 

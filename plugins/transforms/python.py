@@ -41,6 +41,7 @@ from collect_node.plugin.functions import (
 from collect_node.plugin.options import InvalidOption, about
 from collect_node.plugin.remedies import SET_KEY
 from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, get_allowed_folder, read_pinned_code
+from plugins.transforms.function_output import FunctionOutput
 from plugins.transforms.function_threads import submit_call, take_turn
 
 if TYPE_CHECKING:
@@ -119,9 +120,11 @@ class PythonTransform(Transform[PythonOptions]):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
+        self._output = FunctionOutput(context, self.options.function)
         try:
             self._thread_key, load = self._find_function()
-            self._function = await asyncio.wrap_future(submit_call(self._thread_key, load))
+            with self._output.capture():
+                self._function = await asyncio.wrap_future(submit_call(self._thread_key, load))
         except InvalidFunction as error:
             raise Permanent(str(error), code="function") from None
         self._has_lost_key = self._function.is_generator and not context.needs_source_key
@@ -155,7 +158,8 @@ class PythonTransform(Transform[PythonOptions]):
             yield from outcomes
 
     def apply(self, batch: Batch) -> Batch:
-        result = self._apply_to_rows(batch) if self._function.takes == "row" else self._apply_to_table(batch)
+        with self._output.capture():
+            result = self._apply_to_rows(batch) if self._function.takes == "row" else self._apply_to_table(batch)
         return replace(result, schema=Schema(result.schema.fields)) if self._has_lost_key else result
 
     def _apply_to_rows(self, batch: Batch) -> Batch:

@@ -103,7 +103,7 @@ def erase_records(
 
 
 def _has_findings(report: DeletionReport) -> bool:
-    return bool(report.records or report.dead_letters or report.runs or report.problem)
+    return bool(report.records or report.dead_letters or report.runs or report.log_lines or report.problem)
 
 
 def _print_deletions(reports: list[DeletionReport], output: Output) -> int:
@@ -120,6 +120,7 @@ def _build_deletion_row(report: DeletionReport) -> dict[str, Any]:
         "runs": report.runs or None,
         "records": report.records,
         "dead_letters": report.dead_letters,
+        "log_lines": report.log_lines or None,
         "audit": report.audit or None,
         "result": report.problem or outcome,
     }

@@ -27,25 +27,30 @@ def show_logs(
     follow: Annotated[Flag, Parameter(name=["-f", "--follow"])] = False,
     tail: Annotated[int | None, Parameter(name=["-n", "--tail"], validator=validators.Number(gte=0))] = None,
     level: LogLevel = "info",
+    run: str | None = None,
+    since: str | None = None,
     tenant: Tenant = None,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Show what has happened to a task on all nodes, the oldest first.
 
-    The log has runs, failed attempts, dead letters, warnings, schema changes, changes of the task, the log lines of
-    plugins, and the standard error of programs. Each node keeps its last 1,000 lines of a task's plugins, programs and
-    failed attempts until it restarts.
+    The log has runs, failed attempts, dead letters, warnings, schema changes, changes of the task, and the output of
+    plugins, programs, steps and Python functions. Each node keeps its lines on disk: at most 1 MB for a run, 16 MB for
+    a task, and 256 MB in all.
 
     For example:
 
         collect logs weather
         collect logs weather --level warning --tail 20
+        collect logs weather --run last --since 2h
 
     Args:
         follow: Keep printing new entries until you press Ctrl-C.
         tail: Show only this many of the latest entries.
         level: Show only entries of this level or a higher one.
+        run: Show only this run: "last", or an id from `collect show --runs`.
+        since: Show only entries since this age or time, such as "2h" or "2026-03-01T22:00". The default zone is UTC.
     """
     if follow and output == "json":
         raise UsageError("--follow does not end, so it cannot print one JSON document; use -o jsonl")
@@ -53,13 +58,13 @@ def show_logs(
 
     async def print_logs(client: AsyncClient) -> None:
         tasks = await client.find_tasks(ref, tenant=tenant)
-        printer.print_new_entries(await _fetch_entries(client, tasks))
+        printer.print_new_entries(await _fetch_entries(client, tasks, run=run, since=since))
         if follow:
             await client.get_cluster()  # the client learns of other nodes, in case this one stops
         while follow:
             await asyncio.sleep(POLL_INTERVAL)
             try:
-                printer.print_new_entries(await _fetch_entries(client, tasks))
+                printer.print_new_entries(await _fetch_entries(client, tasks, run=run, since=since))
             except (Unreachable, ProblemError) as error:
                 if isinstance(error, ProblemError) and error.problem.status < 500:
                     raise
@@ -68,13 +73,22 @@ def show_logs(
     call_mesh(endpoint, print_logs)
 
 
-async def _fetch_entries(client: AsyncClient, tasks: Sequence[Task]) -> list[LogEntry]:
+async def _fetch_entries(
+    client: AsyncClient, tasks: Sequence[Task], *, run: str | None, since: str | None
+) -> list[LogEntry]:
     """Fetch the logs, the oldest entry first. There are several tasks if the task file has `sinks`."""
-    entries = [
-        msgspec.structs.replace(entry, text=f"{task.name}: {entry.text}") if len(tasks) > 1 else entry
-        for task in tasks
-        for entry in reversed(await client.get_task_log(task.id, full=True))
-    ]
+    entries = []
+    lacking_run = 0
+    for task in tasks:
+        try:
+            log = await client.get_task_log(task.id, full=True, run=run, since=since)
+        except ProblemError as error:
+            lacking_run += 1  # each of several tasks has runs of its own
+            if not run or error.problem.status != 404 or lacking_run == len(tasks):
+                raise
+            continue
+        prefix = f"{task.name}: " if len(tasks) > 1 else ""
+        entries += [msgspec.structs.replace(entry, text=prefix + entry.text) for entry in reversed(log)]
     return sorted(entries, key=lambda entry: entry.at)
 
 

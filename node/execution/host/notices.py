@@ -16,10 +16,13 @@ from node.execution.host.plugin_calls import AlertEnd, RaiseAlert
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.secrets import mask_record, mask_secrets, replace_surrogates
 from node.spec.masks import hides_cursor, hides_values
+from plugins.options.masking import mask_requests
+from plugins.output_lines import FUNCTION_OUTPUT
 from state.facts import SinkWrites, merge_fields
 
 MAX_NOTICE_LENGTH = 300
 """Characters."""
+OUTPUT_NOT_KEPT = "the output of Python functions is not kept, because this task masks or drops a field"
 
 
 class JobNotices:
@@ -37,6 +40,7 @@ class JobNotices:
         self.has_duplicate_keys = False
         """A plugin has kept only the last value of a key that a JSON object repeats."""
         self._writes: dict[object, SinkWrites] = {}
+        self._has_withheld_output = False
         self._empty_fields: set[str] = set()
         self.hidden_cursors: set[str] = set()
         if job.since and job.since.field and hides_cursor(facts.task_spec, facts.stream_name):
@@ -132,19 +136,33 @@ class JobNotices:
             masked = self.mask_text(text)
             fault = fault.mask(self.mask_text)
             if end != "now":
-                self._host.log(masked, task=self.key.task, level="error" if critical else "warning")
+                self.log_event(masked, level="error" if critical else "warning")
             await self._host.ask(
                 RaiseAlert(self._facts.job.tenant, self.key.task, self._facts.spec.name, masked, critical, end, fault)
             )
 
+    def log_event(self, event: str, **fields: Any) -> None:
+        """Write a line, which must hold no secret, to the log of the job's run."""
+        self._host.log(event, task=self.key.task, task_run=self.key.run, task_target=self._facts.job.target, **fields)
+
     def log_masked_event(self, plugin: str, event: str, **fields: Any) -> None:
+        is_function_output = event == FUNCTION_OUTPUT
+        if is_function_output and hides_values(self._facts.task_spec):  # the function may see unmasked values
+            if not self._has_withheld_output:
+                self._has_withheld_output = True
+                self._host.log(OUTPUT_NOT_KEPT, task=self.key.task, task_run=self.key.run, verbose=True)
+            return
+
         if secrets := frozenset(self._secret_values):  # a thread may add a renewed one
             # A program's output is logged line by line, so each line of a secret such as a PEM key is masked too.
             values = {part for value in secrets for part in (value, *value.splitlines()) if part}
             event = mask_record(event, values)
-            fields = mask_record(fields, values)
+            fields = {name: mask_record(value, values) for name, value in fields.items()}
+        if is_function_output:
+            event = FUNCTION_OUTPUT  # even if one of its words is a secret
+            fields["line"] = mask_requests(fields["line"])
         fields = {name: self.hide_values(value) if isinstance(value, str) else value for name, value in fields.items()}
-        self._host.log(self.hide_values(event), plugin=plugin, task=self.key.task, **fields)
+        self.log_event(self.hide_values(event), plugin=plugin, **fields)
 
     def describe_holder(self) -> str:
         return f"task {self.key.task}" + (f" shard {self.key.shard}" if self.key.shard else "")

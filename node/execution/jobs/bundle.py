@@ -194,7 +194,7 @@ class BundleRun:
             try:
                 await sink.shutdown()
             except Exception as error:  # noqa: BLE001 -- committed rows are safe whatever happens here
-                self._host.log("a sink failed to close", error=type(error).__name__, task=task)
+                self.plugins.notices.log_event("a sink failed to close", error=type(error).__name__)
         return True
 
     async def _read_source(self, task: str, options: Any) -> Batch | None:

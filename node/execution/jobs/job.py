@@ -486,7 +486,7 @@ class JobRun:
             try:
                 await close()
             except Exception as error:  # noqa: BLE001 -- committed rows are safe whatever happens here
-                self._host.log("a plugin failed to close", task=self.job.key.task, error=type(error).__name__)
+                self.plugins.notices.log_event("a plugin failed to close", error=type(error).__name__)
 
 
 def _add_job_counts(job: Job, counts: JobCounts) -> JobCounts:
@@ -520,9 +520,7 @@ def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins) -
     key = plugins.notices.key
     if not failure.expected:
         where = locate_error(error)
-        plugins.process_host.log(
-            "a job failed unexpectedly", task=key.task, shard=key.shard, error=message, where=where
-        )
+        plugins.notices.log_event("a job failed unexpectedly", shard=key.shard, error=message, where=where)
 
     # A password that a command has printed may have expired. The next attempt runs the command again.
     is_renewed = failure.code in _LOGIN_CODES and plugins.credentials.discard_command_passwords()

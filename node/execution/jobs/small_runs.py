@@ -85,9 +85,8 @@ def fall_back_on_error(plugins: JobPlugins) -> Iterator[None]:
     try:
         yield
     except Exception as error:  # noqa: BLE001 -- one run's fault must not stop the others
-        plugins.process_host.log(
+        plugins.notices.log_event(
             FALLBACK_EVENT,
-            task=plugins.facts.job.key.task,
             stream=plugins.facts.stream_name,
             error=error.code if isinstance(error, CollectError) else type(error).__name__,
             verbose=isinstance(error, _Declined),

@@ -11,7 +11,6 @@ with the rows. If the job is repeated, or runs on both sides of a partition, it 
 import asyncio
 import contextlib
 import dataclasses
-import functools
 import graphlib
 import itertools
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
@@ -158,7 +157,7 @@ class SmallStreamCopier:
             return
 
         first = next(iter(chosen.values()))
-        log = functools.partial(first.process_host.log, task=first.facts.job.key.task)
+        log = first.notices.log_event
         with fall_back_on_error(first):
             async with contextlib.AsyncExitStack() as stack:
                 sink = await _create_any_sink(list(chosen.values()))

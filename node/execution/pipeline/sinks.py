@@ -409,11 +409,7 @@ class ShardSinks:
             try:
                 await sink.plugin.shutdown()
             except Exception as error:  # noqa: BLE001 -- a sink that cannot close must not keep the others open
-                self._plugins.process_host.log(
-                    "a sink failed to close",
-                    error=type(error).__name__,
-                    task=self._facts.job.key.task,
-                )
+                self._plugins.notices.log_event("a sink failed to close", error=type(error).__name__)
         self._sinks = []
 
 

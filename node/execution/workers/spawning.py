@@ -37,7 +37,8 @@ def stop_spare_workers() -> None:
 def spawn_worker() -> tuple[ChildProcess, socket.socket]:
     """Return a new worker and our end of its socket. Raises OSError.
 
-    The worker shares our stderr. What plugins print to stdout is dropped.
+    The worker shares our stderr. Its stdout is dropped. `plugins.transforms.function_output` captures both for the
+    functions of users.
     """
     return _spares.pop(0) if _spares else _start_worker(None)
 

@@ -56,6 +56,7 @@ from node.tuning import schedule_garbage_sweeps, tune_arrow, tune_interpreter
 from plugins.concurrency import TaskSet
 from plugins.http.session import SessionPool
 from plugins.network.net import NetworkRules
+from plugins.transforms import function_output
 from plugins.transforms.function_threads import running_calls
 from state.storage.cipher import Cipher
 
@@ -102,6 +103,8 @@ class NodeConnection(asyncio.Protocol):
     def _apply_setup(self, setup: WorkerSetup) -> None:
         wording.maps = [setup.wording, TASK_WORDING]
         rules = NetworkRules(**setup.network)
+        if not rules.is_command:
+            function_output.is_enabled.set()
         module, _, factory = setup.registry.partition(":")
         roots = FolderRoots({name: Path(folder) for name, folder in setup.roots.items()}, map(Path, setup.private))
 

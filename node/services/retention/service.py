@@ -12,10 +12,11 @@ from collect_node.schema.tasks import DeletionReport
 from node.api.context import Caller, record_change
 from node.api.request import Confirmed, TenantFilter
 from node.api.route import post
-from node.calls import Call, CheckRetentionRules, handles
+from node.calls import Call, CheckRetentionRules, ExpireMeshLogs, handles
 from node.logs import get_logger
 from node.problems import require_confirmation
 from node.service import Metric, Service, ServiceHost
+from node.services.retention.log_erasure import LogErasures
 from node.services.retention.rules import RULES, RUNS
 from node.services.retention.support import (
     Rules,
@@ -66,7 +67,8 @@ class RetentionService(Service):
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self._sweeps = Sweeper(host)
-        self.parts = (self._sweeps, self._sweeps.sinks)
+        self._logs = LogErasures(host)
+        self.parts = (self._sweeps, self._sweeps.sinks, self._logs)
         self.checks = (self._check_tasks,)
         self._failed_rules: Rules | None = None
         """The rules of the last hourly sweep, if it has had problems."""
@@ -143,7 +145,11 @@ class RetentionService(Service):
 
     async def _sweep_mesh(self, request: web.Request, order: SweepRequest) -> list[DeletionReport]:
         reports = await self._sweeps.sweep_mesh(order)
+        if order.values:
+            await self._logs.erase_lines(order, reports)
         applied = [report for report in reports if not report.plan]
+        if any(report.runs or report.tasks for report in applied):
+            await self.host.rpc.call_local(ExpireMeshLogs())
         counts = {kind: sum(getattr(report, kind) for report in applied) for kind in self._sweeps.deleted}
         record_change(request, None, {"field": order.field, "plan": order.plan, **counts})
         return reports

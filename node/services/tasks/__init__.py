@@ -14,6 +14,8 @@ streams.py       describes the streams of one task, and lists those of all tasks
 targets.py       lists the targets of a task, and erases one
 target_commands.py  refuses the actions that do not go together with targets
 timeline.py      lists what has happened to a task
+log_reads.py     adds the log lines of all nodes to that
+log_expiry.py    removes the logs of deleted tasks and pruned runs
 control.py       changes tasks
 control_options.py  the arguments of these changes
 editing.py       says what a new spec would do

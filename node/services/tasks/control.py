@@ -41,7 +41,7 @@ from node.api.request import (
 from node.api.response import ENCODER, JSON, TOML, Reply
 from node.api.route import delete, patch, post, put
 from node.api.signature import From, Param
-from node.calls import Ask, Call, CountUndelivered, handles
+from node.calls import Ask, Call, CountUndelivered, ExpireMeshLogs, handles
 from node.core import user_facts
 from node.core.change_view import find_change_position
 from node.core.conflict_view import explain_superseded_task
@@ -420,6 +420,8 @@ class TaskControls:
         task = await self._replicas.write(task_id.slot, call)
         after = None if action == "delete" else _select_audited_fields(task)
         record_change(change.request, _select_audited_fields(before) if before else None, after)
+        if action == "delete":
+            await self._ask(ExpireMeshLogs(task.id))
         if not keep_slot:
             task.warnings += await self._releases.settle_source(action, before or task, task)
 
@@ -471,6 +473,8 @@ class TaskControls:
 
             if (cursor := page.next) is None:
                 record_change(request, None, {"tasks": changed})
+                if action == "delete":
+                    await self._ask(ExpireMeshLogs())
                 return Reply(MatchCount(told=changed, warnings=warnings), {"Idempotency-Key": key})
 
     async def _list_matching_losses(self, action: str, options: ControlOptions, selection: TaskSelector) -> list[Loss]:

@@ -18,7 +18,6 @@ from collect_node.schema.tasks import (
     DeadLetterGroup,
     DeadLetterPage,
     ErrorEntry,
-    LogEntry,
     Run,
     Shard,
     Task,
@@ -51,11 +50,10 @@ from node.service import ServiceHost
 from node.services.tasks.backfill import describe_coverage
 from node.services.tasks.letter_causes import explain_letters, group_letters
 from node.services.tasks.listing import PageCursor
-from node.services.tasks.replicas import CALL_TIMEOUT, READ_TASK, CheckTenant, PathTask, ReadTask, Replicas, TaskRef
+from node.services.tasks.replicas import READ_TASK, CheckTenant, PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.site_summaries import add_site_summaries
 from node.services.tasks.store import TaskStore
-from node.services.tasks.timeline import build_timeline, merge_logs
 from node.spec.endpoints import add_endpoints
 from plugins.registry import Registry
 
@@ -94,16 +92,6 @@ class ReadRunIsReading(TaskCall[bool], name="run-is-reading"):
 
 class ReadCoverage(TaskCall[Coverage], name="coverage"):
     pass
-
-
-class ReadTimeline(TaskCall[list[LogEntry]], name="task-log"):
-    pass
-
-
-class ReadNodeLog(Call[list[LogEntry]], name="node-log"):
-    """Any node -> all nodes: list the lines that the task with this id has logged there, the oldest first."""
-
-    id: str
 
 
 class ReadErrors(TaskCall[list[ErrorEntry]], name="errors"):
@@ -219,31 +207,6 @@ class TaskReads:
         """List the ranges that are collected, missing, or collected twice."""
         return await self.replicas.read_about(task, ReadCoverage)
 
-    @get("/v1/tasks/{id}/log", answer_media=(JSON, NDJSON), **READ_TASK)
-    async def read_log(
-        self,
-        task: PathTask,
-        *,
-        full: Annotated[
-            bool, Param("Add errors, warnings, and the lines of plugins and programs on all nodes.")
-        ] = False,
-    ) -> list[LogEntry]:
-        """List the last changes, runs and handovers of a task, the newest first."""
-        timeline = await self.replicas.read_about(task, ReadTimeline)
-        if not full:
-            return timeline
-        about = await self.fetch_task(task)
-        errors = await self.replicas.read_about(task, ReadErrors)
-        lines = list[LogEntry]()
-        warnings = list(about.warnings)
-        for name, answer in await self.host.collect_outcomes(ReadNodeLog(about.id), within=CALL_TIMEOUT):
-            if isinstance(answer, Exception):
-                warnings.append(f"node {name} does not answer, so the lines that it has logged are missing")
-            else:
-                lines += answer
-        warnings += [f"node {name} is dead, so its lines are missing" for name in self.host.list_dead_nodes()]
-        return merge_logs(timeline, lines, errors, warnings)
-
     @get("/v1/tasks/{id}/errors", answer_media=(JSON, NDJSON), **READ_TASK)
     async def read_errors(self, task: PathTask) -> list[ErrorEntry]:
         """List the failures of a task's shards, and its dead letters in groups."""
@@ -293,10 +256,6 @@ class TaskReads:
             explanation.errors += lines
             explanation.reasons += [format_summary(placement.task.sites), *lines]
         return explanation
-
-    @handles
-    async def _answer_node_log(self, call: ReadNodeLog) -> list[LogEntry]:
-        return self.host.task_logs.list_entries(call.id)
 
     @handles
     async def _forward_reading_check(self, call: CheckRunReading) -> bool:
@@ -353,10 +312,6 @@ class TaskReads:
     @handles
     async def _answer_coverage(self, call: ReadCoverage) -> Coverage:
         return describe_coverage(self.store.open_task(call.id))
-
-    @handles
-    async def _answer_timeline(self, call: ReadTimeline) -> list[LogEntry]:
-        return build_timeline(self.store.open_task(call.id))
 
     @handles
     async def _answer_errors(self, call: ReadErrors) -> list[ErrorEntry]:

@@ -20,6 +20,8 @@ from node.services.tasks.editing import TaskEdits
 from node.services.tasks.export import Exporter, TaskExports
 from node.services.tasks.home_region import HomeRegions, LatencyProbe, NearestRegions
 from node.services.tasks.listing import SlotSearch, TaskLists
+from node.services.tasks.log_expiry import LogExpiry
+from node.services.tasks.log_reads import LogReads
 from node.services.tasks.losses import CopyInspections
 from node.services.tasks.preview import TaskPreviews
 from node.services.tasks.read import TaskReads
@@ -77,11 +79,14 @@ class TaskService(Service):
         losses = LossQueries(replicas, inspections)
         search = SlotSearch(host.core, host.driver.compactor)
         diffs = TaskDiffs(replicas, store, host.registry)
+        self._log_expiry = LogExpiry(host, replicas, store)
 
         self.parts = (
             self.submits,
             self.submits.upstream,
             self.reads,
+            LogReads(host, replicas, store, self.reads),
+            self._log_expiry,
             self.lists,
             BulkSubmits(self.submits),
             TaskPreviews(host, replicas, self.submits),
@@ -113,6 +118,9 @@ class TaskService(Service):
         self.checks = (self._check_accepting_tasks,)
         host.settings.add_listener(RETRY.key, self._apply_default_retry)
 
+    def forget_tenant(self, _tenant: str, /) -> None:
+        self._log_expiry.is_due.set()
+
     async def purge_tenants(self, epochs: Mapping[str, int]) -> None:
         """Delete the tasks that only absent nodes had when their tenant was deleted, once such a node returns."""
         began = read_boottime()
@@ -134,7 +142,7 @@ class TaskService(Service):
             )
 
     async def run(self) -> None:
-        await asyncio.gather(self._nearest.run(), self.submits.upstream.watch_upstream_tasks())
+        await asyncio.gather(self._nearest.run(), self._log_expiry.run(), self.submits.upstream.watch_upstream_tasks())
 
     async def collect_metrics(self) -> Iterable[Metric]:
         """Report the tasks that this node schedules, so the sum over all nodes is the total for the mesh."""

@@ -21,6 +21,7 @@ from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.execution.host.job_calls import JobCall
 from node.problems import Refused, build_refusal, require_confirmation
 from node.runtime.calls import NoAnswer
+from node.runtime.task_logs import format_target_prefix
 from node.service import ServiceHost
 from node.services.tasks.control import ControlTask
 from node.services.tasks.control_options import ControlOptions
@@ -67,6 +68,13 @@ class RunTargetJob(Call[JobReport], name="target-job"):
     """Any node -> a node that can reach the sink: run a job of `node.targets.requests`."""
 
     job: Job
+
+
+class EraseTargetLines(Call[int], name="erase-target-lines"):
+    """Any node -> all nodes: delete the log lines about one target. Answer: their number."""
+
+    task: str
+    target: str
 
 
 @dataclass(eq=False, repr=False)
@@ -125,7 +133,7 @@ class TaskTargets:
 
         rows = sum(erased.rows.values())
         record_change(request, None, {"target": body.target, "plan": body.plan, "records": rows})
-        return DeletionReport(
+        report = DeletionReport(
             task=sink.task,
             name=sink.name,
             tenant=sink.tenant,
@@ -134,6 +142,25 @@ class TaskTargets:
             plan=body.plan,
             problem=erased.problem or None,
         )
+        if not body.plan:
+            await self._erase_log_lines(EraseTargetLines(sink.task, body.target), report)
+        return report
+
+    async def _erase_log_lines(self, call: EraseTargetLines, report: DeletionReport) -> None:
+        missed = self.host.list_down_nodes()
+        for name, answer in await self.host.collect_outcomes(call, within=CHECK_TIMEOUT):
+            if isinstance(answer, Exception):
+                missed.append(name)
+            else:
+                report.log_lines += answer
+        if missed:
+            problem = f"log lines of the target may remain on {', '.join(missed)}, until their runs are pruned"
+            report.problem = "; ".join(filter(None, (report.problem, problem)))
+
+    @handles
+    async def _erase_own_lines(self, call: EraseTargetLines) -> int:
+        prefix = format_target_prefix(call.target)
+        return await self.host.task_logs.delete_lines(call.task, lambda line: line.text.startswith(prefix))
 
     @handles
     async def _check_targets(self, call: CheckTargets) -> None:

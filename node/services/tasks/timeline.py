@@ -32,10 +32,12 @@ COMMAND_TEXTS = {
 }
 
 
-def build_timeline(reader: TaskReader) -> list[LogEntry]:
-    """List the events of a task, newest first."""
+def build_timeline(reader: TaskReader, run: str | None = None) -> list[LogEntry]:
+    """List the events of a task, or of one of its runs, newest first."""
     created = LogEntry(format_timestamp(reader.group.created_ms), "submitted")
-    entries = [created, *_list_changes(reader), *_list_handovers(reader), *_list_run_events(reader)]
+    entries = [created, *_list_changes(reader), *_list_handovers(reader), *_list_run_events(reader, run)]
+    if run:
+        entries = [entry for entry in entries if entry.run == run]
     return sorted(entries, key=lambda entry: entry.at)[::-1][:MAX_ENTRIES]
 
 
@@ -50,10 +52,10 @@ def merge_logs(
         # An entry without an attempt is a group of dead letters.
         if not error.attempt:
             text = f"run {error.run}: {format_count(error.count, 'dead letter')} in {error.step}: {error.reason}"
-            entries.append(LogEntry(error.at, text, "warning"))
-        elif not any(error.run in line.text and line.level == "error" for line in lines):  # its node has restarted
+            entries.append(LogEntry(error.at, text, "warning", run=error.run))
+        elif not any(error.run in line.text and line.level == "error" for line in lines):  # its node is away
             text = f"run {error.run}: attempt {error.attempt} of {error.step} {error.shard}".rstrip()
-            entries.append(LogEntry(error.at, f"{text} failed: {error.reason}", "error"))
+            entries.append(LogEntry(error.at, f"{text} failed: {error.reason}", "error", run=error.run))
 
     ends = [entry for entry in reversed(timeline) if entry.kind == "end"]
     starts = [entry for entry in reversed(timeline) if entry.kind != "end"]
@@ -98,14 +100,16 @@ def _list_handovers(reader: TaskReader) -> Iterator[LogEntry]:
             node = NodeId(fact.token[1])
             if last not in (None, node):
                 who = members[node].meta.name if node in members else node
-                yield LogEntry(format_timestamp(fact.started_ms), f"node {who} took the task over with run {name}")
+                text = f"node {who} took the task over with run {name}"
+                yield LogEntry(format_timestamp(fact.started_ms), text, run=name)
             last = node
 
 
-def _list_run_events(reader: TaskReader) -> Iterator[LogEntry]:
-    for run in map(reader.attach_anomalies, reader.list_runs()[-MAX_ENTRIES:]):
+def _list_run_events(reader: TaskReader, only: str | None) -> Iterator[LogEntry]:
+    runs = [run for run in reader.list_runs() if only in (None, run.id)]
+    for run in map(reader.attach_anomalies, runs[-MAX_ENTRIES:]):
         if run.started_at:
-            yield LogEntry(run.started_at, f"run {run.id} began")
+            yield LogEntry(run.started_at, f"run {run.id} began", run=run.id)
         if run.finished_at:
             anomalies = [anomaly.text for anomaly in run.anomalies]
             changed = [f"{count:,} in {reason}" for reason, count in run.records.changed_values.items()]
@@ -113,6 +117,6 @@ def _list_run_events(reader: TaskReader) -> Iterator[LogEntry]:
             records = format_count(run.records.written, "row")
             details = filter(None, (run.state, records, run.error, *changed, *dropped, *anomalies))
             for change in (*run.schema_changes, *run.warnings):
-                yield LogEntry(run.finished_at, f"run {run.id}: {change}", "warning")
+                yield LogEntry(run.finished_at, f"run {run.id}: {change}", "warning", run=run.id)
             level = RUN_LEVELS.get(run.state, "warning" if changed or anomalies else "info")
-            yield LogEntry(run.finished_at, f"run {run.id} ended: {', '.join(details)}", level, kind="end")
+            yield LogEntry(run.finished_at, f"run {run.id} ended: {', '.join(details)}", level, kind="end", run=run.id)

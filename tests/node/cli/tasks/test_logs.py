@@ -8,7 +8,6 @@ import pytest
 
 from collect_node.schema.tasks import LogEntry
 from node.cli.tasks.logs import LogPrinter
-from node.runtime import task_logs
 from tests.node.cli.test_commands import Capture, make_copy_spec, run_cli, write_spec, write_task
 from tests.node.running import RunningNode, get_join_token, wait_until_ready
 
@@ -38,7 +37,7 @@ def test_the_log_has_retries_and_the_output_of_a_program_on_another_node(
         out = run_cli(capsys, "logs", "flaky", "--url", asked.url)[0]
         errors = json.loads(run_cli(capsys, "logs", "flaky", "--level", "error", "-o", "json", "--url", asked.url)[0])
     expected = ["submitted", "began", "[far] flaky: starting with", "is busy", "attempt 1", "flaky: 7\n", "too fast"]
-    positions = [out.index(text) for text in (*expected, "ended: succeeded, 1 row\n")]
+    positions = [out.index(text) for text in (*expected, "flaky: 5000\n", "ended: succeeded, 1 row\n")]
     assert positions == sorted(positions)
     assert "very-secret" not in out
     assert [entry["node"] for entry in errors] == ["far", "far"]
@@ -67,12 +66,3 @@ def test_following_prints_each_entry_once(capsys: Capture) -> None:
     out, err = capsys.readouterr()
     assert [line.split(maxsplit=2)[2] for line in out.splitlines()] == ["twice", "twice", "slow clock"]
     assert err == "warning: node b does not answer\n"
-
-
-def test_a_node_keeps_a_limited_number_of_lines(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(task_logs, "MAX_LINES_PER_TASK", 2)
-    monkeypatch.setattr(task_logs, "MAX_LINES", 4)
-    logs = task_logs.TaskLogs()
-    for number, task in enumerate("aaabbac"):
-        logs.log_event(str(number), task=task)
-    assert [[entry.text for entry in logs.list_entries(task)] for task in "abc"] == [["2", "5"], [], ["6"]]

@@ -1,0 +1,164 @@
+"""Reads the log of a task: its timeline from a replica, and the lines that each node has kept."""
+
+import contextlib
+from dataclasses import dataclass
+from typing import Annotated
+
+import msgspec
+
+from collect_node.plugin.times import parse_instant
+from collect_node.schema.spec import TaskSpec
+from collect_node.schema.tasks import LogEntry, Task
+from node.api.response import JSON, NDJSON
+from node.api.route import get
+from node.api.signature import Param
+from node.calls import Call, handles
+from node.clock import read_wall_ms
+from node.core.task_view import format_timestamp
+from node.execution.host.notices import OUTPUT_NOT_KEPT
+from node.problems import Refused, build_parameter_error, build_refusal
+from node.runtime.task_log_file import FUNCTION, GAP, LineQuery
+from node.service import ServiceHost
+from node.services.tasks.log_expiry import find_deletion_time
+from node.services.tasks.read import ReadErrors, TaskCall, TaskReads
+from node.services.tasks.replicas import CALL_TIMEOUT, READ_TASK, PathTask, Replicas, TaskRef
+from node.services.tasks.store import TaskStore
+from node.services.tasks.timeline import build_timeline, merge_logs
+from node.spec.masks import hides_values
+from node.spec.units import parse_duration
+
+LAST_RUN = "last"
+_MAX_TIME_MS = 253_402_300_799_000
+"""The end of the year 9999."""
+
+
+class ReadTimeline(TaskCall[list[LogEntry]], name="task-log"):
+    run: str | None = None
+
+
+class ReadDeletionTime(TaskCall[int], name="deletion-time"):
+    pass
+
+
+class ReadNodeLog(Call[list[LogEntry]], name="node-log"):
+    """Any node -> all nodes: list the lines that a task has logged there, the oldest first. See `LineQuery`."""
+
+    id: str
+    run: str | None = None
+    since_ms: int = 0
+    deleted_ms: int = 0
+
+
+@dataclass(eq=False, repr=False)
+class LogReads:
+    tag = "tasks"
+
+    host: ServiceHost
+    replicas: Replicas
+    store: TaskStore
+    reads: TaskReads
+
+    @get("/v1/tasks/{id}/log", answer_media=(JSON, NDJSON), **READ_TASK)
+    async def read_log(
+        self,
+        task: PathTask,
+        *,
+        full: Annotated[
+            bool, Param("Add errors, warnings, and the output of plugins, programs and functions.")
+        ] = False,
+        run: Annotated[str | None, Param("Only this run: its id, or `last`.")] = None,
+        since: Annotated[str | None, Param("Not older than this: an age such as `2h`, or a time in ISO 8601.")] = None,
+    ) -> list[LogEntry]:
+        """List the last changes, runs and handovers of a task, the newest first."""
+        since_ms = _parse_since(since) if since else 0
+        run = await self._find_run(task, run) if run else None
+        entries = await self.replicas.read_about(task, lambda task_id: ReadTimeline(task_id, run))
+        if full:
+            about = await self.reads.fetch_task(task, run)
+            errors = await self.replicas.read_about(task, ReadErrors)
+            lines, warnings = await self._fetch_lines(about, run, since_ms)
+            entries = merge_logs(entries, lines, errors, [*about.warnings, *warnings])
+        earliest = format_timestamp(since_ms)
+        return [entry for entry in entries if _is_selected(entry, run, earliest)]
+
+    async def _find_run(self, task: TaskRef, run: str) -> str:
+        """Return the id of a run. Raises Refused 404 if the task has no such run."""
+        about = await self.reads.fetch_task(task, None if run == LAST_RUN else run)
+        if about.run is None:
+            raise build_refusal(404, "no-such-run", f"task {about.name or about.id} has not run yet")
+        return about.run.id if run == LAST_RUN else run
+
+    async def _fetch_lines(self, task: Task, run: str | None, since_ms: int) -> tuple[list[LogEntry], list[str]]:
+        """Return the lines of all nodes, and warnings about those that are missing."""
+        call = ReadNodeLog(task.id, run, since_ms, await self._fetch_deletion_time(task))
+        lines: list[LogEntry] = []
+        warnings = []
+        for name, answer in await self.host.collect_outcomes(call, within=CALL_TIMEOUT):
+            if isinstance(answer, Refused):
+                warnings.append(f"the lines of node {name} are missing: {answer}")
+            elif isinstance(answer, Exception):
+                warnings.append(f"node {name} does not answer, so the lines that it has logged are missing")
+            else:
+                lines += [entry for entry in answer if entry.at]
+                warnings += [entry.text for entry in answer if not entry.at]
+                if run and any(entry.at and entry.run is None for entry in answer):
+                    warnings.append(f"node {name} has an earlier version, whose lines are shown only without --run")
+        for name in self.host.list_down_nodes(only_expected=True):
+            warnings.append(f"node {name} is down, so its lines are missing")
+
+        if hides_values(msgspec.convert(task.spec, TaskSpec)):
+            lines = _withhold_function_output(lines)
+        return lines, warnings
+
+    async def _fetch_deletion_time(self, task: Task) -> int:
+        try:
+            return await self.replicas.read_about(TaskRef(task.id), ReadDeletionTime)
+        except Refused as refused:
+            if refused.problem.status == 501:  # the replica has version 3.1.0
+                return 0
+            raise
+
+    @handles
+    async def _answer_node_log(self, call: ReadNodeLog) -> list[LogEntry]:
+        return await self.host.task_logs.list_entries(LineQuery(call.id, call.run, call.since_ms, call.deleted_ms))
+
+    # ---- on a replica of the slot
+
+    @handles
+    async def _answer_timeline(self, call: ReadTimeline) -> list[LogEntry]:
+        return build_timeline(self.store.open_task(call.id), call.run)
+
+    @handles
+    async def _answer_deletion_time(self, call: ReadDeletionTime) -> int:
+        return find_deletion_time(self.store.open_task(call.id))
+
+
+def _parse_since(text: str) -> int:
+    """Return the Unix milliseconds of an age or a time. Raises Refused."""
+    with contextlib.suppress(ValueError):
+        return min(max(0, parse_instant(text) // 1_000_000), _MAX_TIME_MS)
+    with contextlib.suppress(ValueError, OverflowError):
+        return max(0, read_wall_ms() - int(parse_duration(text) * 1000))
+    raise build_parameter_error("since", "give an age such as 2h, or a time such as 2026-03-01T22:00Z", value=text[:64])
+
+
+def _is_selected(entry: LogEntry, run: str | None, earliest: str) -> bool:
+    if not entry.at:  # a warning that applies now
+        return True
+    if entry.at < earliest and entry.kind != GAP:  # a gap may begin earlier and end later
+        return False
+    if run is None:
+        return True
+    return entry.run == run if entry.run else f"run {run}" in entry.text  # version 3.1.0 names it only there
+
+
+def _withhold_function_output(lines: list[LogEntry]) -> list[LogEntry]:
+    """Leave one note for each run, in place of those of its jobs and of the output from before the task had masks."""
+    kept = []
+    notes: dict[str | None, LogEntry] = {}
+    for line in sorted(lines, key=lambda line: line.at):
+        if line.kind == FUNCTION or line.text == OUTPUT_NOT_KEPT:
+            notes.setdefault(line.run, LogEntry(line.at, OUTPUT_NOT_KEPT, node=line.node, run=line.run))
+        else:
+            kept.append(line)
+    return [*notes.values(), *kept]
