@@ -20,7 +20,7 @@ HELP = (
     (":tenant NAME", "only the tasks of this tenant"),
     ("w e h l y a", "why it waits; its errors; run history; log; spec; targets"),
     ("Space *", "mark a task; all listed tasks. Keys then act on all marks"),
-    ("p r c", "pause; resume or retry; cancel"),
+    ("p r x c", "pause; resume or retry; cancel the run; cancel the task"),
     ("n d", "run now; delete"),
     ("+ - t", "raise or lower the priority; set the rate"),
     ("1 … 9", "another mesh, where several are watched"),
@@ -29,7 +29,7 @@ HELP = (
 SITES_HELP = ((":sites", "the sites; there, p r n act on all tasks of the selected site"),)
 ALIASES = {"j": "down", "k": "up", "g": "home", "G": "end"}
 PAGES = {"w": "why", "e": "errors", "h": "runs", "l": "log", "y": "spec", "a": "targets"}
-ACTIONS = {"p": "pause", "c": "cancel", "n": "run", "d": "delete"}
+ACTIONS = {"p": "pause", "x": "cancel-run", "c": "cancel", "n": "run", "d": "delete"}
 STEPS = {"up": -1, "down": 1, "pageup": -10, "pagedown": 10, "home": -(10**9), "end": 10**9}
 """Rows by which a key moves the cursor, which stays within the list."""
 RETRYABLE_STATES = frozenset({"failed", "partial", "cancelled"})

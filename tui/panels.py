@@ -404,8 +404,11 @@ def _format_status_line(ui: UiState, snapshot: Snapshot) -> str:
     if ui.unconfirmed is not None:
         action, refs, site, _ = ui.unconfirmed
         what = f"set {action} for" if "=" in action else action
+        if action == "cancel-run":
+            what = "cancel the current run of"
+        effect = " That ends the schedule." if action == "cancel" else ""
         place = f" at {site}" if site else ""
-        return f"{what} {describe_tasks(snapshot, refs)}{place}?  y: yes, any other key: no"
+        return f"{what} {describe_tasks(snapshot, refs)}{place}?{effect}  y: yes, any other key: no"
     if ui.typing is not None:
         return f"/{ui.typing}▏"
     if ui.command is not None:

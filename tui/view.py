@@ -33,7 +33,7 @@ class TextPage(NamedTuple):
 
 
 class ControlCommand(NamedTuple):
-    """Do `action` to the tasks with these ids: pause, resume, retry, cancel, run, delete, priority=N or rate=N.
+    """Do `action` to the tasks with these ids: one of `keys.ACTIONS`, resume, retry, priority=N or rate=N.
 
     `site`: only at this site. `losses`: what the node says that it would destroy; confirming the command accepts that.
     """

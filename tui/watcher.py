@@ -166,7 +166,7 @@ class MeshWatcher:
             task = await self.client.control_task(ref, action, site=site, yes=yes)
             if site:
                 return f"{task.name}: {action} requested at {site}"
-            state = "deleted" if action == "delete" else task.state
+            state = {"delete": "deleted", "cancel-run": "cancelling the run"}.get(action, task.state)
             return "; ".join([f"{task.name or task.id}: {state}", *task.warnings])
 
         number_or_text = int(text) if text.isdecimal() else text

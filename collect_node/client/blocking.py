@@ -182,6 +182,7 @@ class Client:
     summarize_failures = _wrap_call(AsyncClient.summarize_failures)
     export_records = _wrap_call(AsyncClient.export_records)
     control_task = _wrap_call(AsyncClient.control_task)
+    cancel_run = _wrap_call(AsyncClient.cancel_run)
     control_tasks = _wrap_call(AsyncClient.control_tasks)
     control_tenant = _wrap_call(AsyncClient.control_tenant)
     update_task = _wrap_call(AsyncClient.update_task)

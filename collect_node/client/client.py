@@ -680,7 +680,8 @@ class AsyncClient(Connection):
 
         Args:
             ref: The task.
-            action: "run", "pause", "resume", "retry", "cancel" or "delete".
+            action: "run", "pause", "resume", "retry", "cancel" or "delete". "cancel" also ends the task's schedule;
+                `cancel_run` does not.
             arguments: The options of the action, as in the command of the same name. "run" takes `full_refresh` or
                 `accept_sink`. "retry" takes the keys of a task's `[retry]` table, and replays dead letters if you
                 give `dead_letters`, `codes`, `ids` or `letters`.
@@ -699,6 +700,15 @@ class AsyncClient(Connection):
             return await self.delete_task(ref, tenant=tenant, if_match=if_match, yes=yes)
         options: RequestOptions = {"json": arguments or {}, "if_match": if_match, "query": {"site": site, "yes": yes}}
         return await self._change("POST", Task, "tasks", ref, action, tenant=tenant, **options)
+
+    async def cancel_run(self, ref: str, run: str | None = None, *, tenant: str | None = None) -> Task:
+        """Cancel the run with this id, by default the one in progress. The task keeps its schedule.
+
+        Raises:
+            ProblemError: With status 409 if there is no such run, or it has ended otherwise.
+
+        """
+        return await self.control_task(ref, "cancel-run", {"run": run}, tenant=tenant)
 
     async def control_tasks(
         self,

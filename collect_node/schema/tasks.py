@@ -356,6 +356,18 @@ def explain_reload(ref: str, *, has_targets: bool = False) -> str:
     )
 
 
+def explain_ended_schedule(task: Task) -> str:
+    """Say what a cancel of this task has ended, and how to undo that. "" if the task never runs by itself."""
+    remedy = f"`collect run {(task.tenant == 'default' and task.name) or task.id}` starts it again"
+    if task.spec.get("schedule"):
+        return f"the task is cancelled, which ends its schedule; {remedy}"
+    if after := task.spec.get("after"):
+        return f"the task is cancelled, so it no longer runs after {', '.join(after)}; {remedy}"
+    if "sites" in task.spec:
+        return f"the task is cancelled, so no site runs it; {remedy}"
+    return ""
+
+
 def is_selected(task: Task, action: str, states: Collection[str]) -> bool:
     """Check whether an action on many tasks applies to a task that the filter `states` has listed.
 

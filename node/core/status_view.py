@@ -16,6 +16,8 @@ def choose_task_status(task: Task, live_task: LiveTask) -> str:
         return task.state
     if task.reason_code == "no-node":
         return "blocked"
+    if task.state == "scheduled" and live_task.explain_blocking_upstream():
+        return "blocked"
 
     is_retrying = live_task.run is not None and live_task.run.find_retried_shard() is not None
     if live_task.is_streaming and not is_retrying:

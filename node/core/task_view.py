@@ -218,9 +218,9 @@ class TaskReader:
         return {"plan": "being planned", "wait": "being planned", "publish": "being published"}.get(run.phase), ""
 
     def _explain_last_run(self) -> str | None:
-        if not self._find_last_outcome():
+        if (outcome := self._find_last_outcome()) is None:
             return None
-        state, reason = self._get_final_state()
+        state, reason, _ = outcome
         return f"last run {state}: {reason}" if reason else f"last run {state}"
 
     def _get_final_state(self) -> tuple[str, str | None]:
@@ -749,9 +749,8 @@ def explain_blocked_task(core: Core, task: LiveTask) -> tuple[str, str] | None:
     if not core.scheduler.can_run_in_region(task) or not (task.recurring or task.run or task.find_next_request()):
         return None
 
-    upstream = task.upstream if task.run is None else None
-    if upstream and upstream.problem and upstream.after == task.effective.spec.after:
-        return upstream.problem, "waiting"
+    if problem := task.explain_blocking_upstream():
+        return problem, "waiting"
 
     reason = core.steward.leasing.explain_no_node(task.needs)
     if reason and task.run is not None and task.run.fingerprint != task.effective.compute_fingerprint():

@@ -380,6 +380,21 @@ async def test_a_change_stream_shows_its_tables_and_keeps_its_history(shop: Shop
     await shop.client.control_task("events", "cancel")
 
 
+async def test_a_cancelled_run_leaves_the_schedule(shop: Shop) -> None:
+    await shop.client.submit_task(make_task("slow", "orders", "slow_orders", schedule=DAILY, limits={"rate": 1}))
+    started = await shop.client.control_task("slow", "run")
+    await shop.tab.visit("#/tasks/slow")
+    await shop.press("Cancel run")
+    await shop.press("Cancel the run", "dialog")
+    await shop.wait_for_run(started)
+    task = await shop.client.get_task("slow")
+    assert (task.state, task.last_run) == ("scheduled", "cancelled")
+
+    await shop.press("Cancel task")
+    await shop.press("Cancel the task", "dialog")
+    await shop.tab.wait_for_text("Start again")
+
+
 async def test_a_viewer_is_offered_no_action(shop: Shop) -> None:
     token = await shop.client.create_access_token("reader", role="viewer")
     browser = shop.tab.page.context.browser

@@ -1,5 +1,6 @@
 """A task that runs every two seconds in some worlds, so that its history is pruned under their faults."""
 
+import zlib
 from typing import TYPE_CHECKING
 
 from node.core.scheduling.run_start import find_cursor
@@ -14,6 +15,8 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 ONE_IN = 3
+CANCEL_ONE_IN = 4
+"""The share of the runs in progress that a user cancels."""
 
 
 class Schedules:
@@ -37,6 +40,14 @@ class Schedules:
             assert before[1] <= cursor, f"I15: the cursor at {node.name} went from {before[1]} to {cursor}"
             world.hits["runs pruned"] += bool(reader.facts.summaries)
             world.hits["runs pruned on two sides"] += len(reader.facts.summaries) > 1
+            self._cancel_some_runs(node, reader)
+
+    def _cancel_some_runs(self, node: SimNode, reader: TaskReader) -> None:
+        run = reader.live_run
+        if self._task is None or run is None or not node.is_responsive or reader.live_task.is_cancelled(run.request):
+            return
+        if zlib.crc32(f"{self._world.seed}|{run.name}".encode()) % CANCEL_ONE_IN == 0:
+            self._world.workload.send_command(node, self._task, "abandon", run.name)
 
     def settle(self) -> None:
         if self._task is None or not (readers := self._list_readers()):

@@ -95,7 +95,7 @@ def test_the_screen_says_when_no_node_has_answered_yet() -> None:
 
 def test_questions_and_messages_stand_at_the_bottom() -> None:
     assert render_lines(make_snapshot(), UiState(unconfirmed=ControlCommand("cancel", ("x",))))[-1].startswith(
-        "cancel x?"
+        "cancel x? That ends the schedule."
     )
     assert render_lines(make_snapshot(), UiState(typing="ab"))[-1].startswith("/ab")
     assert render_lines(make_snapshot(), UiState(message="done"))[-1].startswith("done")

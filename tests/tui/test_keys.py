@@ -77,7 +77,8 @@ def test_q_quits() -> None:
 
 
 @pytest.mark.parametrize(
-    ("key", "row", "action"), [("p", 0, "pause"), ("c", 0, "cancel"), ("r", 1, "retry"), ("r", 2, "resume")]
+    ("key", "row", "action"),
+    [("p", 0, "pause"), ("c", 0, "cancel"), ("x", 0, "cancel-run"), ("r", 1, "retry"), ("r", 2, "resume")],
 )
 def test_actions_are_confirmed(key: str, row: int, action: str) -> None:
     asking = type_keys(UiState(cursor=row), key)

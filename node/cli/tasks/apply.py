@@ -13,6 +13,7 @@ from cyclopts import Parameter
 from collect_node import AsyncClient, ProblemError
 from collect_node.plurals import abbreviate_names
 from collect_node.schema.losses import Loss, describe_losses
+from collect_node.schema.tasks import explain_ended_schedule
 from collect_node.site_status import format_summary
 from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError, build_refusal_error, sanitize_text
 from node.cli.inputs import confirm_losses
@@ -33,7 +34,10 @@ from node.cli.tasks.sites import confirm_unassignment, fetch_site_summaries
 
 
 class TaskPlan(msgspec.Struct, kw_only=True):
-    """What applying one task would do. `lost_sites`: those that run it now, but do not match its new `sites`."""
+    """What applying one task would do. `lost_sites`: those that run it now, but do not match its new `sites`.
+
+    `cancelled`: its file says that it runs by itself, but a cancel has ended that. Applying the file does not undo it.
+    """
 
     name: str
     tenant: str
@@ -43,6 +47,7 @@ class TaskPlan(msgspec.Struct, kw_only=True):
     warnings: list[str] = []
     losses: list[Loss] = []
     lost_sites: list[str] = []
+    cancelled: bool = False
 
 
 def apply_files(
@@ -68,7 +73,7 @@ def apply_files(
     Args:
         files: Task files, or folders of them. Each task needs a name. Use - for standard input.
         plan: Show what would change, and change nothing. Exit code 1: a change would need --yes.
-        check: As --plan, but with exit code 3 if a task would be created or changed.
+        check: As --plan, but with exit code 3 if a task would be created or changed, or its schedule is cancelled.
         reload: Instead of starting over, read all rows again and update them by key. Other rows stay as they are.
     """
     if output != "table" and not (plan or check):
@@ -159,13 +164,15 @@ async def _plan_task(client: AsyncClient, spec: dict[str, Any], earlier: list[Ta
         edit = await client.plan_edit(stored.id, spec, reload=reload)
 
     sites = await client.list_sites(task=stored.id, tenant=tenant) if "sites" in spec else []
+    ended = explain_ended_schedule(stored) if stored.state == "cancelled" else ""
     return TaskPlan(
         name=name,
         tenant=tenant,
         action="change" if edit.changes else "none",
         changes=edit.changes,
         effects=edit.effects,
-        warnings=edit.warnings,
+        warnings=[*edit.warnings, ended] if ended else edit.warnings,
+        cancelled=bool(ended),
         losses=edit.losses,
         lost_sites=[site.name for site in sites if not spec["sites"].items() <= site.labels.items()],
     )
@@ -182,7 +189,8 @@ def _print_plans(plans: list[TaskPlan], output: Output) -> None:
             details += describe_losses(task.losses).split("\n")
         if task.lost_sites:
             details.append(f"{abbreviate_names(task.lost_sites)} would no longer run it")
-        print("\n  ".join(map(sanitize_text, [f"{task.name}: {verdicts[task.action]}", *details])))
+        verdict = verdicts[task.action] + (", but is cancelled" if task.cancelled else "")
+        print("\n  ".join(map(sanitize_text, [f"{task.name}: {verdict}", *details])))
         for warning in task.warnings:
             print_warning(f"{task.name}: {warning}")
 
@@ -192,7 +200,7 @@ def _judge_plans(plans: list[TaskPlan], *, needs_confirmation: bool, check: bool
     if needs_confirmation:
         print("these changes destroy data, so they need --yes, or a confirmation in a terminal", file=sys.stderr)
         return FAILED
-    return PARTLY if check and any(task.action != "none" for task in plans) else OK
+    return PARTLY if check and any(task.action != "none" or task.cancelled for task in plans) else OK
 
 
 async def _apply_tasks(

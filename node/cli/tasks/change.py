@@ -8,7 +8,7 @@ from cyclopts import Parameter
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.spec import Limits, Retry
-from collect_node.schema.tasks import TERMINAL, Task
+from collect_node.schema.tasks import TERMINAL, Task, explain_ended_schedule
 from node.cli.failures import CommandError, UsageError, build_refusal_error, sanitize_text
 from node.cli.inputs import parse_value
 from node.cli.output import format_changes, print_warning
@@ -105,7 +105,10 @@ def print_task_changes(before: Task, after: Task) -> None:
         print(f"{name}: {line}")
     if not changes:
         print(f"{name}: unchanged")
-    elif after.state in TERMINAL:
+
+    if after.state == "cancelled" and (ended := explain_ended_schedule(after)):
+        print_warning(f"{name}: {ended}")
+    elif changes and after.state in TERMINAL:
         print(f"{name} is {after.state}; `collect run {name}` runs it again", file=sys.stderr)
     print_task_warnings(after)
 

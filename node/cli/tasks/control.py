@@ -18,7 +18,7 @@ from cyclopts import Parameter
 
 from collect_node import AsyncClient, ProblemError, WaitTimeout
 from collect_node.plurals import abbreviate_names, format_count
-from collect_node.schema.tasks import Task, is_selected
+from collect_node.schema.tasks import Task, explain_ended_schedule, is_selected
 from node.cli.failures import OK, USAGE, UsageError, choose_refusal_code, format_problem, sanitize_text
 from node.cli.inputs import ask_confirmation
 from node.cli.output import OutputFormat, format_table, print_warning
@@ -122,16 +122,29 @@ def resume_tasks(
 
 
 def cancel_tasks(
-    *ids: Ids, selection: TaskSelection = NO_SELECTION, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
+    *ids: Ids,
+    run: str | None = None,
+    selection: TaskSelection = NO_SELECTION,
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
-    """Cancel tasks for good.
+    """Cancel tasks, which ends their schedules, or with --run only one run.
 
     For example:
 
-        collect task cancel weather
+        collect task cancel weather --run current
         collect task cancel --state pending --tenant sales
+
+    Args:
+        run: The id of the run to cancel, or `current`. The schedule continues.
     """
-    return _control_tasks(ids, ControlRequest("cancel", {}, selection, output, endpoint))
+    if run is None:
+        return _control_tasks(ids, ControlRequest("cancel", {}, selection, output, endpoint))
+    if not (ids and run):
+        raise UsageError("--run needs the id of a run or `current`, and the names of the tasks instead of a filter")
+
+    arguments = {} if run == "current" else {"run": run}
+    return _control_tasks(ids, ControlRequest("cancel-run", arguments, selection, output, endpoint))
 
 
 def run_tasks(
@@ -289,6 +302,10 @@ def _control_by_ids(ids: tuple[str, ...], request: ControlRequest) -> int:
     if request.action == "delete" and request.output == "table":
         for task in done:
             print(f"{get_task_label(task)} deleted")
+    elif request.action == "cancel-run" and request.output == "table":
+        for task in done:
+            schedule = "; the schedule continues" if task.next_run_at else ""
+            print(f"{get_task_label(task)}: cancelling the run{schedule}")
     elif done and request.deadline is None:  # with --wait, `follow_runs` prints them
         _print_changed_tasks(done, request)
     if done:
@@ -394,7 +411,9 @@ def _control_by_filter(request: ControlRequest) -> int:
             return OK
         print(format_table([build_short_task_row(task) for task in page.items[:MAX_PREVIEW_TASKS]]))
         more = "more than " if page.next else ""
-        ask_confirmation(f"{action} {more}{format_count(len(page.items), 'task')}?")
+        ends_schedules = action == "cancel" and any(map(explain_ended_schedule, page.items))
+        effect = " and end their schedules" if ends_schedules else ""
+        ask_confirmation(f"{action} {more}{format_count(len(page.items), 'task')}{effect}?")
 
     async def apply_to_matches(client: AsyncClient) -> int:
         send = partial(

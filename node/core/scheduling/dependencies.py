@@ -16,6 +16,8 @@ from state.entries import TaskFacts, TaskGroup
 from state.facts import FIRST_RUN, RunFact
 from state.merge import DesiredState, RunRequest
 
+BLOCKED = "blocked"
+"""The status of an upstream task that cannot run because of its own upstream tasks."""
 _TRIGGERED = "-000000-timed-after-"
 """Part of a run's id. Like a scheduled run, it has no command, and sorts before users' runs of the same second."""
 
@@ -80,6 +82,19 @@ def list_awaited_tasks(
         if is_old:
             awaited.append(task)
     return awaited
+
+
+def explain_stopped_tasks(awaited: list[UpstreamTask], tenant: str) -> str:
+    """Name the awaited tasks that will not run until a user acts, with the remedy. "" if there are none."""
+    option = "" if tenant == "default" else f" --tenant {tenant}"
+    texts = []
+    for task in awaited:
+        ref = task.name + option
+        if task.status == "cancelled":
+            texts.append(f"waits for the task {task.name}, which is cancelled; `collect run {ref}` starts it again")
+        elif task.status == BLOCKED:
+            texts.append(f"waits for the task {task.name}, which is blocked; `collect why {ref}` has the cause")
+    return "; ".join(texts)
 
 
 def find_triggered_run(

@@ -300,6 +300,9 @@ class LiveRun:
         leased = self.list_leased_shards()
         if any(map(self.is_stream_publish, leased)):
             return False
+        # The job that plans a small run also publishes it. Its cursor counts once that plan is durable.
+        if self.phase in ("plan", "wait") and self.effective.spec.mode != "full":
+            return self.phase == "plan" and not leased
         if self.phase != "publish":  # a solo job publishes too
             return not (self.solo and self.effective.spec.incremental is not None and leased)
         awaits_publish = self.maybe_published and now < self.cancelled_since + CANCEL_PUBLISH_TIMEOUT

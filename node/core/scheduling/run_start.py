@@ -245,7 +245,7 @@ def _find_run_to_resume(scheduler: SchedulerState, task: LiveTask, run: LiveRun)
     fact = merge.pick_run_fact(task.facts.runs[last].facts) if last else None
     if fact is None or not _is_load_unfinished(task, fact, run.generation):
         return ""
-    if not (run.solo or _has_plan_for_one_stream(task.facts.runs[last])):
+    if not (run.solo or _has_plan_for_one_stream(task.facts.runs[last]) or _can_continue_streams(task, run, last)):
         return ""
     if fact.error_code == "source-changed" and not may_not_read_again:
         return ""  # its positions mean nothing any more
@@ -272,6 +272,19 @@ def _has_plan_for_one_stream(run: RunFacts) -> bool:
     """
     plan = merge.pick_plan(run)
     return plan is not None and bool(plan.shards) and not any(stream.name for stream in plan.streams)
+
+
+def _can_continue_streams(task: LiveTask, run: LiveRun, last: str) -> bool:
+    """Check whether `last` is a run of several streams that was cancelled by name, and whose plan also serves `run`."""
+    facts = task.facts.runs[last]
+    fact = merge.pick_run_fact(facts.facts)
+    plan = merge.pick_plan(facts)
+    if last not in task.desired.abandoned or fact is None or plan is None or not plan.shards:
+        return False
+
+    was_edited = fact.revision != run.effective.revision or fact.fingerprint != run.fingerprint
+    has_unplanned_stream = any(stream.status == "failed" for stream in plan.streams)
+    return not (was_edited or has_unplanned_stream or run.request.streams)
 
 
 def _is_retry_obsolete(task: LiveTask, run: LiveRun) -> bool:

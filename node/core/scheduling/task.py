@@ -14,7 +14,12 @@ from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
 from node.core.forecast.past_runs import PastRuns
 from node.core.protocol.jobs import JobKey
-from node.core.scheduling.dependencies import UpstreamState, find_triggered_run
+from node.core.scheduling.dependencies import (
+    UpstreamState,
+    explain_stopped_tasks,
+    find_triggered_run,
+    list_awaited_tasks,
+)
 from node.core.scheduling.eligibility import PROGRAM_PREFIX, TaskRequirements, find_secret_names
 from node.core.scheduling.restarts import list_restart_requests
 from node.core.scheduling.run import LiveRun
@@ -369,6 +374,14 @@ class LiveTask:
             return None
         return find_triggered_run(self.group, self.facts, self.desired, self.upstream)
 
+    def explain_blocking_upstream(self) -> str:
+        """Say why `after` starts no run until a user acts; "" if it can. Only the steward knows, between runs."""
+        upstream = self.upstream
+        if self.run is not None or upstream is None or upstream.after != self.effective.spec.after:
+            return ""
+        awaited = list_awaited_tasks(self.group, self.facts, self.desired, upstream)
+        return upstream.problem or explain_stopped_tasks(awaited, self.tenant)
+
     def is_cancelled(self, request: RunRequest) -> bool:
         if request.run in self.desired.abandoned:
             return True
@@ -446,7 +459,7 @@ class LiveTask:
 
     def queue_due_runs(self, wall_ms: int) -> None:
         """Add the scheduled times that have come to `due_times`, as `catch_up` and `overlap` say."""
-        self.due_times = [ms for ms in self.due_times if not self.has_run_ended(self._derive_run_id(ms))]
+        self.due_times = [ms for ms in self.due_times if self._is_still_due(ms)]
         last = self._find_last_scheduled_time(wall_ms)
         wall_ms -= self.delay_ms
         instants = self._list_due_times(last, wall_ms)
@@ -468,6 +481,11 @@ class LiveTask:
         if skips_overlaps and (is_running or self.due_times):
             return
         self.due_times.extend(instants)
+
+    def _is_still_due(self, ms: int) -> bool:
+        # A new steward may know the cancel of a run, but not the run. That run never ends, and would block the others.
+        run = self._derive_run_id(ms)
+        return not (self.has_run_ended(run) or run in self.desired.abandoned)
 
     def _list_due_times(self, due_ms: int, wall_ms: int) -> list[int]:
         """Return the scheduled times after `due_ms`, the last one with a run. Only `catch_up = "all"` needs them

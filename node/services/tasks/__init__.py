@@ -18,6 +18,7 @@ log_reads.py     adds the log lines of all nodes to that
 log_expiry.py    removes the logs of deleted tasks and pruned runs
 control.py       changes tasks
 control_options.py  the arguments of these changes
+cancelling.py    cancels one run of a task
 editing.py       says what a new spec would do
 losses.py        decides what a change would destroy
 backfill.py      finds the gaps between the ranges of a task

@@ -17,12 +17,13 @@ from msgspec import UNSET
 
 from collect_node.plugin import Source, ordering
 from collect_node.plugin.spelling import spell_exactly_like
+from collect_node.plurals import format_count
 from collect_node.schema.cluster import MatchCount
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.losses import Loss
 from collect_node.schema.sites import Site
 from collect_node.schema.spec import Bound, NewTask, TaskSpec
-from collect_node.schema.tasks import TERMINAL, Task, explain_reload, is_selected
+from collect_node.schema.tasks import TERMINAL, Task, explain_ended_schedule, explain_reload, is_selected
 from collect_node.site_status import list_backlog_losses
 from node.api.context import Caller, record_change
 from node.api.request import (
@@ -55,6 +56,7 @@ from node.execution.host.change_rules import can_replay_letters, choose_change_m
 from node.problems import Refused, build_parameter_error, build_refusal, require_confirmation
 from node.security.keyring import KeyRing
 from node.services.tasks.backfill import choose_backfill_range
+from node.services.tasks.cancelling import list_cancel_commands, list_cancel_warnings
 from node.services.tasks.companions import update_companions
 from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.letter_causes import explain_letters
@@ -127,6 +129,7 @@ MAX_CURSOR_BYTES = 256 << 10
 _COMMAND_KINDS = {
     "state": ("replace",),
     "backfill": ("run",),
+    "cancel-run": ("abandon",),
     "restart": ("run",),
     "patch": ("priority", "limits", "retry-policy"),
     "retry": ("retry", "letters", "retry-policy"),
@@ -139,7 +142,8 @@ _SAME_WITH_SITES = ("pause", "resume", "cancel", "delete", "patch", "replace")
 class ControlTask(Call[Task], name="control"):
     """Any node -> a replica: change one task. Answer: the task after the change; for delete, as it was before.
 
-    `action`: run, pause, resume, cancel, retry, delete, discard, backfill, patch, replace, state, normal or unusual.
+    `action`: run, pause, resume, cancel, cancel-run, retry, delete, discard, backfill, patch, replace, state, normal
+    or unusual.
     """
 
     id: str
@@ -174,6 +178,12 @@ class BackfillBody(RequestBody):
 
     from_: Bound = msgspec.field(name="from")
     to: Bound
+
+
+class CancelRunBody(RequestBody):
+    """A request to cancel one run. `run`: its id; by default the run in progress."""
+
+    run: Annotated[str, msgspec.Meta(min_length=1)] | None = None
 
 
 class NormalBody(RequestBody):
@@ -394,6 +404,15 @@ class TaskControls:
         """
         return await self._apply_change(change, "backfill", ControlOptions(bounds=(body.from_, body.to)))
 
+    @post("/v1/tasks/{id}/cancel-run", body=CancelRunBody, **_CHANGE_WITH_BODY)
+    async def cancel_run(self, change: Change) -> Reply[Task]:
+        """Cancel one run. Unlike a cancel of the task, this keeps its schedule.
+
+        The run may take a moment to stop. If it is being published already, it may still succeed.
+        """
+        body, _ = await read_typed_body(change.request, CancelRunBody)
+        return await self._apply_change(change, "cancel-run", ControlOptions(run=body.run))
+
     @post("/v1/tasks/{id}/normal", **_CHANGE)
     async def mark_normal(self, change: Change, body: NormalBody) -> Reply[Task]:
         """Say that an unusual run was normal. Runs like it raise no alert."""
@@ -417,7 +436,11 @@ class TaskControls:
                 require_confirmation([*known, *sink_losses], confirmed=False)
 
         call = ControlTask(str(task_id), action, options, change.key, change.if_match)
-        task = await self._replicas.write(task_id.slot, call)
+        write = self._replicas.write_at_steward if action == "cancel-run" else self._replicas.write
+        task = await write(task_id.slot, call)
+        if action == "cancel" and (ended := explain_ended_schedule(task)):
+            task.warnings.append(f"{ended}. To cancel only one run, use `collect task cancel TASK --run current`")
+
         after = None if action == "delete" else _select_audited_fields(task)
         record_change(change.request, _select_audited_fields(before) if before else None, after)
         if action == "delete":
@@ -447,6 +470,7 @@ class TaskControls:
             require_confirmation(await self._list_matching_losses(action, options, selection), confirmed=False)
 
         changed = 0
+        ended_schedules = 0
         cursor = None
         warnings: list[str] = []
 
@@ -466,12 +490,17 @@ class TaskControls:
             for result in await asyncio.gather(*changes, return_exceptions=True):
                 if isinstance(result, Task):
                     changed += 1
+                    if action == "cancel" and explain_ended_schedule(result):
+                        ended_schedules += 1
                     continue
                 is_forbidden_by_state = isinstance(result, Refused) and result.problem.status == 409
                 if not is_forbidden_by_state:
                     raise result
 
             if (cursor := page.next) is None:
+                if ended_schedules:
+                    tasks = format_count(ended_schedules, "task")
+                    warnings.append(f"the cancel has ended the schedule of {tasks}; `collect run` starts it again")
                 record_change(request, None, {"tasks": changed})
                 if action == "delete":
                     await self._ask(ExpireMeshLogs())
@@ -576,7 +605,10 @@ class TaskChanger:
     def _list_change_warnings(
         self, reader: TaskReader, call: ControlTask, before: Task, commands: list[Command]
     ) -> list[str]:
-        """List the warnings about a run with --accept-new, or about an edit."""
+        """List the warnings about a run with --accept-new, a cancelled run, or an edit."""
+        if call.action == "cancel-run":
+            return list_cancel_warnings(reader, commands)
+
         warnings: list[str] = []
         for command in commands:
             if isinstance(command, StartRun) and call.arguments.accept_new:
@@ -667,6 +699,8 @@ class TaskChanger:
         match call.action:
             case "pause" | "resume" | "cancel" | "delete":
                 return _list_state_commands(reader, call.action, state, run_key)
+            case "cancel-run":
+                return list_cancel_commands(reader, options.run or None)
             case "discard":  # `change_task` erases the dead letters without a command
                 return []
             case _:

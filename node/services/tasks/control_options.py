@@ -38,7 +38,7 @@ class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
     spec: bytes = b""
     # state: the cursor as JSON, or with `streams` an object with their cursors; without it the task starts over
     cursor: bytes | None = None
-    # normal, unusual: see `NormalBody`
+    # normal, unusual: see `NormalBody`; cancel-run: see `CancelRunBody`
     run: str | UnsetType | None = UNSET
     # backfill: from and to
     bounds: tuple[Any, Any] | None = None

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from collect_node.schema.tasks import ProblemItem
 from node.calls import Call, handles
 from node.clock import read_boottime
-from node.core.scheduling.dependencies import UpstreamState, UpstreamTask, list_current_runs
+from node.core.scheduling.dependencies import BLOCKED, UpstreamState, UpstreamTask, list_current_runs
 from node.core.scheduling.task import LiveTask
 from node.problems import Refused, build_validation_error
 from node.service import ServiceHost
@@ -123,6 +123,8 @@ class UpstreamReader:
         state = reader.get_state()[0]
         last_run = reader.get_last_run_state()
         status = f"last run {last_run}" if state == "scheduled" and last_run not in (None, "succeeded") else state
+        if state == "scheduled" and not reader.live_task.scheduled and reader.live_task.explain_blocking_upstream():
+            status = BLOCKED
         name = reader.group.name or ""
         after = reader.effective.spec.after
 

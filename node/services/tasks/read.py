@@ -22,6 +22,7 @@ from collect_node.schema.tasks import (
     Shard,
     Task,
     TaskExplanation,
+    explain_ended_schedule,
 )
 from collect_node.site_status import format_summary, list_problem_lines
 from gossip.identity import NodeId
@@ -430,6 +431,9 @@ def _name_connections(task: Task, errors: list[ErrorEntry]) -> list[str]:
 
 def _suggest_retry(task: Task) -> list[str]:
     """Say how to get the task going again after its last run did not succeed."""
+    if task.state == "cancelled" and (ended := explain_ended_schedule(task)):
+        return [ended]  # a retry would run it only once
+
     ref = _format_task_ref(task)
     state = task.run.state if task.run else task.state
     if state == "failed":

@@ -16,7 +16,7 @@ from node.api.signature import From
 from node.calls import Call, R, TaskSearch
 from node.core.machine import Core
 from node.core.scheduling.dependencies import UpstreamTask
-from node.problems import Refused, build_not_found, build_refusal
+from node.problems import PROBLEM_TYPE_PREFIX, Refused, build_not_found, build_refusal
 from node.runtime.calls import NoAnswer, Rpc, SlotRouter, run_concurrently
 from node.runtime.health import NodeHealth
 from node.spec.problems import find_closest_word
@@ -132,6 +132,25 @@ class Replicas:
                 return await self._rpc.call_node(node, call, timeout=CALL_TIMEOUT)
             except (NoAnswer, Refused) as error:
                 _record_miss(misses, error)
+        raise self._build_no_replica_error(slot, misses)
+
+    async def write_at_steward(self, slot: int, call: Call[R]) -> R:
+        """Like `write`, but the steward comes first, because only it knows a run that has just begun or ended."""
+        misses: list[NoAnswer | Refused] = []
+        has_older_replica = False
+        for node in self.routes.list_replicas(slot):
+            try:
+                return await self._rpc.call_node(node, call, timeout=CALL_TIMEOUT)
+            except (NoAnswer, Refused) as error:
+                is_unknown_action = isinstance(error, Refused) and error.problem.type == PROBLEM_TYPE_PREFIX + "action"
+                if is_unknown_action:
+                    has_older_replica = True
+                else:
+                    _record_miss(misses, error)
+
+        if has_older_replica and not misses:
+            detail = "all nodes that hold this task run an older version, which cannot do this; upgrade one of them"
+            raise build_refusal(409, "outdated", detail)
         raise self._build_no_replica_error(slot, misses)
 
     def _build_no_replica_error(self, slot: int, misses: list[NoAnswer | Refused]) -> Refused:

@@ -8,6 +8,7 @@ from state.commands import CommandSites
 _AT_THE_SITE = "run that command at the site, on its own node"
 _REMEDIES = {
     "backfill": "change its [range] with `collect task apply`, and then run it",
+    "cancel-run": "`collect task pause TASK --site SITE` interrupts its run there",
     "state": "`collect run TASK --full-refresh` starts it over, at all sites or with --site at one",
 }
 

@@ -22,6 +22,7 @@ COMMAND_TEXTS = {
     "pause": "paused",
     "resume": "resumed",
     "cancel": "cancelled",
+    "abandon": "a run was cancelled",
     "delete": "deleted",
     "undelete": "submitted again",
     "run": "a run was requested",

@@ -148,6 +148,14 @@ export const control = async (action, ids, body = {}) => {
   }
 };
 
+/** Cancel one run of a task. `run`: its id; by default the current one. */
+export const cancelRun = async (id, run) => {
+  const question = 'Cancel this run? The task keeps its schedule, and its next run collects what is missing.';
+  if (!(await confirmed(question, 'Cancel the run', 'Keep the run'))) return;
+  const { warnings } = await post(taskPath(id, 'cancel-run'), { run });
+  say(['Cancelling the run.', ...warnings].join(' '), { bad: warnings.length > 0 });
+};
+
 /** Show a button that marks an unusual run as normal. `run`: its id; by default the last unusual run. */
 export const normalButton = (id, run) => {
   const markNormal = async () => {

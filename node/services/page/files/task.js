@@ -1,6 +1,6 @@
 // One task: its head, and the tabs below it.
 
-import { button, confirmed, control, slowDown } from './act.js';
+import { button, cancelRun, confirmed, control, slowDown } from './act.js';
 import { get, hasRole, taskPath } from './api.js';
 import { renderTaskLetters } from './dead-letters.js';
 import { h } from './dom.js';
@@ -85,10 +85,14 @@ function renderButtons(current) {
   const act = (action, label, kind) =>
     button(label, () => control(action, [current.id]), { kind, title: ACTION_HINTS[action] });
   const edit = h('a.button', { href: taskAddress(current, 'edit') }, 'Edit');
+  const isRecurring = Boolean(current.spec.schedule || current.spec.after?.length);
+  if (isRecurring && current.state === 'cancelled') return [act('run', 'Start again', 'primary'), edit];
   if (hasEnded(current)) {
     const canRetry = current.state === 'partial' ? Boolean(current.last_error) : current.state !== 'succeeded';
     return [canRetry && act('retry', 'Retry', 'primary'), act('run', 'Run again'), edit];
   }
+  const openRun = current.run && !hasEnded(current.run) ? current.run.id : null;
+  const hasOpenRun = openRun !== null || current.state === 'pending';
   const isWaiting = current.state === 'scheduled';
   const hasFailed = isWaiting && (current.last_run === 'failed' || current.sites?.statuses.failing > 0);
   return [
@@ -98,7 +102,8 @@ function renderButtons(current) {
     isWaiting && current.sites?.statuses.paused > 0 && act('resume', 'Resume all'),
     edit,
     button('Slow down', () => slowDown([current])),
-    act('cancel', 'Cancel', 'danger'),
+    isRecurring && hasOpenRun && button('Cancel run', () => cancelRun(current.id, openRun)),
+    act('cancel', 'Cancel task', 'danger'),
   ];
 }
 

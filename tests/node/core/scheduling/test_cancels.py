@@ -3,12 +3,15 @@
 import pytest
 from msgspec import structs
 
-from collect_node.plugin import Since
+from collect_node.plugin import ShardPlan, Since
 from gossip.identity import NodeId
 from gossip.member import MemberState
 from node.core.protocol import messages
 from node.core.scheduling.run import CANCEL_PUBLISH_TIMEOUT
+from node.spec.schedule import format_run_instant
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_node_facts, make_spec
+from tests.node.core.scheduling.test_schedules import collect_started_runs
+from tests.node.core.scheduling.test_streams import end_job, plan_streams
 
 INCREMENTAL = {"mode": "incremental", "incremental": {"field": "id", "start": 0}}
 
@@ -193,3 +196,43 @@ def test_a_paused_task_is_cancelled_after_its_steward_was_restarted(harness: Cor
     again.send_command(task, "cancel")
     again.advance()
     assert again.run_state(task) == "cancelled"
+
+
+@pytest.mark.parametrize(("message", "state", "cursor"), [("planned", "succeeded", 50), ("stopped", "cancelled", 0)])
+def test_a_job_that_plans_reports_whether_it_has_published(
+    harness: CoreHarness, message: str, state: str, cursor: int
+) -> None:
+    (task,) = harness.submit(make_spec("many", **INCREMENTAL))
+    job = harness.only_job("plan")
+    harness.send_command(task, "abandon", run=job.key.run)
+    harness.advance()
+    harness.end_job(job, message, plans=(ShardPlan(key="x"),), published=message == "planned", max_cursor=50, written=1)
+    harness.advance()
+    assert harness.run_state(task) == state
+
+    harness.send_command(task, "run", run="second")
+    harness.advance()
+    assert harness.only_job("plan").since == Since("id", cursor, inclusive=True)
+
+
+def test_the_cancel_of_a_run_that_the_steward_does_not_know_keeps_the_schedule(harness: CoreHarness) -> None:
+    (task,) = harness.submit(make_spec("many", schedule="every 1m"))
+    live = harness.get_reader(task).live_task
+    harness.send_command(task, "abandon", run=format_run_instant(live.next_run_ms(harness.wall)))
+    assert len(collect_started_runs(harness, 300)) == 4
+
+
+def test_a_log_does_not_get_the_rows_of_a_cancelled_run_of_several_streams_again(harness: CoreHarness) -> None:
+    harness.core.scheduler.writes_log = lambda _: True
+    (task,) = harness.submit(make_spec("many", **INCREMENTAL))
+    plan_streams(harness, "ab")
+    end_job([harness], "a/0", written=1, max_cursor=1)
+    end_job([harness], "a/(publish)")
+    job = end_job([harness], "b/0", "progress", written=1, position=7)
+    harness.send_command(task, "abandon", run=job.key.run)
+    harness.end_job(job, "stopped")
+
+    harness.send_command(task, "run", run="second")
+    harness.advance()
+    continued = harness.only_job("shard")
+    assert (continued.key.shard, continued.sink_run, continued.resume) == ("b/0", job.key.run, 7)
