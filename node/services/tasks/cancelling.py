@@ -28,14 +28,14 @@ def list_cancel_commands(reader: TaskReader, run: str | None) -> list[Command]:
             raise build_refusal(409, "no-run", "the task has no run in progress, so nothing was cancelled")
         return [] if task.is_cancelled(request) else [AbandonRun(request.run)]
 
-    found = reader.find_run(run)
-    if found is None:
+    named_run = reader.find_run(run)
+    if named_run is None:
         raise build_refusal(409, "no-such-run", f"there is no run {run[:64]!r}; `collect show TASK --runs` lists them")
-    if found.state == "cancelled":
+    if named_run.state == "cancelled":
         return []
-    if found.state in TERMINAL:
-        raise build_refusal(409, "over", f"run {found.id} has ended ({found.state}), so nothing was cancelled")
-    return [] if found.id in reader.desired.abandoned else [AbandonRun(found.id)]
+    if named_run.state in TERMINAL:
+        raise build_refusal(409, "over", f"run {named_run.id} has ended ({named_run.state}), so nothing was cancelled")
+    return [] if named_run.id in reader.desired.abandoned else [AbandonRun(named_run.id)]
 
 
 def _find_current_request(reader: TaskReader) -> RunRequest | None:
