@@ -167,7 +167,7 @@ class TaskLogs:
         try:
             return await asyncio.wrap_future(self._thread.submit(self._run_or_recover, self._file, work))
         except (sqlite3.Error, OSError) as error:
-            raise build_refusal(507, "disk", f"its file of task logs cannot be used: {error}") from error
+            raise build_refusal(503, "disk", f"its file of task logs cannot be used: {error}") from error
 
     def _run_or_recover(self, file: TaskLogFile, work: Callable[[TaskLogFile], T]) -> T:
         try:

@@ -30,6 +30,16 @@ from node.spec.units import parse_duration
 LAST_RUN = "last"
 _MAX_TIME_MS = 253_402_300_799_000
 """The end of the year 9999."""
+_AGE_OR_TIME = {
+    "anyOf": [{"type": "string", "pattern": "^[0-9]{1,9}(ms|s|m|h|d|w)$"}, {"type": "string", "format": "date-time"}]
+}
+Since = Annotated[
+    str,
+    Param(
+        "Not older than this: an age such as `2h`, or a time in ISO 8601.",
+        shape=Annotated[str, msgspec.Meta(extra_json_schema=_AGE_OR_TIME)],
+    ),
+]
 
 
 class ReadTimeline(TaskCall[list[LogEntry]], name="task-log"):
@@ -67,7 +77,7 @@ class LogReads:
             bool, Param("Add errors, warnings, and the output of plugins, programs and functions.")
         ] = False,
         run: Annotated[str | None, Param("Only this run: its id, or `last`.")] = None,
-        since: Annotated[str | None, Param("Not older than this: an age such as `2h`, or a time in ISO 8601.")] = None,
+        since: Since | None = None,
     ) -> list[LogEntry]:
         """List the last changes, runs and handovers of a task, the newest first."""
         since_ms = _parse_since(since) if since else 0

@@ -41,6 +41,8 @@ def build_value_strategy(schema: dict[str, Any]) -> st.SearchStrategy[Any]:
         return st.ip_addresses(v=4 if schema["format"] == "ipv4" else 6).map(str)
     if schema.get("format") == "uri" and schema.get("pattern") == "^https://":
         return st.ip_addresses(v=4).map("https://{}".format)
+    if schema.get("format") == "date-time":
+        return st.datetimes().map(lambda time: f"{time.isoformat()}Z")
     if "enum" in schema:
         return st.sampled_from(schema["enum"])
     kinds = schema.get("type", ["string", "number"])
