@@ -282,7 +282,8 @@ class Core:
                 self.steward.handle_reports(sender, reports)
             case messages.BundleSucceeded():
                 self.steward.handle_bundle_success(sender, message)
-            case messages.HeldJobs(keys):
+            case messages.HeldJobs(keys, failing):
+                self.steward.leasing.avoidance.handle_announcement(sender, failing)
                 self.steward.leasing.reconcile_jobs(sender, keys)
             case messages.Acknowledged(keys):
                 self.executor.handle_ack(keys)

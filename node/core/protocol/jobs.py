@@ -47,6 +47,8 @@ PRIVATE_MESH_ID = "copy"
 
 It is the same for all copies, so that the identity in a sink shows which source a copy has read.
 """
+NO_SINK_NODE = "none"
+"""In `Job.sink_nodes`: no node can run the sink now, so the job fails and is retried."""
 WORKER_DIED = "worker-died"
 """The error code of a job whose worker process has crashed or was killed."""
 SNAPSHOT_LOST = "snapshot-lost"
@@ -162,6 +164,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     revision at which the user last refreshed the streams of each name or pattern. A job that captures changes gets
     the latter too. `reload`: the revision at which the user last had all streams read again by key.
     `site`: only for a job that receives records: the site that sends them; see `PluginContext.site`.
+    `host`: the name of the node that runs it, for errors that it stores itself. A bulk task has none.
     `sink_nodes`: for each sink, the node that runs it; "" for the node of the job. Empty if that node runs them all.
     `names`: what earlier runs have bound and found, and what the user has accepted.
     `run_names`: only for a solo job: the names that were bound since, by earlier attempts and retries of its run.
@@ -233,6 +236,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     targets: tuple[str, ...] = ()
     target_resets: dict[str, int] = {}
     target: str = ""
+    host: str = ""
 
     @property
     def sink_run(self) -> str:

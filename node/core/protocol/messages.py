@@ -125,12 +125,23 @@ class Reports(ReplicaMessage, frozen=True, array_like=True):
     credit: tuple[int, int]
 
 
+class EndpointFailure(msgspec.Struct, frozen=True, array_like=True):
+    """See `node.core.scheduling.endpoints`. `age`: the seconds since the failure, because clocks may differ."""
+
+    endpoint: int
+    age: float
+    backoff: float
+
+
 class HeldJobs(ReplicaMessage, frozen=True, array_like=True, tag="Holding"):
     """Executor -> steward, every few seconds: the jobs of this steward that still run here. If a job was leased a
     while ago and is missing, the lease was lost on the way, and the steward leases the job again.
+
+    `failing`: the endpoints at which jobs of any steward fail here.
     """
 
     keys: list[JobKey]
+    failing: list[EndpointFailure] = []
 
 
 class Acknowledged(ReplicaMessage, frozen=True, array_like=True, tag="Noted"):

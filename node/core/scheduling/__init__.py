@@ -21,7 +21,8 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `leasing`: leases waiting work to executors, and takes it back
 - `results`: turns the reports of executors into facts: progress, retries, the end of a run; counts them by tenant
 - `retries`: whether a failed shard gets another attempt, and when
-- `fault_hosts`: names the host in each error
+- `fault_hosts`: on which host an error arose, and whether a job has worked there
+- `avoidance`, `endpoints`: keep jobs away from a host on which they fail, until it is repaired
 - `quarantine`: pauses a task that keeps hanging or crashing its worker process
 - `dead_letters`: records that were set aside, and their replay
 - `executor`: which leased jobs this node runs

@@ -30,6 +30,7 @@ from node.core.protocol import messages
 from node.core.protocol.effects import Effect, RunJobs, SetRate, StopJob
 from node.core.protocol.jobs import BundleReport, Job, JobBundle, JobKey, JobReport, Jobs
 from node.core.quorum.permit import RunPermits
+from node.core.scheduling.endpoints import FailingEndpoints
 from state.replication.messages import Send
 
 PREFETCH_SECONDS = 0.1
@@ -126,6 +127,7 @@ class Executor:
         self.concurrency = concurrency
         self.paused = False
         self.permits = permits or RunPermits(math.inf)
+        self.failing_endpoints = FailingEndpoints()
         self.written = 0
         """Records that the jobs of this node have written. It is only shown, and decides nothing."""
 
@@ -334,6 +336,8 @@ class Executor:
         if (report.token, report.attempt) != (lease.token, lease.job.attempt):
             report = msgspec.structs.replace(report, token=lease.token, attempt=lease.job.attempt)
         report = lease.filter_position(report)
+        if report.fault or report.stream_plans or self.failing_endpoints:
+            self._record_endpoints(lease, report, now)
 
         if report.counts.written > lease.written:
             self.written += report.counts.written - lease.written
@@ -368,13 +372,21 @@ class Executor:
             if minute < now // 60 - FAILURE_WINDOW_MINUTES:
                 del self._failures_by_minute[minute]
 
+    def _record_endpoints(self, lease: _JobLease, report: JobReport, now: float) -> None:
+        count = len(self.failing_endpoints)
+        self.failing_endpoints.record_report(lease.job, report, started=lease.at, now=now)
+        if len(self.failing_endpoints) > count:  # tell the other stewards at the next tick, before they lease more
+            self._next_holding = -math.inf
+
     def handle_bundle_report(self, report: BundleReport, now: float) -> list[messages.BundleSucceeded]:
         """Handle the runner's report on a bundle. Returns the successes that this node's steward must record at
         once.
         """
         bundle = report.bundle
         successes = []
-        members, owner, _ = self._bundles.get(bundle) or _BundleLease(set(), self.me, now)
+        members, owner, started = self._bundles.get(bundle) or _BundleLease(set(), self.me, now)
+        if self.failing_endpoints and report.done:  # one member stands for all, to keep small tasks cheap
+            self.failing_endpoints.record_success(bundle.build_job(report.done[0][1][0]), started)
         for counts, keys in report.done:
             # These members have got leases of their own in the meantime.
             for key in [key for key in keys if key not in members]:
@@ -483,8 +495,9 @@ class Executor:
                 for steward in dict.fromkeys((lease.owner, self._steward_of(slot_keys[0].task) or lease.owner)):
                     keys.setdefault(steward, []).extend(slot_keys)
 
+        failing = self.failing_endpoints.announce(now)
         for owner, held_keys in keys.items():
-            self._effects.append(Send(owner, messages.HeldJobs(held_keys)))
+            self._effects.append(Send(owner, messages.HeldJobs(held_keys, failing)))
             self._outbox.setdefault(owner, [])
 
     def _queue_report(self, owner: NodeId, report: JobReport) -> None:

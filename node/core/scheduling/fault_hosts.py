@@ -1,4 +1,7 @@
-"""Names the host in each error of a report. The steward does it, so it also covers a dead worker and an older node."""
+"""What a report says about a host: on which one an error arose, and whether a job has worked there.
+
+The steward names the host in each error. That also covers the death of a worker, and a node of an older version.
+"""
 
 from collections.abc import Callable
 
@@ -6,7 +9,8 @@ from msgspec.structs import replace
 
 from collect_node.plugin.faults import Fault
 from collect_node.schema.spec import TaskSpec
-from node.core.protocol.jobs import JobReport
+from gossip.identity import NodeId
+from node.core.protocol.jobs import NO_SINK_NODE, JobReport
 
 
 def find_remote_sink(fault: Fault, spec: TaskSpec, sink_nodes: tuple[str, ...]) -> int | None:
@@ -14,9 +18,28 @@ def find_remote_sink(fault: Fault, spec: TaskSpec, sink_nodes: tuple[str, ...]) 
     if fault.side != "sink":
         return None
     for index, (sink, node) in enumerate(zip(spec.sink, sink_nodes, strict=False)):
-        if node and fault.plugin in ("", sink["plugin"]):
+        if node not in ("", NO_SINK_NODE) and fault.plugin in ("", sink["plugin"]):
             return index
     return None
+
+
+def find_failed_node(fault: Fault, spec: TaskSpec, node: NodeId, sink_nodes: tuple[str, ...]) -> NodeId:
+    """Return the node on which an error arose: that of its job, or that of a remote sink."""
+    sink = find_remote_sink(fault, spec, sink_nodes)
+    return node if sink is None else NodeId(sink_nodes[sink])
+
+
+def get_local_fault(report: JobReport) -> Fault | None:
+    """Return the first fault of the job, or of a stream that it has planned, whose cause may lie with the host."""
+    faults = (report.fault, *(stream.fault for stream in report.stream_plans))
+    return next((fault for fault in faults if fault and fault.may_be_local), None)
+
+
+def has_worked(report: JobReport, position: object) -> bool:
+    """Check whether the job has finished, or has committed beyond `position`. A follower never finishes."""
+    if report.state == "progress":
+        return report.counts.written > 0 or report.position not in (None, position)
+    return report.state in ("done", "planned")
 
 
 def name_hosts(report: JobReport, find_host: Callable[[Fault], str]) -> JobReport:

@@ -2,17 +2,22 @@
 
 import math
 from collections import Counter
+from collections.abc import Callable
+from functools import partial
 from itertools import islice
 
 import msgspec
 
+from collect_node.plugin.faults import Fault
 from collect_node.schema.tasks import NO_NODE
 from gossip.identity import NodeId
 from node.core.protocol import messages
-from node.core.protocol.jobs import Job, JobBundle, JobKey, Jobs
+from node.core.protocol.jobs import NO_SINK_NODE, Job, JobBundle, JobKey, Jobs
 from node.core.quorum.holder import SlotLeases
+from node.core.scheduling.avoidance import HostAvoidance
 from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
 from node.core.scheduling.executor import QUICK_PERIOD, SMALL_LEASE, Credit, Executor
+from node.core.scheduling.fault_hosts import find_remote_sink
 from node.core.scheduling.flows import Flows
 from node.core.scheduling.past import build_initial_past
 from node.core.scheduling.queue import UNLIMITED, BacklogItem, BulkGroup
@@ -56,8 +61,9 @@ CREDIT_TIMEOUT = 0.5
 """Seconds for which jobs are kept for a less busy node, until it answers its last lease with new credit."""
 MAX_REFILLED_FLOWS = 8
 """If more flows wait, they get their share only at ticks. Checking all of them after each event would cost too much."""
-NO_SINK_NODE = "none"
-"""In `Job.sink_nodes`: no node can run the sink now, so the job fails and is retried."""
+
+SelectNodes = Callable[[list[NodeId]], list[NodeId]]
+"""Returns the most promising of some eligible nodes."""
 
 
 class Leasing:
@@ -77,6 +83,7 @@ class Leasing:
         """The next short job is kept for such a node. It stays at the head of its queue."""
 
         self._executor = executor
+        self.avoidance = HostAvoidance(scheduler, executor.failing_endpoints)
         self.flows = Flows(scheduler, executor)
         self._flow_credit = 0
         """While a starved flow is served: the jobs that it lacks. This replaces the credit of each node."""
@@ -200,7 +207,9 @@ class Leasing:
         count = len(needs.spec.sink) if needs.spec else 1
         return list(map(self._list_matching_nodes, sinks)) or [whole or self._list_matching_nodes(needs)] * count
 
-    def choose_sink_nodes(self, needs: TaskRequirements, node: NodeId, seed: str = "") -> tuple[str, ...]:
+    def choose_sink_nodes(
+        self, needs: TaskRequirements, node: NodeId, seed: str = "", select: SelectNodes = list
+    ) -> tuple[str, ...]:
         """Return `Job.sink_nodes` for a job on this node. Jobs with different seeds are spread over the candidates."""
 
         def is_local(side: TaskRequirements) -> bool:
@@ -211,13 +220,19 @@ class Leasing:
             return not explain_ineligible_node(node, facts, side, self.scheduler.region)
 
         def choose_remote(side: TaskRequirements) -> str:
-            nodes = self._list_matching_nodes(side)
+            nodes = select(self._list_matching_nodes(side))
             return (choose_node(seed, dict.fromkeys(nodes, 0)) if nodes else None) or NO_SINK_NODE
 
         if not needs.has_placed_sides and is_local(needs):
             return ()
         chosen = tuple("" if is_local(side) else choose_remote(side) for side in self.split_needs(needs)[1:])
         return chosen if any(chosen) else ()
+
+    def list_alternative_nodes(self, task: LiveTask, shard: LiveShard, fault: Fault) -> list[NodeId]:
+        """List the nodes that can do what has failed: the job, or its remote sink. The failed node is among them."""
+        assert task.run is not None
+        sink = find_remote_sink(fault, task.run.effective.spec, shard.sink_nodes)
+        return self.list_eligible_nodes(task.needs) if sink is None else self.list_sink_nodes(task.needs)[sink]
 
     def explain_node_eligibility(self, needs: TaskRequirements) -> dict[NodeId, list[str]]:
         """Return every known node, with the reasons why it gets no job of the task; no reasons if it can get one."""
@@ -345,11 +360,23 @@ class Leasing:
         task.is_unplaceable = not eligible
 
         planner = NodeId(shard.plan.affinity or "") if shard.plan.pinned else None
-        if planner is not None and planner in eligible:  # a pinned shard waits for the node that planned it
-            credit = self._get_credit(planner)
-            free = credit.short if task.is_short else credit.long
-            return planner if free > 0 else None
+        # A pinned shard waits for the node that planned it, unless it has failed there.
+        if planner is not None and planner in eligible and planner not in (shard.failed_nodes or ()):
+            return planner if self._has_credit(planner, task) else None
+        if not (task.host_failures or self.avoidance.has_failing_endpoints):
+            return self._pick_by_load(task, shard, eligible)
 
+        node = self.avoidance.find_node_to_probe(task, shard, eligible)
+        if node is None or not self._has_credit(node, task):
+            node = self._pick_by_load(task, shard, self.avoidance.select_nodes(task, shard, eligible))
+        shard.is_probe = node is not None and self.avoidance.is_probe(task, shard, node, eligible)
+        return node
+
+    def _has_credit(self, node: NodeId, task: LiveTask) -> bool:
+        credit = self._get_credit(node)
+        return (credit.short if task.is_short else credit.long) > 0
+
+    def _pick_by_load(self, task: LiveTask, shard: LiveShard, eligible: list[NodeId]) -> NodeId | None:
         speeds = task.get_node_speeds(shard)
         if not task.is_short:
             return self._pick_long_job_node(task, shard, eligible, speeds)
@@ -513,6 +540,8 @@ class Leasing:
             spec = effective.decode_spec(ledger.get_spec(group.batch, group.pending[0]))
             group.needs = derive_requirements(spec, task_group.roots, task_group.origin)
             eligible = self.list_eligible_nodes(group.needs)
+        if self.avoidance.has_failing_endpoints and group.needs.spec is not None:
+            eligible = self.avoidance.select_bulk_nodes(group.tenant, group.needs.spec, eligible)
 
         is_quick = self._has_proved_quick(group.needs)
         node = self._pick_short_job_node(eligible) if is_quick else self._pick_least_busy_node(eligible)
@@ -592,9 +621,11 @@ class Leasing:
         nodes = len(self.list_eligible_nodes(task.needs) if has_targets else self.scheduler.ownership.get_live_nodes())
         job = build_job(task, run, shard, nodes=nodes, mesh_id=self.scheduler.mesh_id)
         job = msgspec.structs.replace(
-            job, checkpoint_key=self._choose_checkpoint_key(task.group, task.desired.checkpoint_key)
+            job,
+            checkpoint_key=self._choose_checkpoint_key(task.group, task.desired.checkpoint_key),
+            host=self.scheduler.get_node_name(node),
         )
-        job = self._route_job(job, task.needs, node)
+        job = self._route_job(job, task.needs, node, partial(self.avoidance.select_nodes, task, shard, side="sink"))
         shard.sink_nodes = job.sink_nodes
         self._send_jobs(node, [job])
 
@@ -602,8 +633,8 @@ class Leasing:
         """A task of version 3.0.0 has only its Idempotency-Key, which clients choose at random."""
         return group.checkpoint_key or edit_key or group.key
 
-    def _route_job(self, job: Job, needs: TaskRequirements, node: NodeId) -> Job:
-        sink_nodes = self.choose_sink_nodes(needs, node, f"{job.key.task}:{job.key.shard}:{job.attempt}")
+    def _route_job(self, job: Job, needs: TaskRequirements, node: NodeId, select: SelectNodes = list) -> Job:
+        sink_nodes = self.choose_sink_nodes(needs, node, f"{job.key.task}:{job.key.shard}:{job.attempt}", select)
         return msgspec.structs.replace(job, sink_nodes=sink_nodes) if sink_nodes else job
 
     def _send_jobs(self, node: NodeId, jobs: Jobs) -> None:
@@ -645,6 +676,7 @@ class Leasing:
         """Queue the jobs of a node again after it died, left or was restarted."""
         for by_node in (self.credit, self._announced, self._credit_due):
             by_node.pop(node, None)
+        self.avoidance.on_node_lost(node)
         self._slot_leases.on_executor_lost(node, self.scheduler.now)
         for groups in self.scheduler.bulk.values():
             for group in groups:

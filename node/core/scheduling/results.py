@@ -25,7 +25,8 @@ from node.core.scheduling.dead_letters import (
     get_stored_letters,
     list_pending_letters,
 )
-from node.core.scheduling.fault_hosts import find_remote_sink, name_hosts
+from node.core.scheduling.fault_hosts import find_failed_node, get_local_fault, name_hosts
+from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.past import is_starting_over
 from node.core.scheduling.quarantine import count_crash, reset_crashes_on_progress
 from node.core.scheduling.queue import BulkGroup
@@ -121,8 +122,9 @@ class ResultRecorder:
     steward empties both.
     """
 
-    def __init__(self, scheduler: SchedulerState) -> None:
+    def __init__(self, scheduler: SchedulerState, leasing: Leasing) -> None:
         self.scheduler = scheduler
+        self._leasing = leasing
         self.counters = RunCounters()
         self.ended: list[LiveTask] = []
         self.single_reports: list[tuple[int, str, int, JobReport, NodeId]] = []
@@ -154,19 +156,44 @@ class ResultRecorder:
             return
         if shard.node != sender and report.state not in ("done", "planned"):
             return  # of a node that no longer has the lease, only a completed job counts
-        if report.state == "failed" and report.attempt < shard.attempt:
+        if report.attempt < shard.attempt and (report.state == "failed" or get_local_fault(report)):
             return  # a repeated report of an attempt that is already counted
 
         if report.state == "failed" or report.stream_plans:
             report = name_hosts(report, partial(self._find_host, run, shard, sender))
-        if report.state in ("done", "failed") and (speeds := live_task.get_node_speeds(shard)) is not None:
+        if shard.node == sender and (run.host_failures or report.fault or report.stream_plans):
+            self._leasing.avoidance.record_report(live_task, run, shard, report)
+            if report.state == "planned":
+                report = self._reject_plan_of_bad_host(live_task, shard, report)
+        if _shows_speed(report) and (speeds := live_task.get_node_speeds(shard)) is not None:
             speeds.record_shard(sender, report.seconds, report.counts.read if report.state == "done" else None)
         self._apply_report(live_task, run, shard, report)
 
     def _find_host(self, run: LiveRun, shard: LiveShard, sender: NodeId, fault: Fault) -> str:
-        sink = find_remote_sink(fault, run.effective.spec, shard.sink_nodes)
-        is_remote = sink is not None and shard.sink_nodes[sink] in self.scheduler.node_facts
-        return self.scheduler.get_node_name(NodeId(shard.sink_nodes[sink or 0]) if is_remote else sender)
+        return self.scheduler.get_node_name(find_failed_node(fault, run.effective.spec, sender, shard.sink_nodes))
+
+    def _reject_plan_of_bad_host(self, task: LiveTask, shard: LiveShard, report: JobReport) -> JobReport:
+        """Turn a plan into a failure if a stream has failed in it that another node may be able to plan.
+
+        The plan of the last node or attempt is accepted, so that the other streams still run.
+        """
+        stream = next((plan for plan in report.stream_plans if plan.fault and plan.fault.may_be_local), None)
+        if stream is None or stream.fault is None:
+            return report
+        failed = JobReport(
+            key=report.key,
+            state="failed",
+            token=report.token,
+            error=stream.error,
+            code=stream.fault.code,
+            fault=stream.fault,
+        )
+        return failed if self._assess_failure(task, shard, failed).can_try_new_node() else report
+
+    def _assess_failure(self, task: LiveTask, shard: LiveShard, report: JobReport) -> FailedAttempt:
+        fault = get_local_fault(report)
+        alternatives = self._leasing.list_alternative_nodes(task, shard, fault) if fault else []
+        return FailedAttempt(self.scheduler, task, shard, report, alternatives)
 
     def handle_bundle_success(self, sender: NodeId, success: messages.BundleSucceeded) -> None:
         """Record a success as if each member of the bundle had sent its own report."""
@@ -461,7 +488,7 @@ class ResultRecorder:
         shard.code = report.code
         shard.fault = report.fault
 
-        failure = FailedAttempt(self.scheduler, task, shard, report)
+        failure = self._assess_failure(task, shard, report)
         failure.count()
         quarantined = report.blamed and count_crash(self.scheduler, task, run, shard)
         if quarantined or failure.should_retry():
@@ -684,6 +711,14 @@ class ResultRecorder:
                 self.scheduler.bulk[batch_key] = remaining
             else:
                 self.scheduler.bulk.pop(batch_key, None)
+
+
+def _shows_speed(report: JobReport) -> bool:
+    """Check whether a report says how fast its node is. A wrong password, bad data or a rate limit moves nothing."""
+    if report.state != "failed":
+        return report.state == "done"
+    is_throttled = report.give_up_after is not None or report.code == "http-429"
+    return report.retryable and not is_throttled and get_local_fault(report) is None
 
 
 def _measure_encoded_size(value: object) -> int:

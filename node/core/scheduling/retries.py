@@ -3,9 +3,15 @@
 A continuous task has no next run that could make up for a failed one, and its source may keep a log for it. So once it
 has stored a checkpoint, it retries an outage without end, unless the user has set `attempts`. Before that, the cause
 may be a wrong address.
+
+An error that may lie with the host is tried on the other eligible nodes, even if it is not retryable on that host.
+These attempts count like any other; see `avoidance`.
 """
 
+from collections.abc import Sequence
+
 from collect_node.schema.spec import Retry
+from gossip.identity import NodeId
 from node.core.protocol.jobs import JobReport
 from node.core.scheduling.run_start import iter_positions
 from node.core.scheduling.shards import LiveShard
@@ -45,9 +51,19 @@ def _has_checkpoint(task: LiveTask) -> bool:
 
 
 class FailedAttempt:
-    """The failure of a shard under the retry policy of its task. Call `count` first."""
+    """The failure of a shard under the retry policy of its task. Call `count` first.
 
-    def __init__(self, scheduler: SchedulerState, task: LiveTask, shard: LiveShard, report: JobReport) -> None:
+    `alternatives`: the eligible nodes if the cause may lie with the host, and otherwise none.
+    """
+
+    def __init__(
+        self,
+        scheduler: SchedulerState,
+        task: LiveTask,
+        shard: LiveShard,
+        report: JobReport,
+        alternatives: Sequence[NodeId],
+    ) -> None:
         self._scheduler = scheduler
         self._shard = shard
         self._report = report
@@ -55,22 +71,36 @@ class FailedAttempt:
         is_down = report.retryable and is_outage(report.code)
         outlasts_outages = is_down and self._retry.attempts is None and task.effective.is_continuous
         self._is_endless = outlasts_outages and (shard.position is not None or _has_checkpoint(task))
+        self._attempts = self._retry.attempts or scheduler.default_attempts
+
+        failed = shard.failed_nodes or {}
+        self._has_untried_node = any(node not in failed for node in alternatives)
+        self._may_work_elsewhere = self._has_untried_node or any(failed[node] for node in alternatives)
+        self._is_failed_probe = shard.is_probe and self._has_untried_node
+
+    def can_try_new_node(self) -> bool:
+        """Check, before `count`, whether the job would get another attempt on a node where it has not failed."""
+        has_attempt = self._is_failed_probe or self._shard.stalled_attempts + 1 < self._attempts
+        return self._has_untried_node and has_attempt
 
     def count(self) -> None:
         """Count it. An outage that is retried without end uses up none of the attempts for other errors."""
+        if self._is_failed_probe:
+            return
         is_wait = self._is_endless or self._report.give_up_after is not None
         self._shard.count_failure(self._scheduler.now, throttled=is_wait)
 
     def should_retry(self) -> bool:
-        if self._is_endless:
+        if self._is_endless or self._is_failed_probe:
             return True
         if self._report.give_up_after is not None:
             return self._scheduler.now - self._shard.stuck_since < self._report.give_up_after
-        attempts = self._retry.attempts or self._scheduler.default_attempts
-        return self._report.retryable and self._shard.stalled_attempts < attempts
+        return (self._report.retryable or self._may_work_elsewhere) and self._shard.stalled_attempts < self._attempts
 
     def compute_delay(self) -> float:
         """Return the seconds until the next attempt."""
+        if self._is_failed_probe:
+            return 0.0
         exact = self._report.give_up_after is not None
         if self._is_endless:
             attempt = min(self._shard.throttled_attempts, MAX_OUTAGE_BACKOFF)

@@ -39,6 +39,10 @@ class LiveShard:
     node: NodeId | None = None
     sink_nodes: tuple[str, ...] = ()
     """`Job.sink_nodes` of its last lease."""
+    failed_nodes: dict[NodeId, bool] | None = None
+    """Node whose host may have caused a failure -> whether that error is retryable. The oldest comes first."""
+    is_probe: bool = False
+    """Whether this attempt tests a host that has failed before; see `avoidance`."""
     rate: float | None = None
     """The last rate that its executor was told."""
     attempt: int = 1
@@ -107,6 +111,18 @@ class LiveShard:
         else:
             self.stalled_attempts += 1
 
+    def mark_node_failed(self, node: NodeId, *, retryable: bool) -> None:
+        self.failed_nodes = self.failed_nodes or {}
+        self.failed_nodes.pop(node, None)
+        self.failed_nodes[node] = retryable
+
+    def mark_working(self) -> None:
+        """Note that this attempt makes progress, so its nodes no longer count as failed."""
+        self.is_probe = False
+        if self.failed_nodes:
+            working = (self.node, *self.sink_nodes)
+            self.failed_nodes = {node: retries for node, retries in self.failed_nodes.items() if node not in working}
+
     @property
     def has_recovered(self) -> bool:
         """Whether it has committed since its last error."""
@@ -116,6 +132,7 @@ class LiveShard:
         """End the lease of a shard that is not done. It can be leased again, from its last known position."""
         self.state = "pending"
         self.node = self.reached = None
+        self.is_probe = False
         self.base = self.totals = _trim_to_committed_totals(self.totals)
 
     def resume_from_shard(self, ended: EndedShard) -> None:

@@ -73,7 +73,7 @@ class Steward:
     ) -> None:
         self.scheduler = scheduler
         self.leasing = Leasing(scheduler, executor, slot_leases)
-        self.results = ResultRecorder(scheduler)
+        self.results = ResultRecorder(scheduler, self.leasing)
         self.handovers = Handovers(scheduler, self.leasing, self.results)
         self._sharded = sharded
         self._resumes = resumes

@@ -1,0 +1,102 @@
+"""Tracks the endpoints that fail on this node, so that the failure of one task spares the others the same timeout.
+
+An *endpoint* is what a source or a sink works with: a plugin and its server, connection or function. It is known by a
+digest that includes the tenant, so one tenant's failures never move the work of another. The executor announces its
+failing endpoints in `HeldJobs`. They are only hints for `avoidance`, and a restart forgets them.
+"""
+
+import re
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import xxhash
+
+from collect_node.schema.spec import PluginTable, TaskSpec
+from node.core.protocol.jobs import Job, JobReport
+from node.core.protocol.messages import EndpointFailure
+from node.core.scheduling.fault_hosts import find_remote_sink, get_local_fault, has_worked
+from node.spec.effective import decode_spec
+from node.spec.streams import list_all_transforms
+
+MIN_BACKOFF = 120.0
+MAX_BACKOFF = 900.0
+"""Seconds for which a host is avoided at least. The time doubles whenever the host fails again after it."""
+FORGET_AFTER = 8 * 86_400.0
+"""Seconds. This is long enough for a weekly schedule."""
+MAX_ENDPOINTS = 32
+"""The latest failures that are kept. Each adds about 30 bytes to a message that goes to every peer."""
+
+_ADDRESS_OPTIONS = ("plugin", "connection", "url", "host", "port", "brokers", "endpoint", "function", "program")
+_SERVER = re.compile(r"[\w+]+://(?:[^/?#]*@)?([^/?#]*)")
+
+
+def list_endpoints(tenant: str, spec: TaskSpec, side: str = "") -> list[int]:
+    """Return the endpoints of one side of a task, or all of them.
+
+    All include one for the combination of its plugins, which comes last. It stands for errors of neither side.
+    """
+    if side == "source":
+        return [_hash_tables(tenant, [spec.source])]
+    if side == "sink":
+        return [_hash_tables(tenant, spec.sink)]
+    everything = [spec.source, *spec.sink, *list_all_transforms(spec)]
+    return [_hash_tables(tenant, tables) for tables in ([spec.source], spec.sink, everything)]
+
+
+def _hash_tables(tenant: str, tables: Iterable[PluginTable]) -> int:
+    parts = [tenant]
+    for table in tables:
+        for name, value in sorted(table.items()):
+            server = _SERVER.match(value) if isinstance(value, str) else None
+            if server:
+                parts.append(server[1])
+            elif name in _ADDRESS_OPTIONS:
+                parts.append(repr(value))
+    return xxhash.xxh3_64_intdigest(ascii(parts).encode()) >> 1  # a message holds signed 64-bit numbers
+
+
+class _Failure(NamedTuple):
+    at: float
+    backoff: float
+
+
+class FailingEndpoints(dict[int, _Failure]):
+    """The endpoints whose last job on this node has failed for a reason that may lie with the host, oldest first."""
+
+    def record_report(self, job: Job, report: JobReport, *, started: float, now: float) -> None:
+        """Add the endpoint at which a job has failed, or remove those with which it has worked."""
+        if job.key.kind == "steps":  # they have programs and servers of their own
+            return
+        fault = get_local_fault(report)
+        if fault is None:
+            if self and has_worked(report, job.resume):
+                self.record_success(job, started)
+            return
+
+        spec = decode_spec(job.spec)
+        if find_remote_sink(fault, spec, job.sink_nodes) is None:
+            self._add_failure(list_endpoints(job.tenant, spec, fault.side)[-1], now)
+
+    def record_success(self, job: Job, started: float) -> None:
+        side = "sink" if job.key.kind == "publish" else ""
+        for endpoint in list_endpoints(job.tenant, decode_spec(job.spec), side):
+            # A connection that was open before the failure says nothing about new ones.
+            if endpoint in self and self[endpoint].at <= started:
+                del self[endpoint]
+
+    def _add_failure(self, endpoint: int, now: float) -> None:
+        at, backoff = self.pop(endpoint, (now, MIN_BACKOFF))
+        if now >= at + backoff:
+            backoff = min(2 * backoff, MAX_BACKOFF)
+        self[endpoint] = _Failure(now, backoff)
+        if len(self) > MAX_ENDPOINTS:
+            del self[next(iter(self))]
+
+    def forget(self, endpoints: Iterable[int]) -> None:
+        for endpoint in endpoints:
+            self.pop(endpoint, None)
+
+    def announce(self, now: float) -> list[EndpointFailure]:
+        """Drop the failures that are too old, and return the others as a message has them."""
+        self.forget([endpoint for endpoint, failure in self.items() if now - failure.at > FORGET_AFTER])
+        return [EndpointFailure(endpoint, now - at, backoff) for endpoint, (at, backoff) in self.items()]
