@@ -26,6 +26,9 @@ WORKER_DEATH_CHANCE = 0.03
 
 NOTHING: Mapping[str, Any] = {}
 
+FindHostFailure = Callable[[Job], dict[str, Any] | None]
+"""Returns the fields of the report if the job fails on this host now."""
+
 ShardKey = tuple[str, str, str]
 """(task, run, shard)"""
 
@@ -125,7 +128,9 @@ class ModelRunner:
         rng: random.Random,
         report: Callable[[JobReport | BundleReport], None],
         later: Callable[..., None],
+        find_host_failure: FindHostFailure,
     ) -> None:
+        self._find_host_failure = find_host_failure
         self.clock, self.sink, self.rng, self.report, self.later = clock, sink, rng, report, later
         self.jobs: dict[JobKey, Job] = {}
         self.specs: dict[JobKey, dict[str, Any]] = {}
@@ -155,7 +160,9 @@ class ModelRunner:
 
     def _begin_job(self, job: Job) -> None:
         source = self.specs[job.key]["source"]
-        if job.key.kind == "plan":
+        if failure := self._find_host_failure(job):
+            self._end_job(job, "failed", **failure)
+        elif job.key.kind == "plan":
             plan = tuple(self._plan_shards(job))
             if self._has_compare_and_set(job):
                 plan = self.sink.agree((job.key.task, job.sink_run), plan)
@@ -236,6 +243,8 @@ class ModelRunner:
             self._end_job(job, "done", position=to, max_cursor=to - 1 if to > start else None)
         elif job.key in self.stopping:
             self._end_job(job, "stopped", position=to)
+        elif failure := self._find_host_failure(job):  # the commit is stored, but its answer is lost
+            self._end_job(job, "failed", **failure)
         else:
             self._leave_bundle(job.key, "slow")
             self.report(self._build_report(job, "progress", position=to, max_cursor=to - 1 if to > start else None))

@@ -32,7 +32,7 @@ from tests.sim import secrecy
 from tests.sim.clock import Clock
 from tests.sim.compaction import SimCompactor, SimStorage
 from tests.sim.disk import DiskContent, RecordId, SimDisk
-from tests.sim.model import ModelRunner, ModelSink
+from tests.sim.model import FindHostFailure, ModelRunner, ModelSink
 from tests.sim.network import Network
 
 WALL = 1_800_000_000_000
@@ -92,6 +92,7 @@ class SimNode:
         self.deferred: list[Callable[[], None]] = []
         self.seeds: list[tuple[NodeId, str]] = []
         self.hits = hits
+        self.find_host_failure: FindHostFailure = lambda _job: None
         self._watcher = watcher
         self.swim: Swim
         self.core: Core
@@ -153,7 +154,9 @@ class SimNode:
             load_archived=storage.batches.take_intact_facts,
         )
         self.core.scheduler.keep_runs = KEEP_RUNS
-        self.runner = ModelRunner(self.clock, self.sink, self.rng, self._on_report, self._call_later)
+        self.runner = ModelRunner(
+            self.clock, self.sink, self.rng, self._on_report, self._call_later, self.find_host_failure
+        )
         for promise in self.disk.content.promises:
             self.core.leases.load_record(promise)
         self.compactor = SimCompactor(self, self.core, storage)
