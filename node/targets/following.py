@@ -134,6 +134,7 @@ class FollowedTarget:
         if stopped:
             error = "; ".join(f"table {name} is stopped: {state.reason}" for name, state in stopped.items())
             fault = next(iter(stopped.values())).fault or Fault(code="table")
+            fault = replace(fault, host=self._task.facts.job.host)
             assert self._job is not None
             notices = self._job.plugins.notices
             self.status = replace(self.status, error=notices.mask_text(error), fault=fault.mask(notices.mask_text))
@@ -152,7 +153,8 @@ class FollowedTarget:
         """
         retry = self._task.facts.spec.retry
         self.failures += 1
-        self.status = replace(self.status, error=report.error, fault=report.fault or Fault(code=report.code))
+        fault = replace(report.fault or Fault(code=report.code), host=self._task.facts.job.host)
+        self.status = replace(self.status, error=report.error, fault=fault)
         self.due_at = math.inf
         if self._is_endless or (report.retryable and self.failures < (retry.attempts or DEFAULT_ATTEMPTS)):
             attempt = min(self.failures, MAX_OUTAGE_BACKOFF) if report.retryable else self.failures

@@ -193,7 +193,8 @@ class TargetShard:
             return
         if run.failures:
             failure = run.failures[0]
-            status = replace(status, error=failure.error, fault=failure.fault or Fault(code=failure.code))
+            fault = replace(failure.fault or Fault(code=failure.code), host=self._job.host)
+            status = replace(status, error=failure.error, fault=fault)
         else:
             status = replace(status, success_ms=self._job.load_ms, error="", fault=None)
 

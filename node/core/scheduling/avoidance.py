@@ -77,12 +77,16 @@ class HostAvoidance:
         before = run.host_failures
         if (fault := get_local_fault(report)) is not None:
             node = find_failed_node(fault, run.effective.spec, shard.node, shard.sink_nodes)
+            if fault.host not in ("", self._scheduler.get_node_name(node)):
+                return  # a target still has the error of the host from which its shard has moved
             shard.mark_node_failed(node, retryable=report.retryable)
             self._record_failure(run, node, report, fault)
-            self._remember_task(task)
         elif has_worked(report, shard.position):
             self._record_success(run, shard, shard.node, report.key.kind)
+
         run.facts_dirty |= run.host_failures != before
+        if run.host_failures:
+            self._remember_task(task)
 
     def _record_failure(self, run: LiveRun, node: NodeId, report: JobReport, fault: Fault) -> None:
         host = self._scheduler.get_node_name(node)

@@ -74,7 +74,8 @@ class FailingEndpoints(dict[int, _Failure]):
             return
 
         spec = decode_spec(job.spec)
-        if find_remote_sink(fault, spec, job.sink_nodes) is None:
+        arose_here = fault.host in ("", job.host) and find_remote_sink(fault, spec, job.sink_nodes) is None
+        if arose_here:
             self._add_failure(list_endpoints(job.tenant, spec, fault.side)[-1], now)
 
     def record_success(self, job: Job, started: float) -> None:

@@ -146,6 +146,7 @@ def test_nightly_runs_avoid_a_host_until_it_is_repaired(mesh: Mesh) -> None:
 
     mesh.break_hosts("")
     assert mesh.work(after=DAY)["b"] > 10
+    mesh.work(after=DAY)  # no job waits for a busy host just to probe it, so a few tasks do that a night later
     assert mesh.collect_outcomes(tasks) == {"succeeded"}
     assert not mesh.collect_avoided(tasks)
 
@@ -175,6 +176,15 @@ def test_the_next_steward_avoids_the_host_too(mesh: Mesh) -> None:
     mesh.work()
     mesh.work(after=DAY)
     assert [node.name for node in mesh.nodes if any(job.key.task in moved for job in node.started)] == ["a"]
+    watched = {str(task.id) for node in mesh.nodes for task in node.core.steward.leasing.avoidance.recent.values()}
+    assert watched.issuperset(moved)
+
+
+def test_a_stored_fault_of_another_host_blames_nobody(mesh: Mesh) -> None:
+    mesh.break_hosts("abc", {"state": "progress", "error": "no connection", "fault": replace(LOCAL, host="d")})
+    tasks = mesh.submit()
+    assert mesh.work()
+    assert not mesh.collect_avoided(tasks)
 
 
 def test_an_outage_of_the_server_leaves_no_host_avoided(mesh: Mesh) -> None:
