@@ -5,11 +5,10 @@ digest that includes the tenant, so one tenant's failures never move the work of
 failing endpoints in `HeldJobs`. They are only hints for `avoidance`, and a restart forgets them.
 """
 
+import hashlib
 import re
 from collections.abc import Iterable
 from typing import NamedTuple
-
-import xxhash
 
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job, JobReport
@@ -52,7 +51,7 @@ def _hash_tables(tenant: str, tables: Iterable[PluginTable]) -> int:
                 parts.append(server[1])
             elif name in _ADDRESS_OPTIONS:
                 parts.append(repr(value))
-    return xxhash.xxh3_64_intdigest(ascii(parts).encode()) >> 1  # a message holds signed 64-bit numbers
+    return int.from_bytes(hashlib.blake2b(ascii(parts).encode(), digest_size=7).digest())
 
 
 class _Failure(NamedTuple):

@@ -20,7 +20,7 @@ LOCAL = Fault(side="source", may_be_local=True)
 NO_CONNECTION = {"error": "no connection", "code": "unreachable", "fault": LOCAL}
 NO_LIBRARY = {"error": "no library", "code": "import", "fault": LOCAL, "retryable": False}
 DAY = 86_400
-NIGHTLY = {"schedule": "0 3 * * *"}
+NIGHTLY: dict[str, Any] = {"schedule": "0 3 * * *"}
 
 
 class Mesh:
