@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+CONNECT_TIMEOUT = 60.0
+"""Seconds that a node waits for a server. Many drivers have no limit, and the option `timeout` is an hour."""
 _EXAMPLE_URL = "mssql+pyodbc://collect@erp.example.org/sales?driver=ODBC+Driver+18+for+SQL+Server"
 _PACKAGES = {"firebird": "sqlalchemy-firebird", "db2": "ibm-db-sa", "snowflake": "snowflake-sqlalchemy"}
 _PARAMETERS = (
@@ -185,7 +187,14 @@ class DriverConnection:
                     "its drivers open files and connections that the node cannot confine",
                     code="permission",
                 )
-            await self._call(self._open_database, await self._check_url())
+            url = await self._check_url()
+            is_limited = url.host and not is_command(self._context.network)  # a user may be signing in with a browser
+            try:
+                async with asyncio.timeout(CONNECT_TIMEOUT if is_limited else None):
+                    await self._call(self._open_database, url)
+            except TimeoutError:
+                problem = f"cannot connect to {self._label}: no answer within {CONNECT_TIMEOUT:g} s"
+                raise Retryable(problem, code="unreachable", remedy="check the URL and the network") from None
         assert self._db is not None
         return self._db
 
