@@ -11,6 +11,7 @@ import msgspec
 
 from collect_node.plugin import InvalidOption, Permanent, Plugin, Retryable
 from collect_node.plugin.context import SecretHosts
+from collect_node.plugin.local_faults import may_be_local
 from collect_node.schema.access import TenantPolicy
 from node.execution.host.facts import JobFacts
 from node.execution.host.grants import Grant
@@ -116,9 +117,10 @@ class JobCredentials:
                 plugin_class.Options, given, lambda name: credentials.get(name) or self._read_secret(used, name)
             )
         except OptionErrors as error:
-            raise Permanent(
-                f"{error}; run `collect plugins show {table['plugin']}` to see its options", code="options"
-            ) from None
+            remedy = f"run `collect plugins show {table['plugin']}` to see its options"
+            if may_be_local(error):  # the options are valid, but need a package
+                remedy = error.problems[0].remedy or remedy
+            raise Permanent(f"{error}; {remedy}", code="options") from None
 
         for name, (value, hosts) in used.items():
             reason = None if hosts is None else check_recipients(name, hosts, list_recipients(plugin_class, options))
