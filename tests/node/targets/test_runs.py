@@ -433,3 +433,21 @@ async def test_a_command_does_not_run_the_list_of_another(shops: Shops) -> None:
 def test_shards_cover_all_digests_evenly() -> None:
     shards = cut_shards(["1", "2", "3", "4", "e"], 2)
     assert [(shard.key, shard.end) for shard in shards] == [("0-3", 2), ("3-g", 3)]
+
+
+async def test_only_a_target_that_may_fail_locally_moves_its_shard(shops: Shops) -> None:
+    requests = list[str]()
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        requests.append(request.path)
+        return web.json_response([{"id": 1}], status=int(request.path[1:]))
+
+    async with RawTestServer(answer) as server:
+        shops.spec["source"] = {"plugin": "http", "url": f"{server.make_url('/')}{{target.db}}"}
+        shops.write_list(a="200", b="401", c="403")
+        for _ in range(2):  # each run has all attempts
+            requests.clear()
+            job = await shops.plan(hints={"nodes": 5})
+            assert [(await shops.run_job(job)).state for _ in range(3)] == ["stopped", "stopped", "done"]
+            assert sorted(requests) == ["/200", "/401", "/403", "/403", "/403"]
+    assert shops.read_copy() == "a1"

@@ -5,6 +5,7 @@ import contextlib
 import datetime as dt
 import itertools
 import random
+import socket
 import sqlite3
 import uuid
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -27,6 +28,7 @@ from collect_node.plugin import (
     Permanent,
     Record,
     RecordsRefused,
+    Retryable,
     RunSummary,
     Schema,
     ShardPlan,
@@ -456,3 +458,15 @@ def test_a_task_without_lag_gets_a_warning(lag: dict[str, str]) -> None:
     task = make_task({"source": {"plugin": "sqlalchemy", "url": URL, "table": "t"}})
     checked = make_checker().check_task_object(task | {"mode": "incremental", "incremental": {"field": "seen"} | lag})
     assert any("open transactions" in hint for hint in checked.hints) == (not lag)
+
+
+async def test_a_silent_server_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("plugins.sqlalchemy.connection.CONNECT_TIMEOUT", 0.2)
+    source = SqlAlchemySource()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        url = f"firebird+firebird://u@127.0.0.1:{server.getsockname()[1]}/x"
+        context = make_context(SqlAlchemySource.Options(url=url))
+        await source.initialize(replace(context, network=NetworkRules(["127.0.0.0/8"])))
+        with pytest.raises(Retryable, match="no answer within"):
+            await source.check_connection()
+    await source.shutdown()
