@@ -61,8 +61,9 @@ async def test_the_mirror_of_several_databases_survives(tenants: Tenants, tmp_pa
         return text in repr(await client.list_alerts())
 
     sink = ScratchDatabase(tenants.bases["a"].server)
-    admit = f"ALTER DATABASE {tenants.bases['c'].name} ALLOW_CONNECTIONS"
-    sink.run(f"{admit} false")
+    # A refused connection would move the shard, and the node that is killed might then have none.
+    absent = tenants.bases["c"].name
+    sink.run(f"ALTER DATABASE {absent} RENAME TO {absent}_away")
     mesh = Mesh(tmp_path, ["x", "y"])
     mesh.config.write_text(mesh.config.read_text() + '[network]\nallow = ["127.0.0.0/8"]\n')
     async with mesh, mesh.nodes[0].open_client() as client:
@@ -72,7 +73,7 @@ async def test_the_mirror_of_several_databases_survives(tenants: Tenants, tmp_pa
         await submit_task(mesh.nodes[0], build_spec(tenants, sink, "abc"))
         await wait_until(lambda: has_states(a="succeeded", b="succeeded", c="failed"), "one failed target", every=1)
         await wait_until(lambda: has_alert("failed; c: "), "its alert", every=1)
-        sink.run(f"{admit} true")
+        sink.run(f"ALTER DATABASE {absent}_away RENAME TO {absent}")
         await wait_for_mirror("c")
         assert len({*await list_executors(mesh.nodes[0], "all")}) == 2
         await mesh.nodes[1].kill()
