@@ -114,6 +114,21 @@ class ReplaceSpec(Edit, frozen=True):
     adopted_ms: Millis = 0
 
 
+class Home(msgspec.Struct, frozen=True):
+    """The folders that a task uses. `roots`: name -> fingerprint. `node`: has them, even if a fingerprint changes."""
+
+    roots: dict[str, str]
+    node: str
+
+
+class SetHome(Command, frozen=True):
+    """Replaces the `Home` that the task got at its submit."""
+
+    kind = "home"
+    roots: dict[str, str]
+    node: str
+
+
 class CommandSites(Command, frozen=True):
     """For a task with `sites`: what one site should do, or all of them if `site` is empty.
 

@@ -26,6 +26,7 @@ from state.commands import (
     Command,
     Delete,
     Edit,
+    Home,
     MarkNormal,
     MarkUnusual,
     NoteDuplicate,
@@ -35,6 +36,7 @@ from state.commands import (
     Resume,
     RetryRun,
     RunCommand,
+    SetHome,
     SetPriority,
     StartRun,
     Undelete,
@@ -146,6 +148,11 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     """The runs that are cancelled by name. Unlike a cancel of the task, this leaves its schedule in force."""
     checkpoint_key: str = ""
     """The first one that an edit has brought."""
+    home: Home | None = None
+    """None while the task has the home of its submit."""
+
+    def get_home(self, group: TaskGroup) -> Home:
+        return self.home or Home(group.roots, group.origin)
 
     def is_cancelled(self, request: RunRequest) -> bool:
         return request.revision <= self.cancelled_at
@@ -234,6 +241,8 @@ def _apply_command(state: dict[str, Any], requests: dict[str, RunRequest], fact:
             state["retry"] = _merge_overrides(state.get("retry"), command.retry)
         case ReplaceSpec():
             _replace_spec(state, command, fact)
+        case SetHome():
+            state["home"] = Home(command.roots, command.node)
         case MarkNormal():
             state["normal"] = state.get("normal", frozenset()) | {command.run}
         case MarkUnusual():

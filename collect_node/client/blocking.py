@@ -207,6 +207,7 @@ class Client:
     diagnose_nodes = _wrap_call(AsyncClient.diagnose_nodes)
     control_node = _wrap_call(AsyncClient.control_node)
     drain_node = _wrap_call(AsyncClient.drain_node)
+    list_node_dependents = _wrap_call(AsyncClient.list_node_dependents)
     forget_node = _wrap_call(AsyncClient.forget_node)
     revoke_node = _wrap_call(AsyncClient.revoke_node)
     readmit_node = _wrap_call(AsyncClient.readmit_node)

@@ -41,6 +41,7 @@ from collect_node.schema.cluster import (
     Lock,
     MatchCount,
     Node,
+    NodeDependents,
     ResourceUse,
     SettingList,
     SettingRevision,
@@ -900,6 +901,10 @@ class AsyncClient(Connection):
     async def drain_node(self, node: str, *, cancel: bool = False) -> Node:
         """Start moving all work and data away from a node, so that it can be stopped. `cancel` undoes this."""
         return await self._change("POST", Node, "nodes", node, "drain", json={"cancel": cancel})
+
+    async def list_node_dependents(self, node_id: str) -> NodeDependents:
+        """List the tasks that no other node can run, for example because they need the files or secrets of this one."""
+        return await self._get(NodeDependents, "nodes", node_id, "dependents")
 
     async def forget_node(self, node: str) -> Node:
         """Give up on a dead node, so that other nodes replace its copies of the data at once."""

@@ -35,7 +35,7 @@ class DrainProgress(msgspec.Struct, kw_only=True):
     - `voting`: it still counts towards the majority for locks.
     - `waits_for`: the names of dead nodes that should receive copies.
     - `problem`: why the drain cannot continue.
-    - `done`: the node can be stopped.
+    - `done`: other nodes have all its state. Tasks may still need its files or secrets; see `NodeDependents`.
     """
 
     total: int = 0
@@ -46,6 +46,22 @@ class DrainProgress(msgspec.Struct, kw_only=True):
     waits_for: list[str] = []
     problem: str | None = None
     done: bool = False
+
+
+class DependentTask(msgspec.Struct, kw_only=True):
+    """A task that only one node can run. `needs`: why, as in "the path out" or "the secret token"."""
+
+    id: str
+    name: str | None
+    tenant: str
+    needs: list[str]
+
+
+class NodeDependents(msgspec.Struct, kw_only=True):
+    """The tasks that wait while a node is drained or stopped. `partial`: not all tasks could be checked."""
+
+    tasks: list[DependentTask]
+    partial: bool = False
 
 
 class Node(msgspec.Struct, kw_only=True):

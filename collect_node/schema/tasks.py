@@ -498,12 +498,14 @@ class BulkSubmitResult(msgspec.Struct, kw_only=True):
     """The result of a bulk submit.
 
     `ids` has the id of each line's task, or null if it was refused. `durability` is the number of disks that hold them.
+    `warnings` say on which hosts their local paths are.
     """
 
     accepted: int
     ids: list[str | None]
     rejected: list[RejectedLine]
     durability: int
+    warnings: list[str] = []
 
 
 class ErrorEntry(msgspec.Struct, kw_only=True):

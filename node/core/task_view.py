@@ -57,6 +57,7 @@ from sharding.ids import TaskId
 from sharding.ownership import NO_TOKEN
 from state import coverage as ranges
 from state import merge
+from state.commands import Home
 from state.entries import RunFacts, TaskFacts, TaskGroup
 from state.facts import FIRST_RUN, STAGES, BoundNames, RunFact, ShardProgress, TargetTotals, Totals, split_shard_key
 from state.ledger import Ledger
@@ -133,6 +134,10 @@ class TaskReader:
     @functools.cached_property
     def effective(self) -> EffectiveSpec:
         return apply_spec_changes(self.raw_spec, self.desired)
+
+    @property
+    def home(self) -> Home:
+        return self.desired.get_home(self.group)
 
     # ---- state
 

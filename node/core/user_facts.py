@@ -27,7 +27,7 @@ TIMESTAMP_LENGTH = len("20130101T000000Z")
 
 
 class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
-    """The node that accepts a submit: its id, its writer, and the fingerprints of the roots that the specs use.
+    """Where a submit is stored from. `node`, `roots`: the `Home` of its tasks. `writer`: that of the replica.
 
     `checkpoint_key`: see `SubmitPart`.
     """

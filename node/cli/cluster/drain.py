@@ -7,10 +7,10 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from collect_node import AsyncClient
+from collect_node import AsyncClient, ProblemError
 from collect_node.client.runs import POLL_INTERVAL, RESPONSE_TIMEOUT
 from collect_node.plurals import format_count
-from collect_node.schema.cluster import DrainProgress, Node
+from collect_node.schema.cluster import DrainProgress, Node, NodeDependents
 from node.cli.failures import CommandError, UsageError, sanitize_text
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, call_mesh
 from node.cli.tasks.watch import REPRINT_INTERVAL, can_draw_bars, start_progress
@@ -28,7 +28,7 @@ def drain_node(
     """Move all work and data away from a node, so that you can stop it.
 
     The node takes no more work and hands over its slots. It keeps its copies until other nodes have them on
-    disk. It stays drained when it restarts. For example:
+    disk. It stays drained when it restarts. Tasks that need its files or secrets are listed. For example:
 
         collect cluster drain berlin
         collect cluster drain berlin --cancel
@@ -54,13 +54,37 @@ def drain_node(
     else:
         node = call_mesh(endpoint, lambda client: client.drain_node(ref))
         print(f"node {sanitize_text(node.name)} is being drained; run `collect cluster` to see its progress")
+        _print_dependents(call_mesh(endpoint, lambda client: _fetch_dependents(client, node)))
 
 
 async def _drain_node_and_wait(client: AsyncClient, ref: str) -> None:
     node = await client.drain_node(ref)
     with closing(DrainBar() if can_draw_bars() else DrainLines()) as display:
         await _wait_until_node_empty(client, node, display)
-    print(f"node {sanitize_text(node.name)} is empty: other nodes hold all its data, and it is safe to stop")
+    dependents = await _fetch_dependents(client, node)
+    if dependents.tasks or dependents.partial:
+        print(f"node {sanitize_text(node.name)} is drained: other nodes hold the state of all tasks")
+        _print_dependents(dependents)
+    else:
+        print(f"node {sanitize_text(node.name)} is empty: other nodes hold all its data, and it is safe to stop")
+
+
+async def _fetch_dependents(client: AsyncClient, node: Node) -> NodeDependents:
+    try:
+        return await client.list_node_dependents(node.id)
+    except ProblemError:  # the drain itself has succeeded, perhaps on a node of version 3.1.0
+        return NodeDependents(tasks=[], partial=True)
+
+
+def _print_dependents(dependents: NodeDependents) -> None:
+    if dependents.tasks:
+        print(f"{format_count(len(dependents.tasks), 'task')} cannot run without this node:")
+        for task in dependents.tasks:
+            tenant = "" if task.tenant == "default" else f" (tenant {task.tenant})"
+            print(sanitize_text(f"  {task.name or task.id}{tenant}: {', '.join(task.needs)}"))
+        print("before you remove it for good, save its files, give other nodes its secrets, and change placements")
+    if dependents.partial:
+        print("not all tasks could be checked; some may need the files or secrets of this node")
 
 
 async def _wait_until_node_empty(client: AsyncClient, node: Node, display: "DrainBar | DrainLines") -> None:

@@ -235,7 +235,7 @@ class PrivateNode(LocalNode):
             for check in service.checks:
                 await check(task.tenant, [task.data])
         self.health.require_disk_room()
-        roots = TaskRoots(self.core, self._registry, self.health).find_used_roots([task])
+        roots = TaskRoots(self._registry, self.health).find_used_roots([task])
         saved = self.saved_log
         created_ms = saved.identity.created_ms if saved else self._store.read_creation_time(task.tenant)
         await self._write_submit(self._submission, roots, created_ms)

@@ -173,6 +173,7 @@ def _submit_bulk_file(
                 line.line += first
             total.accepted += answer.accepted
             total.ids += answer.ids
+            total.warnings = sorted({*total.warnings, *answer.warnings})
             total.rejected += answer.rejected
             total.durability = min(total.durability, answer.durability)
         return total
@@ -186,6 +187,8 @@ def _submit_bulk_file(
     else:
         print_result(answer, [{"line": i, "id": ref} for i, ref in enumerate(answer.ids, 1)], output)
 
+    for warning in answer.warnings:
+        print_warning(warning)
     refused = [build_refusal_error(f"{path} line {line.line}", line.problem) for line in answer.rejected]
     return report_refusals(refused, answer.accepted + len(refused))
 

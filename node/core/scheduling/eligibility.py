@@ -16,8 +16,8 @@ _ANYWHERE = PlacementSpec()
 
 
 class TaskRequirements(msgspec.Struct, frozen=True, kw_only=True):
-    """What a task needs from a node. `plugins`: as "kind:name". `roots`: name -> fingerprint. `origin`: the node that
-    accepted the task, and so has its roots.
+    """What a task needs from a node. `plugins`: as "kind:name". `roots`: name -> fingerprint. `origin`: the task's
+    home, which has its roots.
 
     The other fields are for `sides`. `has_placed_sides`: the source or a sink has a placement of its own, which the
     fields above leave out. `steps`: set for a job that runs steps: the programs and secrets of these.

@@ -18,7 +18,7 @@ from node.core.scheduling.task import derive_requirements
 from node.spec.effective import get_placement
 from node.spec.streams import list_all_transforms
 
-_NO_FOLDER = "?"
+NO_FOLDER = "?"
 """The fingerprint of a root that no node can have."""
 
 
@@ -47,7 +47,7 @@ def derive_sides(
         placement = get_placement(spec, table)
         side = derive_requirements(replace(spec, **parts, placement=placement), {}, needs.origin)
         names = {name for use in uses for name in (needs.roots if use.roots is None else use.roots)}
-        roots = {name: _choose_folder(name, needs, placement, nodes) for name in names}
+        roots = {name: choose_folder(name, needs, placement, nodes) for name in names}
         return replace(side, roots=roots, spec=None, has_placed_sides=False)
 
     uses = [inspect("sink", table) for table in spec.sink]
@@ -72,12 +72,12 @@ def _derive_step_side(
     return replace(sink, plugins=sink.plugins | steps.plugins, secrets=sink.secrets | steps.secrets)
 
 
-def _choose_folder(
+def choose_folder(
     root: str, needs: TaskRequirements, placement: PlacementSpec, nodes: Mapping[NodeId, NodeFacts]
 ) -> str:
     """Return the fingerprint of the folder that a root means for one side. All jobs must see the same folder.
 
-    That is the folder of the node that accepted the task. A side that is placed elsewhere gets the folder of the nodes
+    That is the folder of the task's home. A side that is placed elsewhere gets the folder of the nodes
     there, if they all have the same.
     """
     submitted = needs.roots.get(root)
@@ -94,4 +94,4 @@ def _choose_folder(
     if (own := folders.get(NodeId(needs.origin))) is not None:
         return own
     distinct = set(folders.values())
-    return distinct.pop() if len(distinct) == 1 else _NO_FOLDER
+    return distinct.pop() if len(distinct) == 1 else NO_FOLDER

@@ -35,6 +35,7 @@ from node.spec.targets import build_list_spec
 from plugins.capabilities import BUFFER_SINK
 from sharding.ids import TaskId
 from state import merge
+from state.commands import Home
 from state.entries import TaskFacts, TaskGroup
 from state.facts import FIRST_RUN, HostFailure, RunFact, TargetTotals
 from state.merge import DesiredState, RunRequest
@@ -83,13 +84,17 @@ class LiveTask:
     wake_at: float = 0.0
     upstream: UpstreamState | None = None
     """What the steward has last read about the tasks in `after`; None during a run or a pause."""
-    _needs: tuple[EffectiveSpec, EffectiveSpec, TaskRequirements] | None = None
+    _needs: tuple[EffectiveSpec, EffectiveSpec, TaskRequirements, Home | None] | None = None
     _past: PastRuns | None = None
     _speeds: NodeSpeeds | None = None
 
     @property
     def tenant(self) -> str:
         return self.group.tenant
+
+    @property
+    def home(self) -> Home:
+        return self.desired.get_home(self.group)
 
     @property
     def is_short(self) -> bool:
@@ -109,11 +114,19 @@ class LiveTask:
     def needs(self) -> TaskRequirements:
         """What a node must have for the open run, or else for the next one. A new placement applies at once."""
         if self.run is not None and self.run.loaded is not None:
-            return _derive_step_requirements(self.run.effective.spec, self.group)
+            return derive_step_requirements(self.run.effective.spec, self.home)
         definition = self.effective if self.run is None else self.run.effective
-        if self._needs is None or self._needs[0] is not self.effective or self._needs[1] is not definition:
+        known = self._needs
+        is_current = known and known[0] is self.effective and known[1] is definition and known[3] is self.desired.home
+        if self._needs is None or not is_current:
             spec = replace(definition.spec, placement=self.effective.spec.placement)
-            self._needs = self.effective, definition, derive_requirements(spec, self.group.roots, self.group.origin)
+            home = self.home
+            self._needs = (
+                self.effective,
+                definition,
+                derive_requirements(spec, home.roots, home.node),
+                self.desired.home,
+            )
         return self._needs[2]
 
     @property
@@ -575,12 +588,12 @@ def derive_sink_requirements(spec: TaskSpec, roots: dict[str, str], origin: str)
     return replace(needs, plugins=plugins, spec=None, has_placed_sides=False)
 
 
-def _derive_step_requirements(spec: TaskSpec, group: TaskGroup) -> TaskRequirements:
+def derive_step_requirements(spec: TaskSpec, home: Home) -> TaskRequirements:
     """Return what a node must have to run the steps. Programs need the task's folders only if a sink writes there."""
-    needs = derive_requirements(spec, group.roots, group.origin)
+    needs = derive_requirements(spec, home.roots, home.node)
     if not any(step.sql for step in spec.steps):
         writes_files = any("path" in sink or str(sink.get("url")).startswith("sqlite:") for sink in spec.sink)
-        needs = replace(needs, plugins=frozenset(), secrets=frozenset(), roots=group.roots if writes_files else {})
+        needs = replace(needs, plugins=frozenset(), secrets=frozenset(), roots=home.roots if writes_files else {})
     programs = {PROGRAM_PREFIX + step.program for step in spec.steps if step.program}
     secrets = find_secret_names([value for step in spec.steps for value in step.env.values()])
     steps = TaskRequirements(plugins=frozenset(programs), secrets=secrets)

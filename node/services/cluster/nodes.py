@@ -119,7 +119,7 @@ class DrainControl:
         done = progress is not None and progress.done
         if done != self._done:
             self._done = done
-            log.info("drained: everything is elsewhere, this node may be stopped" if done else "no longer drained")
+            log.info("drained: other nodes have the state of all its tasks" if done else "no longer drained")
 
 
 TIMEOUT = 3.0

@@ -7,6 +7,7 @@ key plus the group's number, so resending the same body through any node yields 
 import asyncio
 import contextlib
 import functools
+import hashlib
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Iterable
 from dataclasses import dataclass
@@ -21,8 +22,10 @@ from node.api.request import BODY_TIMEOUT, Confirmed, IdempotencyKey
 from node.api.response import NDJSON, Reply
 from node.api.route import post
 from node.problems import Refused, build_refusal, build_validation_error
+from node.services.tasks.roots import may_have_paths
 from node.services.tasks.submit import Durability, Force, TaskSubmits
 from node.spec.check import MAX_SIMILAR_BYTES, CheckedSpec
+from node.spec.effective import get_placement
 from node.spec.problems import InvalidSpec
 
 GROUP_SIZE = 500
@@ -60,6 +63,7 @@ class BulkSubmit:
         self._confirmed = confirmed
         self._ids: list[str | None] = []
         self._rejected: list[RejectedLine] = []
+        self._warnings: set[str] = set()
         self._achieved: list[int] = []
         self._refused: Refused | None = None
         self._pending: set[asyncio.Task[None]] = set()
@@ -106,6 +110,7 @@ class BulkSubmit:
             ids=self._ids,
             rejected=sorted(self._rejected, key=lambda rejected: rejected.line),
             durability=min(self._achieved, default=0),
+            warnings=sorted(self._warnings),
         )
 
     async def finish_pending_submits(self) -> None:
@@ -133,6 +138,7 @@ class BulkSubmit:
                 for index, _ in specs:
                     self._reject_line(index, refused.problem)
             return
+        self._warnings.update(submitted.path_warnings)
         self._achieved.append(submitted.durability)
         for (index, _), task in zip(specs, submitted.ids, strict=True):
             self._ids[index] = task
@@ -142,10 +148,16 @@ class BulkSubmit:
 
 
 def split_group(checked: Iterable[tuple[int, CheckedSpec]]) -> list[tuple[str, list[tuple[int, CheckedSpec]]]]:
-    """Split a group into submits, each with a suffix for its key: one per tenant, and one for each named task."""
+    """Split a group into submits, each with a suffix for its key: one per tenant, and one for each named task.
+
+    The tasks of a submit share their home, so those with paths are also split by their placement.
+    """
     parts: defaultdict[str, list[tuple[int, CheckedSpec]]] = defaultdict(list)
     for index, spec in checked:
         part = "" if spec.name is None else f"/{index}"
+        if not part and b'"placement"' in spec.data and may_have_paths(spec):
+            placements = [get_placement(spec.spec, table) for table in (spec.spec.source, *spec.spec.sink)]
+            part = "/at-" + hashlib.blake2b(msgspec.json.encode(placements), digest_size=8).hexdigest()
         parts[f"/{spec.tenant}{part}"].append((index, spec))
     return list(parts.items())
 

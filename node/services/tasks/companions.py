@@ -9,7 +9,7 @@ from node.core.user_facts import FactWrite, Submission, SubmitOrigin
 from node.problems import Refused
 from node.services.tasks.store import TaskStore, name_run
 from node.spec.companions import REQUESTED, SCHEDULED, Comparison, build_companion, locate_companion
-from state.commands import COMMAND_TYPES, AbandonRun, Command, ReplaceSpec, StartRun, Undelete
+from state.commands import COMMAND_TYPES, AbandonRun, Command, ReplaceSpec, SetHome, StartRun, Undelete
 
 
 def find_companion(store: TaskStore, task: TaskReader, kind: str, *, deleted: bool = False) -> TaskReader | None:
@@ -35,7 +35,7 @@ def build_companion_facts(store: TaskStore, task: TaskReader, kind: str, spec: b
             name=f"{task.id}.{kind}",
         )
         origin = SubmitOrigin(
-            node=task.group.origin, writer=store.core.writer, roots=task.group.roots,
+            node=task.home.node, writer=store.core.writer, roots=task.home.roots,
             slots=store.core.config.slots,
         )  # fmt: skip
         return user_facts.build_submit_facts(
@@ -47,6 +47,8 @@ def build_companion_facts(store: TaskStore, task: TaskReader, kind: str, spec: b
     commands: list[Command] = [Undelete()] if deleted else []
     if spec != companion.effective.raw:
         commands.append(ReplaceSpec(spec, rescheduled=True, edited=True))
+    if companion.home != task.home:
+        commands.append(SetHome(task.home.roots, task.home.node))
     if kind == REQUESTED:
         commands.append(start)
     elif deleted:  # only a request for a run ends the cancel that a deletion implies

@@ -61,6 +61,7 @@ from node.services.tasks.companions import update_companions
 from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.letter_causes import explain_letters
 from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
+from node.services.tasks.local_paths import HomeChange, PathLocator
 from node.services.tasks.losses import CopyInspections, ReplacedCopies, TaskLosses, should_keep_rows
 from node.services.tasks.read import LetterCause
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
@@ -124,6 +125,7 @@ RELOAD_WARNING = (
     "the next run reads all rows again and updates them by key, or appends them; rows that it does not read stay as "
     "they are, even if a transform now masks or drops a field"
 )
+MOVE_WARNING = "the edit moves {}; files are not copied, so the next run starts over and reads all rows again"
 FIXED_NAME_AND_TENANT = "a task keeps its name and tenant; submit another task instead"
 MAX_CURSOR_BYTES = 256 << 10
 _COMMAND_KINDS = {
@@ -339,9 +341,11 @@ class TaskControls:
         task_file = decode_task(change.request, await read_body(change.request))
         spec = await self._submits.check_replacement(task_file, caller.tenant)
         async with self._submits.upstream.check_dependencies([spec]) as warnings:
-            options = ControlOptions(spec=spec.data, reload=reload, confirmed=confirmed)
+            choice = await self._submits.homes.choose_home([spec], reserve=True)
+            options = ControlOptions(spec=spec.data, home=choice.home, reload=reload, confirmed=confirmed)
             reply = await self._apply_change(change, "replace", options)
         reply.value.warnings += [*spec.hints, *warnings.values()]
+        reply.value.warnings += await self._submits.homes.fetch_warnings(reply.value, spec.spec)
         return reply
 
     @patch("/v1/tasks/{id}", body=PatchBody, body_required=True, **_CHANGE_WITH_BODY)
@@ -552,7 +556,9 @@ class TaskChanger:
         registry: Registry,
         list_connections: Callable[[], Mapping[str, ConnectionInfo]],
         ring: KeyRing,
+        locator: PathLocator,
     ) -> None:
+        self._locator = locator
         self._ring = ring
         self._store = store
         self._registry = registry
@@ -620,7 +626,7 @@ class TaskChanger:
             if may_have_written:
                 earlier = msgspec.convert(before.spec, TaskSpec)
                 warnings += list_leftover_warnings(earlier, decode_spec(call.arguments.spec), self._registry)
-            warnings += self._list_edit_warnings(reader, before, commands, decode_spec(call.arguments.spec))
+            warnings += self._list_edit_warnings(reader, before, commands, call.arguments)
         return warnings
 
     @handles
@@ -667,14 +673,25 @@ class TaskChanger:
             listed = losses.list_losses(commands, sites, is_reload=options.reload)
         else:
             listed = losses.list_letter_losses(len(discarded))
+        if move := self._plan_home_change(reader, options).move:
+            cause = f"the edit moves {move} without copying files, so "
+            listed = [Loss(effect=cause + loss.effect, tables=loss.tables, rows=loss.rows) for loss in listed]
         require_confirmation([*listed, *losses.list_buffer_losses(undelivered)], confirmed=False)
 
+    def _plan_home_change(self, reader: TaskReader, options: ControlOptions) -> HomeChange:
+        if options.home is None:  # the action is no edit, or comes from a node of version 3.1.0
+            return HomeChange()
+        return self._locator.plan_change(reader, decode_spec(options.spec), options.home)
+
     def _list_edit_warnings(
-        self, reader: TaskReader, before: Task, commands: list[Command], spec: TaskSpec
+        self, reader: TaskReader, before: Task, commands: list[Command], options: ControlOptions
     ) -> list[str]:
+        spec = decode_spec(options.spec)
         edits = [command for command in commands if isinstance(command, ReplaceSpec)]
         warnings = []
-        if any(edit.added_generations for edit in edits):
+        if move := self._plan_home_change(reader, options).move:
+            warnings.append(MOVE_WARNING.format(move))
+        elif any(edit.added_generations for edit in edits):
             warnings.append(explain_start_over(reader.effective.spec, spec, self._registry))
         elif any(edit.cursor is None for edit in edits):
             warnings.append(RELOAD_WARNING)
@@ -724,7 +741,9 @@ class TaskChanger:
             case "patch":
                 return list(_patch_spec(options))
             case "replace":
-                return _replace_spec(reader, options, run_key, self._registry, self._ring)
+                change = self._plan_home_change(reader, options)
+                edit = _replace_spec(reader, options, run_key, self._registry, self._ring, moves=bool(change.move))
+                return [*edit, *change.commands]
             case "state":
                 return [_set_cursor(reader, options, self._registry, self._list_connections())]
             case "normal" | "unusual":
@@ -1135,25 +1154,31 @@ def _patch_spec(options: ControlOptions) -> Iterator[Command]:
 
 
 def _replace_spec(
-    reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry, ring: KeyRing
+    reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry, ring: KeyRing, *, moves: bool
 ) -> list[Command]:
-    """List the commands of an edit. The task continues, is reloaded by key, or starts over. Raises Refused."""
+    """List the commands of an edit. The task continues, is reloaded by key, or starts over. Raises Refused.
+
+    `moves`: a local path is now on another host, whose files do not match the cursor.
+    """
     canonical = options.spec
     spec = decode_spec(canonical)
     before = reader.effective.spec
     if spec.name != reader.group.name or spec.tenant != reader.group.tenant:
         raise build_refusal(409, "identity", FIXED_NAME_AND_TENANT)
     require_same_kind(before, spec)
-    if spec == reader.effective.current:  # an edit without a change still dismisses the conflicts
+    if spec == reader.effective.current and not moves:  # an edit without a change still dismisses the conflicts
         return [ReplaceSpec(canonical, edited=True)] if reader.effective.lost or reader.desired.duplicates else []
 
-    starts_over = should_start_over(before, spec, registry)
+    if moves and options.reload:
+        raise build_refusal(409, "no-reload", "the edit moves a local path to another host; leave out --reload")
+
+    starts_over = moves or should_start_over(before, spec, registry)
     rescheduled = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
     edit = ReplaceSpec(canonical, added_generations=int(starts_over), rescheduled=rescheduled, edited=True)
     reloads = options.reload and (starts_over or list_stream_warnings(before, spec, registry))
     if reloads:
         _require_reloadable(reader, spec, registry)
-    if reloads or (starts_over and should_keep_rows(before, spec, registry)):
+    if reloads or (starts_over and not moves and should_keep_rows(before, spec, registry)):
         # The cursor is reset and the generation stays, so the sinks replace nothing.
         edit = ReplaceSpec(canonical, rescheduled=rescheduled, edited=True, cursor=None)
 
@@ -1163,7 +1188,8 @@ def _replace_spec(
 
     commands: list[Command] = [edit]
     # An open run keeps its spec. It would never end if it captures changes, or needs an old version of a function.
-    if _captures_changes(reader, registry) or not list_function_offers(before) <= list_function_offers(spec):
+    # After a move, it would continue at its positions in other files.
+    if moves or _captures_changes(reader, registry) or not list_function_offers(before) <= list_function_offers(spec):
         commands += _restart_open_run(reader, StartRun(name_run("run", reader, run_key)))
     return commands
 

@@ -5,6 +5,8 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from state.commands import Home
+
 
 class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The arguments of all actions. Only those that are set are sent.
@@ -34,8 +36,9 @@ class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
     priority: int | UnsetType | None = UNSET
     limits: dict[str, Any] | UnsetType | None = UNSET
     retry: dict[str, Any] | UnsetType | None = UNSET
-    # replace: the canonical spec
+    # replace: the canonical spec, and the home that a new task with it would get
     spec: bytes = b""
+    home: Home | None = None
     # state: the cursor as JSON, or with `streams` an object with their cursors; without it the task starts over
     cursor: bytes | None = None
     # normal, unusual: see `NormalBody`; cancel-run: see `CancelRunBody`

@@ -17,6 +17,7 @@ from node.api.route import post
 from node.problems import build_refusal
 from node.services.tasks.control import (
     FIXED_NAME_AND_TENANT,
+    MOVE_WARNING,
     RELOAD_WARNING,
     LossQueries,
     Reload,
@@ -64,17 +65,19 @@ class TaskEdits:
 
         async with self.submits.upstream.check_dependencies([checked]) as upstream_warnings:
             warnings = [*checked.hints, *upstream_warnings.values(), *list_credential_warnings(after)]
+        choice = await self.submits.homes.choose_home([checked])
+        move = await self.submits.homes.fetch_move(current, checked, choice.home)
         with refuse_invalid_spec():
             queue = self.submits.check_queues[caller.tenant]
-            plan = await queue.run_check(lambda: self._build_plan(current, before, after, reload=reload))
-        options = ControlOptions(spec=checked.data, reload=reload)
+            plan = await queue.run_check(lambda: self._build_plan(current, before, after, move, reload=reload))
+        options = ControlOptions(spec=checked.data, home=choice.home, reload=reload)
         losses = await self.losses.fetch_losses(current.id, "replace", options)
         return msgspec.structs.replace(plan, warnings=[*warnings, *plan.warnings], losses=losses)
 
-    def _build_plan(self, current: Task, before: TaskSpec, after: TaskSpec, *, reload: bool) -> EditPlan:
+    def _build_plan(self, current: Task, before: TaskSpec, after: TaskSpec, move: str, *, reload: bool) -> EditPlan:
         has_run = current.run is not None or before.sites is not None
         changes = diff_specs(msgspec.to_builtins(before), msgspec.to_builtins(after))
-        reloads = self._list_reloads(current, before, after)
+        reloads = [MOVE_WARNING.format(move)] if move else self._list_reloads(current, before, after)
 
         effects = list(reloads or ["the task keeps its cursor and all that it has collected"])
         if reloads and reload:

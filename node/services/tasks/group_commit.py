@@ -23,11 +23,12 @@ _MEMBER_KEY = re.compile(r"(group-[0-9a-f]{32})-([0-9]{1,2})")
 
 
 class SubmitTerms(NamedTuple):
-    """What all tasks of a submit share. `roots`: (name, fingerprint)."""
+    """What all tasks of a submit share. `roots`: (name, fingerprint), on the node `origin`."""
 
     tenant: str
     region: str
     roots: tuple[tuple[str, str], ...]
+    origin: str
     durability: int | None
     force: bool
     confirmed: bool = False

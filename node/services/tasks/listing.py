@@ -276,8 +276,14 @@ class SlotSearch:
 
     def iter_named_first(self, search: TaskSearch[Any]) -> Iterable[TaskReader | None]:
         """Yield as `_iter_matching` does, but the tasks with a name first: a bulk submit must not crowd them out."""
-        yield from self._iter_matching(search, (-1, "", -1), bool)
-        yield from self._iter_matching(search, (-1, "", -1), lambda name: not name)
+        yield from self.iter_named(search)
+        yield from self.iter_unnamed(search)
+
+    def iter_named(self, search: TaskSearch[Any]) -> Iterable[TaskReader | None]:
+        return self._iter_matching(search, (-1, "", -1), bool)
+
+    def iter_unnamed(self, search: TaskSearch[Any]) -> Iterable[TaskReader | None]:
+        return self._iter_matching(search, (-1, "", -1), lambda name: not name)
 
     def _iter_matching(
         self, search: TaskSearch[Any], after: tuple[int, str, int], accepts_name: Callable[[str], bool] | None = None

@@ -54,7 +54,7 @@ from plugins.capabilities import BUFFER_SINK
 from plugins.registry import Registry
 from plugins.tables.names import list_matching_patterns
 from state import merge
-from state.commands import Command, CommandSites, Delete, ReplaceSpec, ReplayLetters, StartRun
+from state.commands import Command, CommandSites, Delete, Home, ReplaceSpec, ReplayLetters, SetHome, StartRun
 from state.facts import StreamPlan, split_shard_key
 
 INSPECT_TIMEOUT = 12.0
@@ -254,7 +254,7 @@ class TaskLosses:
         if not plain:
             return None
 
-        node, sink_nodes = self._choose_inspecting_nodes(after, leasing, me)
+        node, sink_nodes = self._choose_inspecting_nodes(after, self._find_new_home(commands), leasing, me)
         return ReplacedCopies(
             name=self._name,
             call=self._build_inspection(plain, after, sink_nodes, counts),
@@ -265,14 +265,13 @@ class TaskLosses:
         )
 
     def _choose_inspecting_nodes(
-        self, spec: TaskSpec, leasing: Leasing, me: NodeId
+        self, spec: TaskSpec, home: Home, leasing: Leasing, me: NodeId
     ) -> tuple[NodeId | None, tuple[str, ...]]:
         """Choose the node that inspects the sinks, and for each sink the node through which it is reached.
 
         The first is None if no node can reach one of the sinks. "" stands for the inspecting node itself.
         """
-        group = self._reader.group
-        candidates = leasing.list_sink_nodes(derive_requirements(spec, group.roots, group.origin))
+        candidates = leasing.list_sink_nodes(derive_requirements(spec, home.roots, home.node))
         if not all(candidates):
             return None, ()
         node = me if me in candidates[0] else candidates[0][0]
@@ -343,6 +342,10 @@ class TaskLosses:
     def _find_new_spec(self, commands: Sequence[Command]) -> TaskSpec:
         specs = [decode_spec(command.spec) for command in commands if isinstance(command, ReplaceSpec)]
         return specs[-1] if specs else self._spec
+
+    def _find_new_home(self, commands: Sequence[Command]) -> Home:
+        homes = [Home(command.roots, command.node) for command in commands if isinstance(command, SetHome)]
+        return homes[-1] if homes else self._reader.home
 
     def _list_restarted_streams(
         self, known: Sequence[StreamDetail], commands: Sequence[Command], after: TaskSpec

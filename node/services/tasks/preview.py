@@ -33,6 +33,7 @@ from node.spec.effective import compute_lower_bound, find_ranges_to_collect
 from node.spec.problems import diff_specs
 from node.spec.schedule import find_first_start
 from node.spec.sinks import describe_destinations
+from state.commands import Home
 from state.facts import HIDDEN_VALUE
 
 MAX_CONCURRENT_TRIALS = 2
@@ -92,7 +93,9 @@ class TaskPreviews:
             sinks=self._describe_sinks(spec),
             warnings=[*self._submits.roots.list_warnings(spec), *checked.hints],
         )
-        self._add_placement(plan, checked)
+        choice = await self._submits.homes.choose_home([checked])
+        plan.warnings += self._submits.homes.list_new_warnings(spec, choice)
+        self._add_placement(plan, checked, choice.home)
 
         collected = None
         task = await self._replicas.find_named_task(checked.name, checked.tenant) if checked.name else None
@@ -111,11 +114,11 @@ class TaskPreviews:
             _add_run_extent(plan, spec, collected, has_cursors=any(stream.name for stream in plan.streams))
         return plan
 
-    def _add_placement(self, plan: SubmitPlan, checked: CheckedSpec) -> None:
+    def _add_placement(self, plan: SubmitPlan, checked: CheckedSpec, home: Home) -> None:
         """Add the nodes, the number of shards and the limits. The source is not contacted."""
         spec = checked.spec
         facts = self._host.node_facts
-        eligible, reasons = self._list_eligible_nodes(checked)
+        eligible, reasons = self._list_eligible_nodes(checked, home)
         plan.nodes = sorted(facts[node].name for node in eligible)
         if not eligible:
             plan.warnings.append(_describe_no_node(reasons))
@@ -167,8 +170,9 @@ class TaskPreviews:
         self._host.quotas.reserve_tasks(first.tenant, 0)
         self._host.quotas.charge_submit_rate(first.tenant, 1)
 
-        node = self._choose_node(first)
-        sink_nodes = self._host.core.steward.leasing.choose_sink_nodes(self._derive_needs(first), node)
+        home = (await self._submits.homes.choose_home([first])).home
+        node = self._choose_node(first, home)
+        sink_nodes = self._host.core.steward.leasing.choose_sink_nodes(self._derive_needs(first, home), node)
         try:
             call = RunTrial(first.data, stream, sink_nodes, tables)
             sample = await self._host.rpc.call_node(node, call, timeout=2 * KILL_TIMEOUT + 5)
@@ -180,22 +184,22 @@ class TaskPreviews:
         sample.note = "\n".join(filter(None, [sample.note, *hints]))
         return sample
 
-    def _choose_node(self, checked: CheckedSpec) -> NodeId:
+    def _choose_node(self, checked: CheckedSpec, home: Home) -> NodeId:
         """Choose this node if it could run the task, or else another."""
-        eligible, reasons = self._list_eligible_nodes(checked)
+        eligible, reasons = self._list_eligible_nodes(checked, home)
         if not eligible:
             raise build_refusal(409, "no-node", _describe_no_node(reasons))
         return eligible[0]
 
-    def _derive_needs(self, checked: CheckedSpec) -> TaskRequirements:
-        return derive_requirements(checked.spec, self._submits.roots.find_used_roots([checked]), self._host.core.me)
+    def _derive_needs(self, checked: CheckedSpec, home: Home) -> TaskRequirements:
+        return derive_requirements(checked.spec, home.roots, home.node)
 
-    def _list_eligible_nodes(self, checked: CheckedSpec) -> tuple[list[NodeId], list[str]]:
+    def _list_eligible_nodes(self, checked: CheckedSpec, home: Home) -> tuple[list[NodeId], list[str]]:
         """List the nodes that could run the task, this one first, and why each of the others could not."""
         core = self._host.core
         eligible = []
         reasons = []
-        explained = core.steward.leasing.explain_node_eligibility(self._derive_needs(checked))
+        explained = core.steward.leasing.explain_node_eligibility(self._derive_needs(checked, home))
         for node in sorted(core.ownership.get_live_nodes(), key=lambda node: (node != core.me, node)):
             if (facts := core.steward.leasing.node_facts.get(node)) is not None:
                 if objections := explained[node]:

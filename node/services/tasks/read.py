@@ -49,10 +49,10 @@ from node.execution.host.plugin_calls import CheckRunReading
 from node.problems import build_not_found, build_refusal
 from node.service import ServiceHost
 from node.services.tasks.backfill import describe_coverage
+from node.services.tasks.home_node import TaskHomes
 from node.services.tasks.letter_causes import explain_letters, group_letters
 from node.services.tasks.listing import PageCursor
 from node.services.tasks.replicas import READ_TASK, CheckTenant, PathTask, ReadTask, Replicas, TaskRef
-from node.services.tasks.roots import TaskRoots
 from node.services.tasks.site_summaries import add_site_summaries
 from node.services.tasks.store import TaskStore
 from node.spec.endpoints import add_endpoints
@@ -158,7 +158,7 @@ class TaskReads:
     host: ServiceHost
     replicas: Replicas
     store: TaskStore
-    roots: TaskRoots
+    homes: TaskHomes
 
     @get("/v1/tasks/{id}", answers={200: Task}, **READ_TASK)
     async def read_task(
@@ -172,7 +172,8 @@ class TaskReads:
     async def fetch_task(self, ref: TaskRef, run: str | None = None) -> Task:
         """Read a task from a replica, and add this node's warnings about it."""
         task = await self.replicas.read_about(ref, lambda task_id: ReadTask(task_id, run))
-        task.warnings += self.roots.list_warnings(msgspec.convert(task.spec, TaskSpec))
+        spec = msgspec.convert(task.spec, TaskSpec)
+        task.warnings += [*self.homes.roots.list_warnings(spec), *await self.homes.fetch_warnings(task, spec)]
         add_endpoints(task)
         await add_site_summaries([task], self.host.rpc.call_local)
         return task

@@ -1,19 +1,19 @@
 """Which folders of this node a task uses, and what its user should know about them."""
 
+import contextlib
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from collect_node.plugin import Effect
 from collect_node.schema.spec import PluginTable, TaskSpec
-from node.core.machine import Core
 from node.core.scheduling.sides import PluginUse
 from node.execution.host.roots import split_root
 from node.runtime.health import NodeHealth
 from node.spec import credentials
 from node.spec.check import CheckedSpec
 from node.spec.companions import OPTION, is_companion
-from node.spec.effective import has_placed_sides, list_sources
+from node.spec.effective import list_sources
 from node.spec.plugins import RESERVED_KEYS
 from node.spec.streams import list_all_transforms
 from node.spec.target_templates import build_sample_source
@@ -27,14 +27,13 @@ _MAY_HAVE_PATH = re.compile(rb'"(path"|sqlite:|duckdb:)')
 
 @dataclass(eq=False, repr=False)
 class TaskRoots:
-    core: Core
     registry: Registry
     health: NodeHealth
 
     def find_used_roots(self, specs: Iterable[CheckedSpec]) -> dict[str, str]:
         """Map each root that these specs use to its fingerprint on this node, or else on the nodes that have it."""
         with_paths = (checked for checked in specs if _MAY_HAVE_PATH.search(checked.data))
-        names = {name for checked in with_paths for name in self._list_root_names(checked.spec)}
+        names = {name for checked in with_paths for name in self.list_root_names(checked.spec)}
         known = self.health.roots
         if not names <= known.keys():
             known = self.health.find_peer_roots() | known
@@ -54,17 +53,6 @@ class TaskRoots:
                     "set the option schema, and remove it from table"
                 )
 
-        try:
-            roots = self._list_root_names(spec)
-        except OptionErrors:  # the options need an extra that only other nodes have
-            roots = set()
-        messages += [
-            f"root {name} is not shared: the task runs only on machines that see the same folder as this node; set "
-            f"shared = true in [roots.{name}] if all nodes see the same files there"
-            for name in sorted(roots)
-            if self._is_root_missing_on_peer(name) and not has_placed_sides(spec)
-        ]
-
         for sink in spec.sink:
             traits = self.registry.find_sink_traits(sink)
             if traits is not None and traits.effect is Effect.AT_LEAST_ONCE:
@@ -73,27 +61,38 @@ class TaskRoots:
                 )
         return messages
 
-    def _is_root_missing_on_peer(self, name: str) -> bool:
-        """Check whether a live node lacks this folder of this node."""
-        shared, fingerprint = self.health.roots.get(name, (True, ""))
-        facts = self.core.steward.leasing.node_facts
-        live = self.core.ownership.get_live_nodes()
-        views = (facts[node].roots.get(name, (False, ""))[1] for node in live if node in facts)
-        return not shared and any(view != fingerprint for view in views)
+    def list_root_names(self, spec: TaskSpec) -> set[str]:
+        tables = () if is_companion(spec) else list_plugin_tables(spec)  # its source has a further option
+        return {split_root(path)[0] for role, table in tables for path in list_table_paths(self.registry, role, table)}
 
-    def _list_root_names(self, spec: TaskSpec) -> set[str]:
-        paths = () if is_companion(spec) else list_plugin_paths(self.registry, spec)  # its source has a further option
-        return {split_root(path)[0] for path in paths}
+
+def may_have_paths(checked: CheckedSpec) -> bool:
+    """Rule out most tasks without a path, far more cheaply than by asking their plugins."""
+    return _MAY_HAVE_PATH.search(checked.data) is not None
 
 
 def list_plugin_paths(registry: Registry, spec: TaskSpec) -> list[str]:
     """List the root paths that the spec's plugins touch, as the plugins say."""
+    return [path for role, table in list_plugin_tables(spec) for path in _list_paths(registry, role, table)]
+
+
+def list_plugin_tables(spec: TaskSpec) -> list[tuple[str, PluginTable]]:
+    """List the role and the table of each plugin that runs in this mesh."""
     tables = {"source": [spec.source], "sink": spec.sink, "transform": list_all_transforms(spec)}
     if spec.targets is not None:
         samples = map(build_sample_source, list_sources(spec))
         tables["source"] = [table for table in samples if "connection" not in table or "connection_url" in table]
     roles = tables if spec.sites is None else ["sink"]
-    return [path for role in roles for table in tables[role] for path in _list_paths(registry, role, table)]
+    return [(role, table) for role in roles for table in tables[role]]
+
+
+def list_table_paths(registry: Registry, role: str, table: PluginTable) -> Sequence[str]:
+    """List the root paths of one plugin. If only other nodes have it or its extra, the option `path` counts."""
+    if registry.find_plugin(role, str(table["plugin"])) is not None:
+        with contextlib.suppress(OptionErrors):
+            return _list_paths(registry, role, table)
+    path = table.get("path")
+    return [path] if isinstance(path, str) and "://" not in path else []
 
 
 def _list_paths(registry: Registry, role: str, table: PluginTable) -> Sequence[str]:

@@ -18,11 +18,15 @@ from node.services.tasks.dead_letters import LetterWrites
 from node.services.tasks.diffs import TaskDiffs
 from node.services.tasks.editing import TaskEdits
 from node.services.tasks.export import Exporter, TaskExports
+from node.services.tasks.home_node import TaskHomes
 from node.services.tasks.home_region import HomeRegions, LatencyProbe, NearestRegions
 from node.services.tasks.listing import SlotSearch, TaskLists
+from node.services.tasks.local_paths import PathLocator
 from node.services.tasks.log_expiry import LogExpiry
 from node.services.tasks.log_reads import LogReads
 from node.services.tasks.losses import CopyInspections
+from node.services.tasks.node_dependents import DependentTasks
+from node.services.tasks.path_index import PathIndex
 from node.services.tasks.preview import TaskPreviews
 from node.services.tasks.read import TaskReads
 from node.services.tasks.replicas import Replicas
@@ -69,10 +73,13 @@ class TaskService(Service):
         super().__init__(host)
         replicas = Replicas(host.core, host.rpc, host.health)
         store = TaskStore(host)
-        roots = TaskRoots(host.core, host.registry, host.health)
+        roots = TaskRoots(host.registry, host.health)
+        locator = PathLocator(host.core, host.registry, host.health)
+        homes = TaskHomes(locator, roots, host.rpc, replicas, store)
+        self._paths = PathIndex(locator, host.driver.compactor)
         self._nearest = NearestRegions(host.core, host.rpc)
-        self.submits = TaskSubmits(host, replicas, HomeRegions(host.core, replicas, self._nearest), roots)
-        self.reads = TaskReads(host, replicas, store, roots)
+        self.submits = TaskSubmits(host, replicas, HomeRegions(host.core, replicas, self._nearest), homes)
+        self.reads = TaskReads(host, replicas, store, homes)
         self.lists = TaskLists(host, replicas)
         releases = SourceReleases(host)
         inspections = CopyInspections(host)
@@ -102,9 +109,12 @@ class TaskService(Service):
             diffs,
             TaskExports(host.registry, host.rpc, replicas),
             HistoryTransfer(host, replicas, self.submits),
-            TaskCreator(store, host.registry, host.ring),
-            TaskChanger(store, host.registry, host.health.list_connections, host.ring),
+            TaskCreator(store, host.registry, host.ring, locator),
+            TaskChanger(store, host.registry, host.health.list_connections, host.ring, locator),
             search,
+            homes,
+            self._paths,
+            DependentTasks(locator, self.lists, search),
             StreamLists(host, self.lists, search, diffs.list_differing_streams),
             Exporter(host.registry, host.roots, host.quotas.get_policy),
             CopyTakeovers(replicas, store),
@@ -142,7 +152,9 @@ class TaskService(Service):
             )
 
     async def run(self) -> None:
-        await asyncio.gather(self._nearest.run(), self._log_expiry.run(), self.submits.upstream.watch_upstream_tasks())
+        await asyncio.gather(
+            self._nearest.run(), self._log_expiry.run(), self._paths.run(), self.submits.upstream.watch_upstream_tasks()
+        )
 
     async def collect_metrics(self) -> Iterable[Metric]:
         """Report the tasks that this node schedules, so the sum over all nodes is the total for the mesh."""

@@ -1,6 +1,7 @@
 """Creates tasks. `TaskSubmits` checks and places them on any node, and `TaskCreator` writes them on a replica."""
 
 import contextlib
+import itertools
 import uuid
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -29,10 +30,12 @@ from node.service import ServiceHost
 from node.services.tasks.companions import update_companions
 from node.services.tasks.dependencies import UpstreamReader
 from node.services.tasks.group_commit import StoredTasks, SubmitBatcher, SubmitTerms, can_join_group, parse_member_key
+from node.services.tasks.home_node import HomeChoice, TaskHomes
 from node.services.tasks.home_region import HomeRegions, get_pinned_region
+from node.services.tasks.local_paths import PathLocator
 from node.services.tasks.losses import TaskLosses, should_keep_rows
+from node.services.tasks.path_index import MAX_BATCH_TASKS
 from node.services.tasks.replicas import ReadTask, Replicas
-from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run, require_disks
 from node.spec.check import CheckedSpec, CheckQueue, SpecCache, SpecChecker
 from node.spec.connections import strip_connection_url
@@ -43,7 +46,7 @@ from node.spec.problems import InvalidSpec, diff_specs, redact_value
 from plugins.registry import Registry
 from sharding.ids import TaskId, derive_batch_name, parse_task_id
 from sharding.slots import hash_task_name
-from state.commands import AbandonRun, Command, CommandSites, ReplaceSpec, StartRun, Undelete
+from state.commands import AbandonRun, Command, CommandSites, Home, ReplaceSpec, StartRun, Undelete
 from state.entries import TaskGroup
 
 Durability = Annotated[
@@ -98,7 +101,7 @@ class Submitted(msgspec.Struct, kw_only=True):
     """The result of a submit.
 
     `ids`: in the order of the specs. `created`: False if the tasks existed already. `tasks`: those of a single spec,
-    or of `sinks`. `key`: the key for resending the request.
+    or of `sinks`. `key`: the key for resending the request. `path_warnings`: on which hosts the local paths are.
     """
 
     key: str
@@ -106,6 +109,7 @@ class Submitted(msgspec.Struct, kw_only=True):
     created: bool
     durability: int
     tasks: list[Task] = []
+    path_warnings: list[str] = []
 
 
 @contextlib.contextmanager
@@ -120,11 +124,12 @@ def refuse_invalid_spec() -> Iterator[None]:
 class TaskSubmits:
     tag = "tasks"
 
-    def __init__(self, host: ServiceHost, replicas: Replicas, home_regions: HomeRegions, roots: TaskRoots) -> None:
+    def __init__(self, host: ServiceHost, replicas: Replicas, home_regions: HomeRegions, homes: TaskHomes) -> None:
         self._host = host
         self._replicas = replicas
         self._home_regions = home_regions
-        self.roots = roots
+        self.homes = homes
+        self.roots = homes.roots
         self.upstream = UpstreamReader(host, replicas)
         self.check_queues = defaultdict[str | None, CheckQueue](CheckQueue)
         """By the tenant of the sender's token."""
@@ -257,16 +262,38 @@ class TaskSubmits:
     async def _create_tasks(
         self, specs: Sequence[CheckedSpec], *, key: str | None, durability: int | None, force: bool, confirmed: bool
     ) -> Submitted:
-        tenant = specs[0].tenant
         canonical = await self.admit_tasks(specs)
         if len(specs) == 1:
             cache_checked_spec(canonical[0], specs[0].spec)
 
-        roots = self.roots.find_used_roots(specs)
+        choice = await self.homes.choose_home(specs, reserve=True)
+        roots = choice.home.roots
         region = await self._home_regions.choose_region(specs, tied=self.roots.has_local_root(roots))
         if durability is None and self._host.config.state.durability == 1:
             durability = 1  # the setting 2 stays None, because it accepts one disk if no second one answers
-        terms = SubmitTerms(tenant, region, tuple(roots.items()), durability, force, confirmed)
+        terms = SubmitTerms(
+            specs[0].tenant, region, tuple(roots.items()), choice.home.node, durability, force, confirmed
+        )
+        submitted = await self._store_tasks(terms, key, specs, canonical)
+        if choice.users:
+            await self._add_path_warnings(submitted, specs, choice)
+        return submitted
+
+    async def _add_path_warnings(self, submitted: Submitted, specs: Sequence[CheckedSpec], choice: HomeChoice) -> None:
+        for checked, task in itertools.zip_longest(specs[:MAX_BATCH_TASKS], submitted.tasks[:MAX_BATCH_TASKS]):
+            has_earlier_home = task is not None and (task.revision or not submitted.created)
+            if has_earlier_home:
+                warnings = await self.homes.fetch_warnings(task, checked.spec)
+            else:
+                warnings = self.homes.list_new_warnings(checked.spec, choice)
+            submitted.path_warnings += warnings
+            if task is not None:  # a bulk submit gets only ids
+                task.warnings += warnings
+
+    async def _store_tasks(
+        self, terms: SubmitTerms, key: str | None, specs: Sequence[CheckedSpec], canonical: list[bytes]
+    ) -> Submitted:
+        tenant = terms.tenant
 
         # Single tasks without a key that arrive together are written as one group.
         if key is None and len(specs) == 1 and can_join_group(specs[0]):
@@ -305,7 +332,7 @@ class TaskSubmits:
     ) -> StoredTasks:
         """Have a replica create the tasks. The quotas get `reserved` tasks back if none was created."""
         call = CreateTasks(
-            submissions=groups, tenant=terms.tenant, key=key, origin=self._host.core.me, roots=dict(terms.roots),
+            submissions=groups, tenant=terms.tenant, key=key, origin=terms.origin, roots=dict(terms.roots),
             durability=terms.durability, force=terms.force, each=each, confirmed=terms.confirmed,
         )  # fmt: skip
         try:
@@ -376,7 +403,8 @@ class TaskSubmits:
 class TaskCreator:
     """Answers the calls of `TaskSubmits` for the slots that this node holds."""
 
-    def __init__(self, store: TaskStore, registry: Registry, ring: KeyRing) -> None:
+    def __init__(self, store: TaskStore, registry: Registry, ring: KeyRing, locator: PathLocator) -> None:
+        self._locator = locator
         self._ring = ring
         self._core = store.core
         self._store = store
@@ -527,7 +555,9 @@ class TaskCreator:
         commands: list[Command] = []
         if deleted:
             self._check_name_conflict(submission, call.tenant)
-            commands += _build_undelete_commands(reader, submission.specs[0], self._registry)
+            change = self._locator.plan_change(reader, submitted, Home(call.roots, call.origin))
+            commands += _build_undelete_commands(reader, submission.specs[0], self._registry, moves=bool(change.move))
+            commands += change.commands
         elif starts_over or spec.range != submitted.range:
             commands.append(ReplaceSpec(submission.specs[0], added_generations=int(starts_over)))
         if commands and not call.confirmed:
@@ -550,9 +580,14 @@ class TaskCreator:
         return []
 
 
-def _build_undelete_commands(reader: TaskReader, spec: bytes, registry: Registry) -> list[Command]:
-    """Build the commands that restore a deleted task. It reads its source from the beginning."""
-    keeps_rows = should_keep_rows(reader.effective.spec, decode_spec(spec), registry)
+def _build_undelete_commands(
+    reader: TaskReader, spec: bytes, registry: Registry, *, moves: bool = False
+) -> list[Command]:
+    """Build the commands that restore a deleted task. It reads its source from the beginning.
+
+    `moves`: its local paths are now on another host.
+    """
+    keeps_rows = not moves and should_keep_rows(reader.effective.spec, decode_spec(spec), registry)
     return [Undelete(), ReplaceSpec(spec, cursor=None) if keeps_rows else ReplaceSpec(spec, added_generations=1)]
 
 

@@ -12,7 +12,7 @@ from node.core.task_view import TaskReader, format_timestamp
 from node.spec.edits import apply_spec_changes
 from node.spec.problems import diff_specs
 from state import merge
-from state.commands import Command, CommandSites, decode_command
+from state.commands import Command, CommandSites, SetHome, decode_command
 
 MAX_ENTRIES = 200
 HIDDEN_SECTIONS = ("/source", "/sink", "/transform", "/streams", "/steps")
@@ -65,7 +65,8 @@ def merge_logs(
 
 
 def _list_changes(reader: TaskReader) -> Iterator[LogEntry]:
-    commands = sorted(reader.facts.commands, key=lambda command: (command.revision, command.at_ms))
+    shown = (command for command in reader.facts.commands if command.kind != SetHome.kind)  # it is part of an edit
+    commands = sorted(shown, key=lambda command: (command.revision, command.at_ms))
 
     def get_spec_after(count: int) -> Any:
         return msgspec.to_builtins(apply_spec_changes(reader.raw_spec, merge.merge_commands(commands[:count])).current)

@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import itertools
 import uuid
 from typing import Literal
 
@@ -20,6 +21,7 @@ from node.core.user_facts import FactWrite
 from node.problems import Refused, build_not_found, build_refusal, summarize_problems
 from node.service import ServiceHost
 from node.services.tasks.companions import update_companions
+from node.services.tasks.path_index import MAX_BATCH_TASKS
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas
 from node.services.tasks.store import TaskStore, require_disks
 from node.services.tasks.submit import TaskSubmits
@@ -29,7 +31,18 @@ from node.spec.problems import InvalidSpec
 from sharding.ids import parse_task_id
 from state import facts as model
 from state import merge
-from state.commands import AbandonRun, Command, Pause, ReplaceSpec, ReplayLetters, RetryRun, StartRun, Undelete
+from state.commands import (
+    AbandonRun,
+    Command,
+    Home,
+    Pause,
+    ReplaceSpec,
+    ReplayLetters,
+    RetryRun,
+    SetHome,
+    StartRun,
+    Undelete,
+)
 from state.envelope import Writer
 from state.snapshot import StoredFact
 from state.storage.archive import compress_facts, decompress_facts
@@ -107,11 +120,9 @@ class HistoryTransfer:
             checked = await self._submits.check_replacement(request.spec, None)
             _replace_definition(history, checked, writer=self._core.writer, start_over=request.start_over)
             data = compress_facts(list(history.ledger.iter_facts()))
-            roots = self._submits.roots.find_used_roots([checked])
-        elif missing := sorted(entry.roots.keys() - self._host.health.roots.keys()):
-            raise ValueError(f"this node has no root {missing[0]}; declare [roots.{missing[0]}] in node.toml")
+            home = (await self._submits.homes.choose_home([checked], reserve=not request.plan)).home
         else:
-            roots = {name: self._host.health.roots[name][1] for name in entry.roots}
+            home = await self._choose_home(history, reserve=not request.plan)
 
         named = entry.name and await self._replicas.find_named_task(entry.name, entry.tenant)
         if named and named != history.id:
@@ -121,9 +132,27 @@ class HistoryTransfer:
 
         call = ImportTask(
             slot=task.slot, batch=task.batch, facts=data, plan=request.plan, pause=not request.resume,
-            origin=self._core.me, roots=roots,
+            origin=home.node, roots=home.roots,
         )  # fmt: skip
         return await self._replicas.write(task.slot, call)
+
+    async def _choose_home(self, history: TaskGroupHistory, *, reserve: bool) -> Home:
+        """Keep the task's folders if this mesh has them, or else choose as a submit does. Raises ValueError."""
+        homes = self._submits.homes
+        group = history.group
+        tasks = [history.build_task(index) for index in itertools.islice(group.present, MAX_BATCH_TASKS)]
+        roots = {name: folder for task in tasks for name, folder in task.home.roots.items()}
+        here = homes.locator.build_home(self._core.me, roots)
+        if missing := [name for name, folder in here.roots.items() if not folder]:
+            raise ValueError(f"this node has no root {missing[0]}; declare [roots.{missing[0]}] in node.toml")
+        if not roots:
+            return here
+
+        specs = [task.effective.spec for task in tasks]
+        nodes = [self._core.me, *sorted(self._core.ownership.get_live_nodes())]
+        holders = [node for node in nodes if homes.locator.build_home(node, roots).roots == roots]
+        kept = homes.find_allowed_home(specs, here, holders)
+        return kept or (await homes.choose_among_hosts(specs, here, reserve=reserve)).home
 
     async def _check_task_runnable(self, history: TaskGroupHistory) -> None:
         task = history.build_task().effective
@@ -197,6 +226,11 @@ class HistoryTransfer:
         elif paused:
             self._add_command(history, paused, Pause())
         self._replace_run_if_connection_differs(history)
+
+        # The home in the submit does not count if an edit has replaced it, or if this mesh keeps its own submit.
+        moved = [index for index, facts in history.group.tasks.items() if merge.merge_commands(facts.commands).home]
+        if call.roots and (moved or deleted is not None):
+            self._add_command(history, moved or [0], SetHome(call.roots, call.origin))
 
         new = {}
         for fact in history.rewrite_facts(self._core.writer, origin=call.origin, roots=call.roots):

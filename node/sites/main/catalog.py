@@ -322,8 +322,8 @@ class TaskCatalog:
             generation=reader.effective.generation,
             cancelled=not reader.live_task.recurring,
             history=history,
-            roots=reader.group.roots,
-            origin=reader.group.origin,
+            roots=reader.home.roots,
+            origin=reader.home.node,
             earlier_specs=_list_replaced_specs(reader),
         )
 

@@ -45,8 +45,20 @@ const renderControls = (node) => {
   ];
 };
 
+const fetchDependents = (node) => get(`/v1/nodes/${encodeURIComponent(node.id)}/dependents`)
+  .catch(() => ({ tasks: [], partial: true }));
+
+const renderDependents = ({ tasks, partial }, done) => [
+  tasks.length > 0 && h('div.notice', null,
+    h('p', null, `${count(tasks.length, 'task')} cannot run without this node:`),
+    tasks.map(({ id, name, needs }) =>
+      h('p', null, h('a', { href: `#/tasks/${id}` }, name ?? id), `: ${needs.join(', ')}`))),
+  partial && h('p', null, 'Not all tasks could be checked. Some may need its files or secrets.'),
+  done && !partial && !tasks.length && h('p', null, 'You may stop this node.'),
+];
+
 const describeDrain = ({ done, copies, slots, running }) => (done
-  ? 'Everything is elsewhere. You may stop this node.'
+  ? 'Other nodes hold the state of all tasks.'
   : `Still to hand over: ${count(copies, 'copy', 'copies')}, ${count(slots, 'slot')}, ${count(running, 'job')}.`);
 
 const renderNode = (node, work, mesh) => {
@@ -60,6 +72,7 @@ const renderNode = (node, work, mesh) => {
       node.draining && state(drain?.done ? 'drained' : 'draining')),
     node.reason && h('p.error', null, node.reason),
     drain && h('p', null, describeDrain(drain)),
+    node.dependents && renderDependents(node.dependents, drain?.done),
     drain?.problem && h('p.error', null, prose(drain.problem)),
     facts([
       ['share of the work', formatShare(node.slots, mesh.slots)],
@@ -104,7 +117,11 @@ const explainJoining = () => openDialog('Add a node', [
 /** The view `#/mesh`. The query `node` chooses the node whose failover is drawn; by default a dead one. */
 export const nodes = async ({ mesh, query }) => {
   const placements = new Map((await get('/v1/placement')).map((placement) => [placement.node, placement]));
-  const all = mesh.nodes.map((node, index) => ({ ...node, color: `s${index % COLORS}` }));
+  const all = await Promise.all(mesh.nodes.map(async (node, index) => ({
+    ...node,
+    color: `s${index % COLORS}`,
+    dependents: !mesh.tenant && (node.draining || node.state === 'dead') && await fetchDependents(node),
+  })));
   const regions = [...new Set(all.map(({ region }) => region))].sort();
   const chosen = all.find(({ id }) => id === query.get('node')) ?? all.find((node) => node.state === 'dead') ?? all[0];
   return [
