@@ -31,7 +31,7 @@ _LOCAL_WORDS = re.compile(
     r"|ModuleNotFoundError|ImportError|no module named|cannot open shared object|command not found|status 127",
     re.IGNORECASE,
 )
-_WRONG_PASSWORD = re.compile(r"authentication failed|access denied for user|login failed for user", re.IGNORECASE)
+_WRONG_PASSWORD = re.compile(r"(authentication|login) failed|access denied for user", re.IGNORECASE)
 """It outranks the words above, because a driver lists each address that it has tried before the login."""
 _CREDENTIAL_WORDS = re.compile(r"token|key\b|password|credential|signature|scope|authenticat", re.IGNORECASE)
 MAX_CAUSES = 20
