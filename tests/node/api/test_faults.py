@@ -40,7 +40,7 @@ async def test_a_failed_run_names_its_side_and_its_remedies(client: AsyncClient,
     shutil.rmtree(node.root / "faults")
     await client.submit_task(spec)
     task = await wait_for_task(client, "faults")
-    fault = Fault(code="sink-behind", side="sink", plugin="jsonl", remedies=(FULL_REFRESH, "accept-sink"))
+    fault = Fault(code="sink-behind", side="sink", plugin="jsonl", remedies=(FULL_REFRESH, "accept-sink"), host="first")
     assert task.run is not None
     assert task.last_fault == task.run.fault == (await client.list_errors("faults"))[0].fault == fault
     assert "run `collect run faults --full-refresh`" in str(task.last_error)
