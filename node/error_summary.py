@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from collect_node.grouping import group_by
 from collect_node.plugin.faults import REMEDY_SEPARATOR, name_hosts
 from collect_node.plurals import format_count
-from collect_node.schema.tasks import ErrorEntry, explain_reload
+from collect_node.schema.tasks import AvoidedHost, ErrorEntry, Task, explain_reload
 
 VARIABLE_PARTS = re.compile(r"'[^']*'|\"[^\"]*\"|(?<![:/])/[^\s/][^\s:;,]*|\d+(?:[.,]\d+)*")
 
@@ -27,6 +27,18 @@ def describe_dead_letters(count: int, ref: str, *, captures_changes: bool = Fals
         f"{format_count(count, 'dead letter')}; `collect task retry {ref} --dead-letters` delivers "
         f"the rows that were set aside, and `collect task errors {ref} --discard` deletes them"
     )
+
+
+def _describe_avoided_host(avoided: AvoidedHost) -> str:
+    """Say where a task has failed and why, and where it has worked since."""
+    elsewhere = f", but works on {', '.join(avoided.succeeded_on)}" if avoided.succeeded_on else ""
+    return f"it failed on {avoided.host} at {avoided.failed_at}{elsewhere}: {avoided.error}"
+
+
+def list_other_host_failures(task: Task) -> list[str]:
+    """Describe the failures on the hosts that a task avoids, except for the one that its reason gives."""
+    named = task.reason_fault.host if task.reason_fault else None
+    return [_describe_avoided_host(avoided) for avoided in task.avoided_hosts if avoided.host != named]
 
 
 def summarize_errors(errors: Iterable[ErrorEntry]) -> list[str]:

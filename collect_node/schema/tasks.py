@@ -249,11 +249,13 @@ class TargetSummary(msgspec.Struct, kw_only=True):
     """The targets of a task after its last run.
 
     `states`: their number in each state. `errors`: up to five, by id. `list_error`: why the previous list was used.
+    `faults`: the `errors` as values.
     """
 
     states: dict[str, int] = {}
     errors: dict[str, str] = {}
     list_error: str | None = None
+    faults: dict[str, Fault] = {}
 
 
 class AvoidedHost(msgspec.Struct, kw_only=True):

@@ -87,6 +87,7 @@ def _add_targets(task: Task, totals: TargetTotals) -> None:
     task.targets = TargetSummary(
         states={state: count for state, count in states.items() if count > 0},
         errors=errors,
+        faults={target: fault for target, _, fault in totals.errors if fault},
         list_error=totals.list_error or None,
     )
 
@@ -543,7 +544,7 @@ class TaskReader:
 
     def _find_reason_fault(self, task: Task) -> Fault | None:
         """Return the fault of the error that the task's reason quotes, if it quotes one."""
-        if task.reason_code == "retrying" and self.live_run is not None:
+        if task.reason_code in ("retrying", QUARANTINED) and self.live_run is not None:
             shard = self.live_run.find_retried_shard()
             return shard.fault if shard else None
         quotes_last_error = task.reason_code == "last-run" or task.reason == task.last_error

@@ -7,6 +7,7 @@ import msgspec
 from cyclopts import Parameter
 
 from collect_node import AsyncClient
+from collect_node.plugin.faults import name_host
 from collect_node.schema.alerts import AlertStatus, Severity, Silence
 from node.cli.failures import CommandError, UsageError, sanitize_text
 from node.cli.output import format_pairs, print_item, print_items
@@ -46,7 +47,7 @@ def show_alert(alert: Id, /, *, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     }
     print(format_pairs(_build_alert_row(status) | sent))
     for example in status.examples:
-        print(sanitize_text(f"  {example.name or 'mesh'}: {example.text}"))
+        print(sanitize_text(f"  {example.name or 'mesh'}: {name_host(example.text, example.fault)}"))
 
 
 def send_alert(

@@ -50,7 +50,7 @@ from node.cli.session import (
 )
 from node.cli.tasks.sites import MAX_ROWS, print_sites, require_local_runs
 from node.cli.tasks.targets import format_target_summary, show_targets
-from node.error_summary import summarize_errors
+from node.error_summary import list_other_host_failures, summarize_errors
 from node.spec.units import format_duration, format_size
 
 PAGE_SIZE = 1000
@@ -394,6 +394,8 @@ def format_task(task: Task, names: NodeNames) -> str:
     """Format a task as lines of names and values. `names`: node id -> name."""
     head = _describe_task(task, names) | _describe_forecast(task) | _describe_changes(task.changes)
     pairs = format_pairs(head, colour=should_use_colour())
+    if failures := list_other_host_failures(task):
+        pairs = "\n".join([pairs, "", *map(sanitize_text, failures)])
 
     if task.targets is not None:
         return f"{pairs}\n\n{format_target_summary(task.targets)}"

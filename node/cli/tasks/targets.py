@@ -4,6 +4,7 @@ import sys
 from typing import Any
 
 from collect_node import AsyncClient
+from collect_node.plugin.faults import name_host
 from collect_node.schema.targets import TargetItem, TargetPage, format_cursors, format_states, rank_target
 from collect_node.schema.tasks import TargetSummary
 from node.cli.failures import sanitize_text
@@ -17,7 +18,8 @@ MAX_TERMINAL_ROWS = 40
 def format_target_summary(summary: TargetSummary) -> str:
     """Format what the mesh knows of the targets. It needs no sink."""
     head = f"{format_states(summary.states)}; --targets lists them"
-    return "\n".join([head, *(sanitize_text(f"{target}: {error}") for target, error in summary.errors.items())])
+    errors = (f"{target}: {name_host(error, summary.faults.get(target))}" for target, error in summary.errors.items())
+    return "\n".join([head, *map(sanitize_text, errors)])
 
 
 def show_targets(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
@@ -51,5 +53,5 @@ def _build_short_row(target: TargetItem) -> dict[str, Any]:
         "last success": target.last_success or "never",
         "cursor": format_cursors(target) or None,
         "rows of last run": target.rows,
-        "error": target.error,
+        "error": target.error and name_host(target.error, target.fault),
     }

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Literal
 
 from collect_node import AsyncClient, WaitTimeout
 from collect_node.client.runs import STATES_BY_SEVERITY, has_run_ended, poll_mesh, summarize_runs
+from collect_node.plugin.faults import name_host
 from collect_node.plurals import format_count
 from collect_node.schema.results import RunResult, StreamResult
 from collect_node.schema.tasks import TERMINAL, Task
@@ -78,7 +79,9 @@ def wait_for_task(
     if task.state != until and not has_run_ended(task):
         raise CommandError(f"{label} is {task.state}, not {until}, after {limit:g} s")
 
-    print(f"{label} {task.state}{f': {sanitize_text(task.reason)}' if task.reason else ''}")
+    print(
+        f"{label} {task.state}{f': {sanitize_text(name_host(task.reason, task.reason_fault))}' if task.reason else ''}"
+    )
     _print_held_names([task])
     if task.state == until:
         return OK
@@ -201,7 +204,10 @@ def format_task_line(task: Task, trouble: str | None) -> str:
     parts = [f"{get_task_label(task)}  {task.state}", *_describe_run(task)]
     if task.state == "scheduled" and run is None and task.next_run_at:
         parts.append(f"first run at {task.next_run_at}; `collect run {get_task_label(task)}` starts one now")
-    parts.append(sanitize_text(task.reason or (run and run.error) or ""))
+    if task.reason:
+        parts.append(sanitize_text(name_host(task.reason, task.reason_fault)))
+    elif run and run.error:
+        parts.append(sanitize_text(name_host(run.error, run.fault)))
     if task.state == "paused":
         parts.append(f"`collect task resume {get_task_label(task)}` continues it")
     if trouble:

@@ -204,7 +204,7 @@ class JobRun:
         """Do the work of a job that belongs to no run, or whose kind a feature has added."""
         match self.job.key.kind:
             case "try" if self.job.key.shard in (probe.TEST, probe.LIST):
-                self._step = f"connection {probe.get_probed_table(self.plugins.facts.spec)['connection']}"
+                self._step = f"connection {probe.get_probed_table(self.plugins.facts.spec).get('connection', 'test')}"
                 return _describe_result(await probe.probe_connection(self.plugins))
             case "try":
                 self._step = f"source {self.plugins.facts.source}"

@@ -46,12 +46,19 @@ def build_probe_job(
     info: ConnectionInfo, run: str = "try", *, isolated: bool = False, streams: bool, schema: str = ""
 ) -> Job:
     table = build_probe_table(info, schema)
-    spec = TaskSpec(source=table, sink=[], tenant=info.tenant, isolated=isolated)
-    if choose_probe_role(info) == "sink":
+    role = choose_probe_role(info)
+    job = build_table_probe_job(table, role, run=run, tenant=info.tenant, isolated=isolated)
+    return replace(job, key=JobKey("try", run, "try", LIST)) if streams else job
+
+
+def build_table_probe_job(table: PluginTable, role: str, *, run: str, tenant: str, isolated: bool) -> Job:
+    """Build the job that tests the connection of a plugin with these options. `role`: "source" or "sink"."""
+    spec = TaskSpec(source=table, sink=[], tenant=tenant, isolated=isolated)
+    if role == "sink":
         spec = replace(spec, source={"plugin": "bench"}, sink=[table])
     return Job(
-        key=JobKey("try", run, "try", LIST if streams else TEST),
-        tenant=info.tenant,
+        key=JobKey("try", run, "try", TEST),
+        tenant=tenant,
         spec=msgspec.json.encode(spec),
         token=(0, "", 0),
     )

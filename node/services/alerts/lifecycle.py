@@ -51,15 +51,17 @@ def update_active_alert(alert: Alert | None, group: AlertGroup, *, now: datetime
     if alert is None or (now - alert.updated_at).total_seconds() >= REFRESH_INTERVAL:
         return after
 
-    # Most examples contain a time that changes in every round. Dead letters, targets and sites must be current.
-    compares_examples = group.rule in ("dead_letters", "targets") or _list_sites(alert) != _list_sites(group)
+    # Most examples contain a time that changes in every round. Dead letters, targets and places must be current.
+    compares_examples = group.rule in ("dead_letters", "targets") or _list_places(alert) != _list_places(group)
     examples = alert.examples if compares_examples else group.examples
     is_unchanged = replace(alert, updated_at=now, examples=examples) == after
     return alert if is_unchanged else after
 
 
-def _list_sites(group: AlertGroup) -> list[str]:
-    return [example.site for example in group.examples if example.site]
+def _list_places(group: AlertGroup) -> list[str]:
+    """List the sites and the hosts that the examples name."""
+    sites = [example.site for example in group.examples if example.site]
+    return sites + sorted({example.fault.host for example in group.examples if example.fault})
 
 
 def update_absent_alert(alert: Alert, *, now: datetime, settled: bool, complete: bool) -> Alert | None:

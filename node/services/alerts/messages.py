@@ -23,6 +23,9 @@ def summarize_alert(alert: AlertGroup) -> str:
     count = alert.count - alert.muted or alert.count  # if all are muted, all count
     if not first.name:  # it concerns the whole mesh
         return split_remedy(first.text, first.fault)[0]
+    if alert.rule == "host":
+        tasks = f"task {first.name}" if count == 1 else f"{count:,} tasks, such as {first.name}"
+        return f"{alert.cause} ({tasks}): {split_remedy(first.text, first.fault)[0]}"
     noun = "tasks" if first.task else "nodes"
     who = first.name if count == 1 else f"{count:,} {noun}"
     if first.site:
@@ -41,11 +44,11 @@ def summarize_alert(alert: AlertGroup) -> str:
 
 def to_concern(alert: Alert, *, name_tenant: bool) -> Concern:
     """Describe an alert about tasks or sites for the health of the mesh. A site cannot make the mesh fail."""
-    tenant = f"tenant {alert.tenant}: " if name_tenant and alert.tenant != "default" else ""
+    tenant = f"tenant {alert.tenant}: " if name_tenant and alert.tenant not in (None, "default") else ""
     several = (alert.count - alert.muted or alert.count) > 1
     first = alert.examples[0]
     is_site = first.site is not None
-    is_one_task = not (several or is_site)
+    is_one_task = not (several or is_site or alert.rule == "host")
     remedy = split_remedy(first.text, first.fault)[1] if is_one_task else ""
     prefix = f"{tenant}task " if is_one_task else tenant
 

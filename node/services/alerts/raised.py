@@ -5,8 +5,10 @@ from collections.abc import Callable, Iterator
 from functools import cache
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from collect_node.plugin.changes import ChangePosition
-from collect_node.plugin.faults import TABLE_STOPPED
+from collect_node.plugin.faults import TABLE_STOPPED, Fault
 from collect_node.schema.alerts import AlertExample
 from node.calls import NoteAssignedAlert, handles
 from node.clock import read_boottime, read_wall_ms
@@ -65,8 +67,9 @@ class PluginAlerts:
             return
         if call.tenant == UPSTREAM and call.end != "now":
             await self._host.rpc.call_local(NoteAssignedAlert(call.task))
+        fault = replace(call.fault, host=self._host.config.node.name)
         alert = KeepAlert(
-            call.tenant, call.task, call.name, call.text[:MAX_TEXT_LENGTH], call.critical, call.end, call.fault
+            call.tenant, call.task, call.name, call.text[:MAX_TEXT_LENGTH], call.critical, call.end, fault
         )
         steward = self._host.core.find_steward(task.slot) or self._host.core.me
         try:
@@ -79,7 +82,7 @@ class PluginAlerts:
         entries = self._by_tenant.setdefault(call.tenant, {})
         task = call.task
         cause = normalize_error(call.text)
-        example = AlertExample(call.name or task, call.text, task)
+        example = AlertExample(call.name or task, call.text, task, fault=Fault(host=call.fault.host))
         symptom = Symptom(call.tenant, "plugin", cause, example, "critical" if call.critical else "warning")
         table = call.fault.table if call.fault.cause == TABLE_STOPPED else None
         key = (task, cause if table is None else f"table {table}")  # the cause omits the digits in a name

@@ -20,6 +20,7 @@ from node.service import ServiceHost
 from node.services.alerts.backlogs import BacklogWatcher
 from node.services.alerts.change_lag import ChangeWatcher
 from node.services.alerts.checked import CheckedTasks
+from node.services.alerts.hosts import HostWatcher
 from node.services.alerts.raised import PluginAlerts
 from node.services.alerts.settings import RULES, WAIT, AlertRule
 from node.services.alerts.stalls import StallDetector
@@ -58,6 +59,7 @@ class SymptomScanner:
         self._core = host.core
         self.raised = PluginAlerts(host, self._find_task)
         self.stalls = StallDetector(host)
+        self.hosts = HostWatcher(host, self._find_task)
         self.changes = ChangeWatcher(host)
         self.backlogs = BacklogWatcher(host, self.changes.open_task)
         self.groups: list[AlertGroup] | None = None
@@ -154,6 +156,7 @@ class SymptomScanner:
                 yield [*self.stalls.check_task(task), *find_dead_letters(task)]
                 self.changes.watch_task(task)
                 self.backlogs.watch_task(task)
+                self.hosts.watch_task(task)
                 checked.note_task(task, read_wall_ms())
             yield from self._scan_ended_tasks(ledger, frozenset(live))
             checked.compared |= self._ended[slot][2].compared
@@ -161,6 +164,7 @@ class SymptomScanner:
         for group in [group for groups in scheduler.bulk.values() for group in groups]:
             if group in scheduler.bulk.get((group.slot, group.batch), ()):  # it may have ended or moved meanwhile
                 yield list(self.stalls.check_group(group))
+        yield from self.hosts.scan_tasks()
         self._lagging = behind
 
     def _list_symptoms(self, task: LiveTask, rules: Mapping[str, AlertRule], linger: float) -> list[Symptom]:
@@ -203,6 +207,7 @@ class SymptomScanner:
                 symptoms = list(find_dead_letters(live_task))
                 self.changes.watch_task(live_task)
                 self.backlogs.watch_task(live_task)
+                self.hosts.watch_task(live_task)
                 if is_recent:
                     symptoms += self._list_symptoms(live_task, {}, linger=0)
                     checked.note_task(live_task, read_wall_ms())

@@ -34,7 +34,7 @@ class AlertService(Service):
         self._store = AlertStore(host)
         self._scan = SymptomScanner(host)
         self._steward = AlertSteward(host, self._store)
-        self.parts = (AlertRoutes(self._store), self._steward, self._scan.raised, self._scan.stalls)
+        self.parts = (AlertRoutes(self._store), self._steward, self._scan.raised, self._scan.stalls, self._scan.hosts)
 
     def list_warnings(self) -> Iterable[str]:
         return self._steward.list_warnings()
@@ -83,6 +83,7 @@ class AlertService(Service):
             await asyncio.gather(
                 self._repeat_step(lambda: self._scan.scan_symptoms(self._store.list_active_silences())),
                 self._repeat_step(self._steward.run_round),
+                self._repeat_step(self._scan.hosts.test_routes),
                 self._scan.changes.run(),
                 self._scan.backlogs.run(),
             )

@@ -95,7 +95,18 @@ class StallDetector:
         elif outage := _find_outage(task, name):
             yield outage
         elif reason := self._explain_stall(task):
-            yield self._build_stall_symptom(task.tenant, AlertExample(name, reason, str(task.id)))
+            example = AlertExample(name, reason, str(task.id), fault=self._locate_stall(task))
+            yield self._build_stall_symptom(task.tenant, example)
+
+    def _locate_stall(self, task: LiveTask) -> Fault | None:
+        """Return the fault of the first job that has failed, or else one that names the host of a running job."""
+        if task.run is None:
+            return None
+        for shard in (*task.run.shards.list_begun_shards(), task.run.step):
+            if shard.error:
+                return shard.fault
+        node = next((shard.node for shard in task.run.list_leased_shards()), None)
+        return Fault(host=self._core.scheduler.get_node_name(node)) if node else None
 
     def check_group(self, group: BulkGroup) -> Iterator[Symptom]:
         """Check all tasks of a bulk group together. A task leaves its group when it reports progress."""
@@ -176,7 +187,7 @@ class StallDetector:
     def _build_stall_symptom(self, tenant: str, example: AlertExample, tasks: int = 1) -> Symptom:
         text = f"no progress for more than {format_duration(self._limit)}: {example.text}"
         cause = f"no progress: {normalize_error(example.text)}"
-        example = AlertExample(example.name, text[:MAX_TEXT_LENGTH], example.task)
+        example = AlertExample(example.name, text[:MAX_TEXT_LENGTH], example.task, fault=example.fault)
         return Symptom(tenant, "stalled", cause[:MAX_TEXT_LENGTH], example, tasks=tasks)
 
 

@@ -27,6 +27,7 @@ BUILT_IN_RULES = (
     "quarantined",
     "blocked",
     "stalled",
+    "host",
     "dead_letters",
     "replication_slot",
     "change_lag",

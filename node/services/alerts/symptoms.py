@@ -9,7 +9,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from collect_node.grouping import group_by
-from collect_node.plugin.faults import Fault
+from collect_node.plugin.faults import Fault, name_host
 from collect_node.plugin.notices import ROWS_NOT_COMPARED, ROWS_REPAIRED, Notice
 from collect_node.plurals import format_count
 from collect_node.schema.alerts import AlertExample, AlertGroup, Severity, Silence
@@ -83,7 +83,9 @@ def find_symptoms(
     if reason and (task.recurring or task.find_next_request()):
         remedy = f"remove the cause, then run `collect task resume {task.id}`"
         cause = "quarantined after repeated hangs or crashes of its worker"
-        yield _build_symptom(task, "quarantined", cause, f"{reason}; {remedy}", severity="critical")
+        shard = task.run.find_retried_shard() if task.run else None
+        fault = Fault(host=shard.fault.host) if shard and shard.fault else None
+        yield _build_symptom(task, "quarantined", cause, f"{reason}; {remedy}", severity="critical", fault=fault)
     if task.desired.deleted:
         return
     for text in _list_run_warnings(task):
@@ -168,7 +170,7 @@ def _apply_rules(task: LiveTask, rules: Mapping[str, AlertRule], now_ms: int) ->
 def _list_target_problems(totals: TargetTotals) -> Iterator[tuple[str, str, float, Severity]]:
     """Yield the cause, the text, the weight and the severity of each. A cause never quotes a target."""
     if totals.failed:
-        errors = "".join(f"; {target}: {error}" for target, error, _ in totals.errors)
+        errors = "".join(f"; {target}: {name_host(error, fault)}" for target, error, fault in totals.errors)
         text = f"{totals.failed:,} of {format_count(totals.listed, 'target')} failed{errors}"
         yield "some targets have failed", text, totals.failed, "critical"
     if totals.list_error:
@@ -186,7 +188,9 @@ def _find_differences(companion: LiveTask) -> Iterator[Symptom]:
 
     comparison = read_comparison(companion.effective.spec)
     last = runs[-1]
-    findings: dict[str, list[str]] = {NOT_COMPARED: [last.error]} if last.state == "failed" else {}
+    findings: dict[str, list[str]] = (
+        {NOT_COMPARED: [name_host(last.error, last.fault)]} if last.state == "failed" else {}
+    )
     for notice, count in _list_findings(last.totals):
         if notice.kind == ROWS_NOT_COMPARED:
             text = notice.table or "the only table"

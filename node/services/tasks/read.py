@@ -44,7 +44,7 @@ from node.core.change_view import find_change_position
 from node.core.scheduling.pruning import find_late_unfinished_runs
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader
-from node.error_summary import describe_dead_letters, summarize_errors
+from node.error_summary import describe_dead_letters, list_other_host_failures, summarize_errors
 from node.execution.host.plugin_calls import CheckRunReading
 from node.problems import build_not_found, build_refusal
 from node.service import ServiceHost
@@ -375,6 +375,7 @@ def explain_task(placement: TaskPlacement) -> TaskExplanation:
             reasons.append(f"shard {shard.shard} is running on {node}")
     if not reasons:
         reasons.append("it waits for a free place on a node")
+    reasons += list_other_host_failures(task)
 
     if task.dead_letters:
         text = describe_dead_letters(

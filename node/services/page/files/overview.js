@@ -22,6 +22,7 @@ const RULE_LABELS = {
   dead_letters: 'dead letters',
   diff: 'differs',
   failed: 'failing',
+  host: 'host fails',
   plugin: 'warning',
   replication_slot: 'lagging',
 };
@@ -72,7 +73,7 @@ const renderProblem = ({ id, rule, cause, count: total, examples }, tone) => {
   const detail = hasCommand ? examples[0].text.split('; ')[0] : examples[0].text;
   const text = isAlike ? [rule === 'diff' && cause, detail].filter(Boolean).join(': ') : cause;
   const links = renderTaskLinks(tasks, total - examples.length + tasks.length);
-  const hosts = examples.map(({ fault }) => fault?.host);
+  const hosts = isAlike || rule !== 'host' ? examples.map(({ fault }) => fault?.host) : []; // that cause names its host
   const ofAllTasks = rule === 'dead_letters' && '#/dead-letters';
   const address = tasks.length === 1 ? `#/tasks/${tasks[0][0]}${RULE_TABS[rule] ?? ''}` : ofAllTasks;
   return renderProblemRow(id, state(tone, rule.startsWith('site_') ? 'at sites' : RULE_LABELS[rule] ?? rule),

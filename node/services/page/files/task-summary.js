@@ -42,6 +42,7 @@ function renderNotices(task, why, comparison) {
   return [
     renderFailure(task, why),
     renderStoppedTables(task),
+    task.avoided_hosts.filter(({ host }) => host !== task.reason_fault?.host).map(renderAvoidedHost),
     renderWaiting(task, why),
     task.late_s > 0 && h('p.notice', null, `This run should have ended ${duration(task.late_s)} ago.`),
     comparison?.state === 'different' && h('p.notice.bad', null,
@@ -67,6 +68,12 @@ function renderFailure(task, why) {
     h('h2', null, isRetrying ? 'This run has errors, and is trying again' : outcome),
     causes.slice(0, 5).map((cause) => h('p', null, renderSentence(formatError(cause)))),
     sides.map((side) => linkCulprit(task, side)));
+}
+
+function renderAvoidedHost({ host, error, failed_at: failedAt, succeeded_on: others }) {
+  return h('p.notice', null,
+    `The task failed on ${host} `, when(failedAt), others.length > 0 && `, but works on ${others.join(', ')}`, '. ',
+    renderSentence(formatError(error)));
 }
 
 /** Show cause and remedy in full, because the list of streams cuts them off. A run that ends fails with them. */

@@ -3,7 +3,7 @@
 import { button, confirmed, say } from './act.js';
 import { Problem, get, post, taskPath } from './api.js';
 import { h } from './dom.js';
-import { capitalize, card, count, number, state, table, when } from './show.js';
+import { capitalize, card, count, nameHost, number, state, table, when } from './show.js';
 import { isStreaming } from './task-cells.js';
 import { renderBound, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
 import { changeQuery, renderChip, renderPaging, renderSearch } from './tasks.js';
@@ -18,8 +18,8 @@ const listStates = (states) => Object.keys(TONES).filter((word) => states[word])
 
 /** Show what the mesh knows of the targets, which needs no sink: their numbers, and a few errors. */
 export const renderTargetsCard = (task) => {
-  const { states, errors } = task.targets;
-  const toRow = ([id, error]) => ({ key: id, cells: [id], remark: error });
+  const { states, errors, faults } = task.targets;
+  const toRow = ([id, error]) => ({ key: id, cells: [id], remark: nameHost(error, faults[id]) });
   return card(null,
     renderCardTitle('Targets', null, h('a', { href: taskAddress(task, 'targets') }, 'Show all targets')),
     h('div.badges', null, listStates(states).map((word) => state(TONES[word], `${number(states[word])} ${word}`))),
@@ -76,7 +76,7 @@ export async function renderTaskTargets({ task, query }) {
       number(target.rows),
       renderControls(task, target),
     ],
-    remark: target.error,
+    remark: nameHost(target.error, target.fault),
   });
   return [
     h('div.filters', null,

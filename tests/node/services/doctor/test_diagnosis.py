@@ -19,6 +19,7 @@ HEALTHY_HOST: dict[str, Any] = {
     "version": "1",
     "free_bytes": 1 << 40,
     "most_files": 8192,
+    "missing_modules": {"web": [], "xml": ["lxml"]},
     "shared_roots": {"default": "x"},
 }
 
@@ -34,6 +35,8 @@ HEALTHY_HOST: dict[str, Any] = {
             "of b has expired",
         ),
         ({"finds_others": False}, "no node has seeds or mDNS"),
+        ({"missing_modules": {"web": ["protego"], "xml": ["lxml"]}}, "b lacks web (protego)"),
+        ({"missing_modules": {}}, "b does not report its extras"),
         ({"version": "2"}, "a runs 1, b runs 2"),
         ({"plugins": frozenset({"sink:sql"})}, "a lacks sink:sql"),
         ({"shared_roots": {"default": "y"}}, "different folders"),

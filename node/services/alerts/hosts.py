@@ -1,0 +1,155 @@
+"""Finds the hosts on which tasks fail although they succeed on others.
+
+Each such host has one alert, whatever the tasks and the errors. It belongs to the mesh and not to a tenant, since only
+an admin of the mesh can repair a host. A tenant sees the `avoided_hosts` of its own tasks.
+
+A task notices a repair only when it tries the host again, which may take days. So a host that could not connect repeats
+a connection test until that succeeds. The test also keeps a short outage of a server from being blamed on a host.
+"""
+
+import asyncio
+import contextlib
+import uuid
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from collect_node.plugin.errors import NOT_ADMITTED
+from collect_node.plugin.faults import Fault
+from collect_node.schema.alerts import AlertExample
+from collect_node.schema.spec import PluginTable, TaskSpec
+from gossip.identity import NodeId
+from node.calls import Call, handles
+from node.clock import read_wall_ms
+from node.core.change_view import is_cancelled
+from node.core.protocol.jobs import Job
+from node.core.scheduling.task import LiveTask
+from node.execution.jobs.probe import PROBE_TIMEOUT, build_probe_job, build_table_probe_job
+from node.problems import Refused
+from node.runtime.calls import NoAnswer
+from node.service import ServiceHost
+from node.services.alerts.settings import WAIT
+from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom
+from node.spec.connections import make_connection_key
+from plugins.traits import get_traits
+from sharding.ids import TaskId
+from state.facts import HostFailure
+
+MIN_TEST_INTERVAL = 2.0
+"""Seconds between two rounds of connection tests, if `alerts.wait` is shorter."""
+MAX_CONCURRENT_TESTS = 4
+_NO_CONNECTION_CODES = frozenset({"connection", "network", NOT_ADMITTED, "unreachable"})
+
+
+class RetestConnection(Call[bool], name="connection-retest"):
+    """A steward -> a node that could not connect: run this connection test. The answer is whether it has succeeded."""
+
+    job: Job
+
+
+class _Route(NamedTuple):
+    """The way from a node to a server, which many tasks may share. `server`: the name of a connection, or a URL."""
+
+    node: NodeId
+    tenant: str
+    server: str
+
+
+class HostWatcher:
+    """Watches those of this steward's tasks that avoid a host, even after they have ended."""
+
+    def __init__(self, host: ServiceHost, find_task: Callable[[TaskId], LiveTask | None]) -> None:
+        self._host = host
+        self._find_task = find_task
+        self._watched: set[TaskId] = set()
+        self._due_tests: dict[_Route, Job] = {}
+        self._connected_ms: dict[_Route, int] = {}
+        """When the last successful test began."""
+        self._test_places = asyncio.Semaphore(MAX_CONCURRENT_TESTS)
+
+    def watch_task(self, task: LiveTask) -> None:
+        if task.list_shown_host_failures(read_wall_ms()):
+            self._watched.add(task.id)
+
+    def scan_tasks(self) -> Iterator[list[Symptom]]:
+        """Yield the symptoms of each watched task, and note the connection tests that could end them."""
+        core = self._host.core
+        for recent in core.steward.leasing.avoidance.recent.values():
+            self.watch_task(recent)
+
+        self._due_tests = {}
+        for task_id in list(self._watched):
+            task = self._find_task(task_id) if core.find_steward(task_id.slot) == core.me else None
+            failures = task.list_shown_host_failures(read_wall_ms()) if task else []
+            if task is None or not failures:
+                self._watched.discard(task_id)
+            elif not (task.desired.deleted or task.desired.paused or is_cancelled(task)):
+                yield self._check_task(task, failures)
+        if not self._watched:
+            self._connected_ms.clear()
+
+    def _check_task(self, task: LiveTask, failures: list[HostFailure]) -> list[Symptom]:
+        # A host that has left, is drained or is outside the task's placement no longer matters.
+        leasing = self._host.core.steward.leasing
+        usable = set(leasing.list_eligible_nodes(task.needs)).union(*leasing.list_sink_nodes(task.needs))
+
+        symptoms = {}
+        for failure in failures:
+            if failure.succeeded_on and failure.node in usable and not self._check_repair(task, failure):
+                symptoms[failure.node] = _build_symptom(task, failure)
+        return list(symptoms.values())
+
+    def _check_repair(self, task: LiveTask, failure: HostFailure) -> bool:
+        """Check whether the host has connected since it failed. If it has not, request a test."""
+        spec = task.effective.spec
+        tables = _list_unreached_tables(spec, failure.fault)
+        is_repaired = bool(tables)
+        for table in tables:
+            route = _Route(NodeId(failure.node), task.tenant, str(table.get("connection") or table.get("url")))
+            if self._connected_ms.get(route, 0) <= failure.at_ms:
+                is_repaired = False
+                if job := self._build_test(spec, failure.fault.side, table):
+                    self._due_tests[route] = job
+        return is_repaired
+
+    def _build_test(self, spec: TaskSpec, side: str, table: PluginTable) -> Job | None:
+        """Build a job that only connects. None if that is impossible: requesting a task's URL may have an effect."""
+        run = uuid.uuid4().hex
+        if name := table.get("connection"):
+            info = self._host.health.list_connections().get(make_connection_key(spec.tenant, name))
+            return build_probe_job(info, run, isolated=spec.isolated, streams=False) if info else None
+        if get_traits(table).is_sql:
+            return build_table_probe_job(table, side, run=run, tenant=spec.tenant, isolated=spec.isolated)
+        return None
+
+    async def test_routes(self) -> float:
+        """Run the tests that the last scan has requested. Returns the seconds to wait before the next round."""
+        if not self._due_tests:
+            return 0.0
+        await asyncio.gather(*(self._test_route(route, job) for route, job in self._due_tests.items()))
+        return max(MIN_TEST_INTERVAL, self._host.settings.get(WAIT))
+
+    async def _test_route(self, route: _Route, job: Job) -> None:
+        async with self._test_places:
+            began_ms = read_wall_ms()
+            with contextlib.suppress(NoAnswer, Refused):  # the alert stays
+                if await self._host.rpc.call_node(route.node, RetestConnection(job), timeout=3 * PROBE_TIMEOUT):
+                    self._connected_ms[route] = began_ms
+
+    @handles
+    async def _retest_here(self, call: RetestConnection) -> bool:
+        report = await self._host.run_in_worker(call.job, 2 * PROBE_TIMEOUT)
+        return report.state == "done"
+
+
+def _list_unreached_tables(spec: TaskSpec, fault: Fault) -> list[PluginTable]:
+    """List the source or the sinks to which a job could not connect. With targets, the server is not known."""
+    if fault.code not in _NO_CONNECTION_CODES or spec.targets is not None:
+        return []
+    tables = {"source": [spec.source], "sink": spec.sink}.get(fault.side, [])
+    return [table for table in tables if table["plugin"] == fault.plugin]
+
+
+def _build_symptom(task: LiveTask, failure: HostFailure) -> Symptom:
+    name = task.group.name or str(task.id)
+    example = AlertExample(name, failure.error[:MAX_TEXT_LENGTH], str(task.id), fault=failure.fault)
+    return Symptom(None, "host", f"host {failure.fault.host} fails where others succeed", example)

@@ -1,0 +1,164 @@
+"""What users are told if one host of a mesh differs from the other."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import asyncpg
+import psutil
+import pytest
+from yarl import URL
+
+from collect_node import AsyncClient
+from collect_node.schema.alerts import AlertStatus
+from node.cli.app import run_command
+from node.cli.failures import FAILED, OK
+from tests.node.services.tenants.conftest import create_tenant
+from tests.scenarios.mesh import LAN_SETUP, Mesh, Node, submit_task, wait_for_end, wait_until
+
+Capture = pytest.CaptureFixture[str]
+DISCARD = {"plugin": "discard"}
+
+
+class Firewall:
+    """Relays connections to a server, but cuts those from the processes of the `blocked` nodes."""
+
+    def __init__(self, url: str) -> None:
+        self.blocked: list[Node] = []
+        self._url = URL(url)
+
+    @contextlib.asynccontextmanager
+    async def serve(self) -> AsyncIterator[str]:
+        """Yield the URL that leads through the firewall."""
+        async with await asyncio.start_server(self._relay, "127.0.0.1") as server:
+            yield str(self._url.with_port(server.sockets[0].getsockname()[1]))
+
+    def _is_blocked(self, port: int) -> bool:
+        for node in self.blocked:
+            parent = psutil.Process(node.pid)
+            for process in (parent, *parent.children(recursive=True)):
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    if any(socket.laddr[1:] == (port,) for socket in process.net_connections()):
+                        return True
+        return False
+
+    async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if self._is_blocked(writer.get_extra_info("peername")[1]):
+            writer.transport.abort()
+            return
+        from_server, to_server = await asyncio.open_connection(self._url.host, self._url.port)
+        await asyncio.gather(copy_bytes(reader, to_server), copy_bytes(from_server, writer))
+
+
+async def copy_bytes(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+        while data := await reader.read(65536):
+            writer.write(data)
+
+
+async def run_collect(node: Node, capsys: Capture, command: str, code: int = OK) -> str:
+    """Run a command through this node, and return all that it prints."""
+    result = await asyncio.to_thread(run_command, [*command.split(), "--url", node.url])
+    output = "".join(capsys.readouterr())
+    assert result == code, output
+    return output
+
+
+def build_mesh(folder: Path) -> Mesh:
+    mesh = Mesh(folder, ("good", "odd"), place=lambda _: LAN_SETUP)
+    mesh.config.write_text(mesh.config.read_text() + '[network]\nallow = ["127.0.0.0/8"]\n')
+    return mesh
+
+
+async def list_alerts(client: AsyncClient, rule: str, state: str = "firing") -> list[AlertStatus]:
+    return [alert for alert in await client.list_alerts() if (alert.rule, alert.state) == (rule, state)]
+
+
+@pytest.mark.core
+async def test_a_node_without_an_extra_shows_the_task(tmp_path: Path, capsys: Capture) -> None:
+    mesh = build_mesh(tmp_path)
+    good, odd = mesh.nodes
+    (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['selectolax'] = None\n")
+    odd.use_setup(LAN_SETUP._replace(wrap=("env", f"PYTHONPATH={tmp_path}")))
+    async with mesh:
+        source = {"plugin": "crawl", "urls": ["http://127.0.0.1:9/"]}
+        await submit_task(good, {"name": "site", "source": source, "sink": DISCARD, "retry": {"attempts": 1}})
+        await wait_for_end(odd, "site")
+
+        for command in ("show site", "list", "why site", "task report site"):
+            assert await run_collect(odd, capsys, command)
+        async with odd.open_client() as client:
+            for path in ("streams", "tasks/site/streams", "tasks/site/coverage", "tasks/site/log?full=true"):
+                assert await client.request("GET", f"/v1/{path}", object)
+            assert "odd lacks web (selectolax)" in str(await client.request("GET", "/v1/doctor", object))
+
+
+@pytest.mark.core
+async def test_errors_name_the_blocked_host(tmp_path: Path, capsys: Capture, postgresql: str) -> None:
+    firewall = Firewall(f"{postgresql}/postgres")
+    async with firewall.serve() as url, build_mesh(tmp_path) as mesh, mesh.nodes[0].open_client() as client:
+        good, odd = mesh.nodes
+        await client.change_settings({"alerts.wait": 0})
+        await client.add_connection("shop", url)
+
+        async def is_stored_on_both() -> bool:
+            return len((await client.list_connections())[0].nodes) == 2
+
+        await wait_until(is_stored_on_both, "both nodes have the connection")
+        assert "shop works from good, odd" in await run_collect(good, capsys, "connections test shop")
+        firewall.blocked = [good, odd]
+        output = await run_collect(good, capsys, "connections test shop", FAILED)
+        assert "on good" in output
+        assert "odd: " in output
+        firewall.blocked = [odd]
+        output = await run_collect(good, capsys, "connections test shop", FAILED)
+        assert "shop works from good" in output
+        assert "shop fails from odd: " in output
+        await run_collect(odd, capsys, "connections streams shop")
+
+        spec = {"source": {"connection": "shop", "table": "any"}, "sink": DISCARD, "placement": {"nodes": ["odd"]}}
+        await submit_task(good, spec | {"name": "stuck", "retry": {"attempts": 1}})
+        await wait_for_end(good, "stuck")
+        [alert] = await wait_until(lambda: list_alerts(client, "failed"), "the task has an alert")
+        for command in ("show stuck", "show stuck --runs", "why stuck", "task errors stuck", f"alert show {alert.id}"):
+            assert "on odd: " in await run_collect(good, capsys, command)
+        assert not await list_alerts(client, "host")  # no other host has succeeded
+
+
+@pytest.mark.parametrize("user", [pytest.param("connection", marks=pytest.mark.core), "source", "sink"])
+async def test_a_blocked_host_has_one_alert_until_it_is_repaired(tmp_path: Path, postgresql: str, user: str) -> None:
+    database = await asyncpg.connect(postgresql)
+    await database.execute(f"CREATE DATABASE blocked_{user}")
+    await database.close()
+
+    firewall = Firewall(f"{postgresql}/blocked_{user}")
+    async with firewall.serve() as url, build_mesh(tmp_path) as mesh, mesh.nodes[0].open_client() as client:
+        good, odd = mesh.nodes
+        await client.change_settings({"alerts.wait": 0, "alerts.resolve_after": 0})
+        await client.add_connection("shop", url)
+        firewall.blocked = [odd]
+
+        def build_spec(name: str) -> dict[str, object]:
+            if user == "sink":
+                return {
+                    "source": {"plugin": "bench", "records": 1},
+                    "sink": {"plugin": "sql", "url": url, "table": name},
+                }
+            server = {"connection": "shop"} if user == "connection" else {"plugin": "sql", "url": url}
+            return {"source": server | {"query": "SELECT 1 AS id"}, "sink": DISCARD}
+
+        names = [f"t{number}" for number in range(20)]  # so that some begin on each node
+        await asyncio.gather(*(submit_task(good, build_spec(name) | {"name": name}) for name in names))
+        assert {(await wait_for_end(good, name)).state for name in names} == {"succeeded"}
+
+        [alert] = await wait_until(lambda: list_alerts(client, "host"), "the host has an alert")
+        assert alert.cause == "host odd fails where others succeed"
+        assert [each.id for each in await client.list_alerts() if "odd" in each.summary] == [alert.id]
+        assert "but works on good" in str((await client.explain_task(alert.examples[0].name)).reasons)
+        async with AsyncClient([good.url], token=await create_tenant(client, "other")) as tenant:
+            assert not await tenant.list_alerts()
+            assert alert.cause not in str(await tenant.request("GET", "/v1/cluster", object))
+
+        firewall.blocked = []
+        await wait_until(lambda: list_alerts(client, "host", "resolved"), "the alert has ended without another run")
