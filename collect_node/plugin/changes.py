@@ -253,10 +253,12 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
         counter: None if nothing is written, as in a preview.
         refuses_tables: A preview raises for a table that cannot be followed. A task that has begun only stops it.
         editor: None if the sink holds no mirror, or if nothing is written.
+        host: The name of the node, for the fault of a table that stops.
 
     """
 
     owner: str = ""
+    host: str = ""
     mirrors: bool = False
     whole_transactions: bool = False
     exact_resume: bool = True

@@ -800,7 +800,7 @@ class LogFollower:
         state.stop(status)
         state.reason = reason
         state.code = fault.code if fault else ""
-        state.fault = fault
+        state.fault = replace(fault, host=self._task.host) if fault else None
         self._urgent = True
 
         if not (is_repeated or state.code == DELIVERY_CODE):  # the main mesh has the cause of that, and reports it

@@ -144,6 +144,8 @@ def run_copies(
         message = "\n".join(map(format_message, str(error).split("\n")))
         code = error.code
         reason, fault = (error.reason, error.fault) if isinstance(error, CopyFailed) else ("usage", None)
+        if fault:  # the node inside this command is no host that the user knows
+            fault = replace(fault, host="")
         result.error = CopyFailure(code=reason, message=message, fault=fault)
 
     _complete_result(result)

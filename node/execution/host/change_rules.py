@@ -91,6 +91,7 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
     commit_seconds = FILE_COMMIT_SECONDS if keeps_files else ChangeContext().commit_seconds
     return ChangeContext(
         owner=format_owner(job.key.task, created_ms, spec.sink),
+        host=job.host,
         mirrors=mirrors,
         whole_transactions=flushes,
         exact_resume=all(sink.effect is Effect.EXACTLY_ONCE for sink in sinks),

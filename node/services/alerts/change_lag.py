@@ -9,6 +9,7 @@ import shlex
 from collections.abc import Iterator
 
 from collect_node.plugin import Source
+from collect_node.plugin.faults import name_host
 from collect_node.plurals import abbreviate_names
 from collect_node.schema.alerts import AlertExample
 from collect_node.schema.tasks import ChangeStatus
@@ -156,7 +157,9 @@ def _find_target_lag(task: LiveTask, slots: list[TargetSlot], *, now_ms: int, li
 
 def _find_stopped_tables(task: LiveTask, changes: ChangeStatus) -> Iterator[Symptom]:
     """Report stopped tables for the overview. The source raises the alert about them."""
-    if text := "; ".join(f"{table.name}: {table.reason}" for table in changes.tables if table.state == "stopped"):
+    stopped = [table for table in changes.tables if table.state == "stopped"]
+    if stopped:
+        text = "; ".join(name_host(f"{table.name}: {table.reason}", table.fault) for table in stopped)
         example = AlertExample(task.group.name or str(task.id), text[:MAX_TEXT_LENGTH], str(task.id))
         yield Symptom(task.tenant, "stopped", "tables have stopped", example, "critical", alerts=False)
 
