@@ -34,7 +34,7 @@ from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
 from node.core.protocol.empty_fields import select_source_fields
-from node.core.protocol.jobs import CONCURRENCY_HINT, Job, JobKey
+from node.core.protocol.jobs import CONCURRENCY_HINT, CONNECTION_TEST, Job, JobKey
 from node.execution.host.binding import NameBinder
 from node.execution.host.change_rules import build_change_context, locate_change_sink
 from node.execution.host.credentials import JobCredentials, UsedCredentials
@@ -504,7 +504,8 @@ class JobPlugins:
             cache=cache,
             programs=host.programs,
             functions=host.functions,
-            shared=host.shared,
+            # A pooled connection would pass the test although a new firewall rule or password refuses the next one.
+            shared=None if self.facts.job.key.shard == CONNECTION_TEST else host.shared,
             scope=scope,
             site=self.facts.job.site,
             count_changed_values=self.notices.count_changed_values,

@@ -40,6 +40,7 @@ from collect_node.plugin.local_faults import may_be_local
 from collect_node.plugin.notices import merge_notices
 from collect_node.plugin.remedies import KEEP_SLOT, Phrase
 from node.core.protocol.jobs import (
+    CONNECTION_TEST,
     FixedPlan,
     Job,
     JobCounts,
@@ -203,7 +204,7 @@ class JobRun:
     async def _dispatch_call(self) -> dict[str, Any]:
         """Do the work of a job that belongs to no run, or whose kind a feature has added."""
         match self.job.key.kind:
-            case "try" if self.job.key.shard in (probe.TEST, probe.LIST):
+            case "try" if self.job.key.shard in (CONNECTION_TEST, probe.LIST):
                 self._step = f"connection {probe.get_probed_table(self.plugins.facts.spec).get('connection', 'test')}"
                 return _describe_result(await probe.probe_connection(self.plugins))
             case "try":

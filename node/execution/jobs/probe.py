@@ -14,7 +14,7 @@ from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.schema.connections import ConnectionInfo, ConnectionStream, ConnectionTest
 from collect_node.schema.spec import PluginTable, TaskSpec
-from node.core.protocol.jobs import Job, JobKey
+from node.core.protocol.jobs import CONNECTION_TEST, Job, JobKey
 from node.execution.host.plugins import JobPlugins
 from node.spec.addresses import choose_change_source
 from node.spec.connections import build_probe_table, choose_probe_role
@@ -29,9 +29,8 @@ PROBE_TIMEOUT = 15.0
 """Seconds. The answer must come before a client gives up."""
 CHANGES_TIMEOUT = 2.0
 MAX_STREAMS = 5000
-TEST = "test-connection"
 LIST = "list-streams"
-"""The `shard` in the key of a job of the kind "try" that probes a connection."""
+"""The `shard` in the key of a job of the kind "try" that also lists the streams of a connection."""
 MAX_CURSORS = 12
 MAX_COUNTED_ROWS = 1_000_000
 COUNT_TIMEOUT = 4.0
@@ -57,7 +56,7 @@ def build_table_probe_job(table: PluginTable, role: str, *, run: str, tenant: st
     if role == "sink":
         spec = replace(spec, source={"plugin": "bench"}, sink=[table])
     return Job(
-        key=JobKey("try", run, "try", TEST),
+        key=JobKey("try", run, "try", CONNECTION_TEST),
         tenant=tenant,
         spec=msgspec.json.encode(spec),
         token=(0, "", 0),
