@@ -5,8 +5,6 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
-from collect_node.plurals import abbreviate_names
-
 MAX_NAME_LENGTH = 300
 """Characters of a name that are kept, because every replica stores it."""
 
@@ -107,7 +105,7 @@ def name_host(text: str, fault: Fault | None) -> str:
 def name_hosts(text: str, hosts: Iterable[str]) -> str:
     """Put the hosts in front of their error, where they stay if a long text is cut off."""
     names = sorted(set(hosts) - {""})
-    return f"on {abbreviate_names(names)}: {text}" if names else text
+    return f"on {', '.join(names)}: {text}" if names else text
 
 
 def convert_old_error(text: str | None) -> Fault:
