@@ -35,7 +35,8 @@ def summarize_alert(alert: AlertGroup) -> str:
     alike = alert.cause != OTHER_CAUSES and len({example.text for example in alert.examples}) == 1
     quotable = alert.rule in ("failed", "blocked", "stalled", "dead_letters", "health", "plugin")
     what = split_remedy(first.text, first.fault)[0] if alike and quotable else alert.cause
-    what = name_hosts(what, (example.fault.host for example in alert.examples if example.fault))
+    if alert.rule != "plugin":  # that is mostly about the data, so only its examples name the host
+        what = name_hosts(what, (example.fault.host for example in alert.examples if example.fault))
     if alert.rule != "failed":
         return f"{who}: {what}"
     is_partial = sum(example.partial for example in alert.examples) == count
