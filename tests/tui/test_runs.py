@@ -3,6 +3,7 @@
 import asyncio
 import re
 import shutil
+from collections.abc import Mapping
 from contextlib import closing
 from pathlib import Path
 
@@ -86,7 +87,7 @@ async def test_a_real_mesh_names_the_host_of_each_run_and_error(tmp_path: Path) 
     small = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
     on_oslo = {**small, "placement": {"nodes": ["oslo"]}}
     scheduled = {**on_oslo, "schedule": "0 6 29 2 *"}
-    specs = {
+    specs: dict[str, Mapping[str, object]] = {
         "small": small,
         "good": scheduled,
         "bad": {**scheduled, "source": {"plugin": "csv", "path": "gone.csv"}, "retry": {"attempts": 1}},
