@@ -14,7 +14,7 @@ from yarl import URL
 from collect_node import AsyncClient
 from tests.node.api.test_sessions import fetch_status, sign_in
 from tests.node.provider import serve_provider
-from tests.node.running import RunningNode, wait_until_ready
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.page.browser import NEEDS_BROWSER, launch_chromium, new_tab
 from tests.support.waiting import HANG_TIMEOUT
 
@@ -33,7 +33,7 @@ listen mesh
 """
 VIEWS = ("tasks", "tables", "connections", "dead-letters", "alerts", "sites", "mesh", "settings/audit", "new")
 
-pytestmark = [pytest.mark.slow, pytest.mark.core, pytest.mark.skipif(not HAPROXY, reason="needs HAProxy")]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not HAPROXY, reason="needs HAProxy")]
 
 
 @pytest.fixture(scope="module")
@@ -81,6 +81,7 @@ async def ask_each_node(http: ClientSession, headers: dict[str, str], path: str 
     return set(statuses.values())
 
 
+@pytest.mark.core
 async def test_signing_out_holds_on_every_node_and_ends_streams(http: ClientSession, nodes: list[RunningNode]) -> None:
     key = await sign_in(http, nodes[0].headers["Authorization"])
     [cookie] = http.cookie_jar
@@ -97,12 +98,14 @@ async def test_signing_out_holds_on_every_node_and_ends_streams(http: ClientSess
             await asyncio.wait_for(stream.read(), HANG_TIMEOUT)
 
 
+@pytest.mark.core
 async def test_a_link_signs_in_once(http: ClientSession, client: AsyncClient) -> None:
     link = {"Authorization": f"Code {(await client.create_session_code()).code}"}
     statuses = await asyncio.gather(*(fetch_status(http, link, "POST", "/v1/sessions") for _ in range(9)))
     assert sorted(statuses) == [201] + [401] * 8
 
 
+@pytest.mark.core
 async def test_a_session_has_the_role_of_its_token_until_that_is_revoked(
     http: ClientSession, client: AsyncClient
 ) -> None:
@@ -134,6 +137,7 @@ async def test_the_cookie_is_secure_if_the_balancer_terminates_tls(
 
 
 @NEEDS_BROWSER
+@pytest.mark.core
 async def test_a_browser_signs_in_and_opens_the_views(
     balancer: str, client: AsyncClient, nodes: list[RunningNode]
 ) -> None:
@@ -149,6 +153,34 @@ async def test_a_browser_signs_in_and_opens_the_views(
         await tab.wait_for_text("Sign out")
         await client.revoke_access_token("oidc.boss@example.com")
         await tab.wait_for_text("Sign in with your account")
+
+
+@NEEDS_BROWSER
+async def test_the_wizard_copies_the_file_of_the_chosen_node(
+    balancer: str, client: AsyncClient, nodes: list[RunningNode]
+) -> None:
+    for node in nodes:
+        (node.root / "stock.csv").write_text(f"item\nkept-on-{node.name}\n")
+    async with launch_chromium() as browser, new_tab(browser) as tab:
+        await tab.sign_in(balancer, client)
+        await tab.visit("#/new")
+        await tab.page.get_by_role("button", name="CSV").click()
+        await tab.fill("/source/path", "stock.csv")
+        await tab.page.locator("select", has_text="Any node").select_option(label="b")
+        await tab.take_picture("wizard-host")
+        await tab.click("Test and continue")
+        await tab.page.get_by_role("button", name="CSV").click()
+        await tab.fill("/sink/path", "out")
+        await tab.click("Test and continue")
+        await tab.wait_for_text("kept-on-b")
+        await tab.click("Continue")
+        await tab.fill("/name", "stock")
+        await tab.click("Start the task")
+        await tab.page.wait_for_url("**/#/tasks/*")
+
+    assert (await wait_for_task(client, "stock")).state == "succeeded"
+    [copy] = (nodes[1].root / "out").rglob("*.csv")
+    assert "kept-on-b" in copy.read_text()
 
 
 @NEEDS_BROWSER

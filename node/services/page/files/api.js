@@ -3,6 +3,10 @@
 const KEY = 'collect-session';
 const ROLES = ['viewer', 'operator', 'admin'];
 let currentRole = 'viewer';
+const answeringNodes = new Set();
+
+/** Whether a load balancer spreads the requests of this page over several nodes. */
+export const isBalanced = () => answeringNodes.size > 1;
 
 export class Problem extends Error {
   constructor(told) {
@@ -31,6 +35,7 @@ const send = async (method, path, headers, body) => {
   let response, answer;
   try {
     response = await fetch(path, { method, headers, body });
+    if (response.ok) answeringNodes.add(response.headers.get('X-Collect-Node'));
     if (response.ok && headers.Accept) return await response.blob();
     answer = response.status === 204 ? null : await readJson(response);
   } catch {

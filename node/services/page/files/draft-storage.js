@@ -23,7 +23,7 @@ export function saveDraft(wizard) {
   const { draft, user, reached } = wizard;
   sessionStorage.removeItem(STORAGE_KEY);
   if (wizard.isFinished || !draft.source) return;
-  const { listing, previewed, run, name, isNameTyped, maskKey } = draft;
+  const { listing, previewed, run, host, name, isNameTyped, maskKey } = draft;
   sessionStorage.setItem(STORAGE_KEY, JSON.stringify({
     user,
     reached,
@@ -32,7 +32,7 @@ export function saveDraft(wizard) {
     columns: packMaps(draft.columns),
     rules: packMaps(draft.rules),
     expressions: [...draft.expressions],
-    choices: { listing, previewed, run, name, isNameTyped, maskKey: maskKey.value ? undefined : maskKey },
+    choices: { listing, previewed, run, host, name, isNameTyped, maskKey: maskKey.value ? undefined : maskKey },
   }));
 }
 

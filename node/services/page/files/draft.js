@@ -21,6 +21,7 @@ export function createDraft() {
     previewed: null, // the stream that the preview shows
     maskKey: new TypedSecret('mask_key', crypto.getRandomValues(new Uint32Array(8)).join('-')),
     run: { kind: 'once', schedule: 'every 1h', time: '03:00', cron: '', isIncremental: true, cursor: '', key: '' },
+    host: null, // behind a load balancer: the name of the node that has the local files, or '' for any node
     name: '',
     text: null, // the TOML, once the user edits it
   };
@@ -98,6 +99,11 @@ export function listWrittenTables(draft) {
 export function findDefaultSchema({ url }) {
   const database = decodeText(url.split('?')[0].split('/').pop());
   return { postgresql: 'public', mysql: database, duckdb: 'main', sqlite: 'main' }[findKind(url)] ?? '';
+}
+
+function hasLocalPath(endpoint) {
+  if (!endpoint?.entry.isLocal || endpoint.connection || endpoint.form) return false;
+  return !String(endpoint.options.path).includes('://');
 }
 
 function buildEndpoint({ entry, connection, form, options }, taken) {
@@ -185,6 +191,7 @@ export function buildTask(draft, { taken = [], withRun = false, only } = {}) {
   const kind = withRun ? draft.run.kind : 'once';
   const selected = listSelected(draft).filter(({ name }) => only === undefined || name === only);
   if (draft.sink) task.sink = buildEndpoint(draft.sink, taken);
+  if (draft.host && [draft.source, draft.sink].some(hasLocalPath)) task.placement = { nodes: [draft.host] };
   if (!draft.source.entry.info.modes.includes('full')) task.mode = 'incremental';
   if (kind === 'continuous') followChanges(task, draft);
   if (hasTables(draft) && draft.listing) addTables(task, draft, selected);

@@ -1,6 +1,6 @@
 // The steps of the wizard that choose a source or a sink from a gallery, and connect to it.
 
-import { Problem, hasRole, post } from './api.js';
+import { Problem, hasRole, isBalanced, post } from './api.js';
 import { CONNECTION_KINDS, drawGalleryCard, drawLogo, findKind, listEntries } from './catalog.js';
 import { openEditor } from './connection-dialogs.js';
 import {
@@ -166,7 +166,7 @@ function drawEndpointForm(wizard, role, check, changeButton) {
       plugins: wizard.plugins, taken: wizard.takenNames, onchange: wizard.invalidate,
     }),
     !(role === 'source' && hasTables(wizard.draft)) && h('div.options', null, drawOptions(wizard, role)),
-    usesNodeFolder(endpoint) && drawNodeFolder(),
+    usesNodeFolder(endpoint) && (isBalanced() && !endpoint.form ? drawHostChoice(wizard) : drawNodeFolder()),
   ].filter(Boolean));
   endpoint.redraw();
   const heading = h('div.title', null,
@@ -198,6 +198,19 @@ function drawNodeFolder() {
     if (!(error instanceof Problem)) throw error;
   });
   return note;
+}
+
+/** Draw the choice of the node with the files. Without it, each request would use the folder of another node. */
+function drawHostChoice(wizard) {
+  const { draft } = wizard;
+  const workers = wizard.nodes.filter(({ state, roles }) => state === 'alive' && roles.includes('collect'));
+  const choices = [...workers.map(({ name }) => [name, name]), ['', 'Any node: the folder is shared']];
+  draft.host ??= choices[0][0];
+  const choose = (host) => {
+    draft.host = host;
+    wizard.invalidate();
+  };
+  return drawField('Node', drawSelect(choices, draft.host, choose), 'All local paths of the task are on this node.');
 }
 
 /** Draw the choice between the saved connections, a new one, and none. */

@@ -56,6 +56,7 @@ class Wizard {
 
   constructor(mesh, plugins) {
     this.plugins = plugins;
+    this.nodes = mesh.nodes;
     this.ownTenant = mesh.tenant;
     this.tenant = mesh.tenant ?? 'default';
     this.user = `${mesh.role}@${mesh.tenant}`;
