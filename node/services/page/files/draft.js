@@ -1,6 +1,6 @@
 // What the user has chosen in the wizard, and the task that follows from it. Nothing here draws or sends anything.
 
-import { findKind } from './catalog.js';
+import { CONNECTION_KINDS, findKind } from './catalog.js';
 import { chooseName } from './connection-form.js';
 import { TypedSecret, decodeText } from './secrets.js';
 import { escapePattern } from './task-parts.js';
@@ -101,10 +101,14 @@ export function findDefaultSchema({ url }) {
   return { postgresql: 'public', mysql: database, duckdb: 'main', sqlite: 'main' }[findKind(url)] ?? '';
 }
 
-function hasLocalPath(endpoint) {
-  if (!endpoint?.entry.isLocal || endpoint.connection || endpoint.form) return false;
-  return !String(endpoint.options.path).includes('://');
+/** Whether the endpoint is a file or a folder of a node, unless its path is a URL. */
+export function usesNodeFolder({ entry, connection, form }) {
+  const kind = form?.kind ?? (connection && findKind(connection.url));
+  return form || connection ? CONNECTION_KINDS[kind]?.isFile : entry.isLocal;
 }
+
+const hasLocalPath = (endpoint) =>
+  endpoint && usesNodeFolder(endpoint) && !String(endpoint.options.path).includes('://');
 
 function buildEndpoint({ entry, connection, form, options }, taken) {
   const name = connection?.name ?? (form && chooseName(form, taken));

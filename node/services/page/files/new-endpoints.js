@@ -9,6 +9,7 @@ import {
 import { h } from './dom.js';
 import {
   buildTask, createDraft, createEndpoint, findOverwrittenTable, hasStreams, hasTables, proposeSinkOptions,
+  usesNodeFolder,
 } from './draft.js';
 import { drawField, drawFields, drawSelect } from './form.js';
 import { drawOccupiedTables, refuseOccupiedTables } from './new-occupied.js';
@@ -166,7 +167,7 @@ function drawEndpointForm(wizard, role, check, changeButton) {
       plugins: wizard.plugins, taken: wizard.takenNames, onchange: wizard.invalidate,
     }),
     !(role === 'source' && hasTables(wizard.draft)) && h('div.options', null, drawOptions(wizard, role)),
-    usesNodeFolder(endpoint) && (isBalanced() && !endpoint.form ? drawHostChoice(wizard) : drawNodeFolder()),
+    usesNodeFolder(endpoint) && (isBalanced() ? drawHostChoice(wizard) : drawNodeFolder()),
   ].filter(Boolean));
   endpoint.redraw();
   const heading = h('div.title', null,
@@ -178,10 +179,6 @@ function drawEndpointForm(wizard, role, check, changeButton) {
   const isApi = role === 'source' && entry.plugin === 'http';
   const response = isApi && drawResponse(wizard, () => connect(wizard, endpoint));
   return wizard.drawForm([heading, fields, response], { label: 'Test and continue', check, drawRefusal });
-}
-
-function usesNodeFolder({ entry, connection, form }) {
-  return form ? CONNECTION_KINDS[form.kind].isFile : entry.isLocal && !connection;
 }
 
 /** Find the folder to which paths are relative. The plan of a task says where the node would write its files. */
