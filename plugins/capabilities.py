@@ -25,6 +25,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.capabilities import Capability
 from collect_node.plugin.changes import Alteration
+from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.data import SinkContent
 from plugins.tables.definitions import Definitions
 
@@ -104,6 +105,17 @@ class HasReferences(Capability):
         `runs`: the option `table` of each stream's sink -> its run. This sink's is the first, and parents precede their
         children. Raises Permanent unless the first is published. `publish` is called for each of the others afterwards.
         It is also called for a single stream whose table has triggers.
+        """
+
+
+class TracksNewestRows(Capability):
+    """The sink can tell a restored table from one in which rows were erased, and where its rows end."""
+
+    @abstractmethod
+    async def find_highest_value(self, copy: CopyContext, field: str, now: float) -> Any:
+        """Return the highest value of a field within the scope, in the form of a cursor; None if it has none.
+
+        Times after `now`, in seconds since 1970, are ignored. It may scan the table, and changes nothing.
         """
 
 
@@ -357,5 +369,5 @@ class HandlesFutureTimes(Capability):
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsGroups, AcceptsStructs, AcceptsEncodedRows,
     ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents, IdentifiesServer, KeepsScopes,
-    HandlesFutureTimes,
+    HandlesFutureTimes, TracksNewestRows,
 )  # fmt: skip

@@ -17,7 +17,7 @@ from collect_node.plugin import Batch, Comparable, Erasable, Flushable, Repairab
 from collect_node.plugin.capabilities import Capability
 from collect_node.plugin.faults import NO_FAULT, Fault
 from node.core.protocol.jobs import JobCounts
-from plugins.capabilities import HasReferences, RunsSql
+from plugins.capabilities import HasReferences, RunsSql, TracksNewestRows
 from plugins.encoding.batches import decode_batch, decode_builtins, encode_batch, encode_builtins
 from plugins.encoding.encoded import EncodedBatch
 
@@ -28,7 +28,7 @@ NEXT_BATCH = "next_batch"
 END_READING = "end_reading"
 """Requests that are not methods of `Sink`. The first returns its `SinkTraits`. The others continue `read_copy`."""
 FORWARDED_CAPABILITIES: tuple[type[Capability], ...] = (
-    Verifiable, Repairable, Comparable, Erasable, Flushable, RunsSql, HasReferences,
+    Verifiable, Repairable, Comparable, Erasable, Flushable, RunsSql, HasReferences, TracksNewestRows,
 )  # fmt: skip
 """A subclass stands before its base. The other capabilities have only class methods, or work within one process."""
 FORWARDED_METHODS = {

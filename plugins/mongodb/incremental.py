@@ -17,7 +17,7 @@ from plugins.mongodb.connection import Collection
 from plugins.mongodb.queries import MongoFilter, match_range_superset
 from plugins.mongodb.values import decode_documents
 from plugins.reading import future
-from plugins.reading.boundary import BoundaryRows, KeyGroup
+from plugins.reading.boundary import BoundaryRows, KeyGroup, find_future_limit
 from plugins.reading.future import HighestValue
 
 _TEXT_TYPES = ["string", "binData"]
@@ -117,6 +117,12 @@ async def find_highest_value(
     if future.is_ahead(highest, now):
         present, _ = await _find_maximum(collection, user_filter, since, future.find_present_limit(highest, now))
     return HighestValue(highest, present, now)
+
+
+async def find_present_maximum(collection: Collection, where: MongoFilter, field: str, now: float) -> Any:
+    """Return the highest value among some documents that is not a time in the future; None if there is none."""
+    highest = await find_highest_value(collection, where, Since(field), find_future_limit(now), lambda: now)
+    return highest.present
 
 
 async def _find_maximum(

@@ -65,7 +65,7 @@ from collect_node.plugin.tables import (
     find_ignored_deletes,
 )
 from collect_node.plugin.types import NULL, Type
-from plugins.capabilities import ListsCopies
+from plugins.capabilities import ListsCopies, TracksNewestRows
 from plugins.mongodb import runs, scopes, validation, verify
 from plugins.mongodb.connection import (
     Collection,
@@ -75,6 +75,7 @@ from plugins.mongodb.connection import (
     translate_mongo_errors,
 )
 from plugins.mongodb.copies import CollectionCopy
+from plugins.mongodb.incremental import find_present_maximum
 from plugins.mongodb.mirror import ChangeCollections, build_mark, has_own_ids, move_source_id
 from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, open_bookmarks, publish_run
 from plugins.mongodb.types import NATIVE, OBJECT_ID, DocumentEncoder, check_type_name, choose_bson_field
@@ -115,7 +116,7 @@ class MongoSinkOptions(MongoOptions, kw_only=True):
                 raise InvalidOption("types", f"{field}: {error}, {OBJECT_ID}") from None
 
 
-class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsCopies):
+class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsCopies, TracksNewestRows):
     """Documents of a MongoDB collection: upsert by key, append or replace."""
 
     operational_options = LOGIN | {"timeout"}
@@ -344,6 +345,11 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
             collection = await self._open_copy(copy)
             limit: dict[str, Any] = {"limit": copy.count_limit} if copy.count_limit else {}
             return await collection.target.count_documents(collection.live, **limit)
+
+    async def find_highest_value(self, copy: CopyContext, field: str, now: float) -> Any:  # noqa: ARG002 -- the contract's
+        with translate_mongo_errors(self.options):
+            target = await self._mongo.get_collection()
+            return await find_present_maximum(target, scopes.match_scope(self.context.scope), field, now)
 
     async def was_erased(self, copy: CopyContext) -> bool:
         with translate_mongo_errors(self.options):

@@ -59,6 +59,25 @@ async def find_max_value(
     return HighestValue(highest, present if future.is_ahead(highest, now) else highest, now)
 
 
+async def find_present_maximum(
+    db: Database, relation: Relation, column: Column, where: SqlCondition, now: float
+) -> Any:
+    """Return the highest value among some rows that is not a time after `now`; None if there is none."""
+    if not is_natively_ordered(column):
+        tracker = ordering.MaxValue()
+        async for rows in KeysetScan(db, relation.select_column(column), relation.order, [where]).read_column(column):
+            tracker = tracker.include_values(value for value, _ in rows if not future.is_ahead(value, now))
+        return tracker.to_cursor(text=False)
+
+    max_time = boundary.find_future_limit(now)
+    usable = build_comparison(db, column, "<", max_time) if column.kind in TIME_KINDS else where_not_null(column)
+    [highest], _ = await _select_maxima(db, [(relation, column, join_and([where, usable]))], max_time)
+    if future.is_ahead(highest, now):
+        is_present = build_comparison(db, column, "<=", future.find_present_limit(highest, now))
+        [highest], _ = await _select_maxima(db, [(relation, column, join_and([where, is_present]))], max_time)
+    return highest
+
+
 async def find_native_maxima(
     db: Database, cursors: Sequence[tuple[Relation, Column]], max_time: str, clock: Callable[[], float]
 ) -> list[HighestValue]:

@@ -27,6 +27,7 @@ bookmark and scope.
     net_changes     reduces the changes of a table to the last one for each key, and writes them
     unique_values   lets those changes exchange values under a unique index
     verify          reports which runs and rows the database still has
+    newest_rows     remembers the newest rows of a table, to notice that it was restored
     read_back       reads a table back and repairs it, for `collect diff`
 
 May import `plugins.sql` and `plugins.sql.reading`, but no dialect.

@@ -74,6 +74,7 @@ from plugins.capabilities import (
     RunCommit,
     RunsSql,
     ScopePart,
+    TracksNewestRows,
 )
 from plugins.sql.catalog import read_selected_definitions
 from plugins.sql.connection import (
@@ -87,7 +88,7 @@ from plugins.sql.connection import (
 from plugins.sql.database import MAX_GROUP_TABLES, Database
 from plugins.sql.state_place import locate_state
 from plugins.sql.url import Dialect
-from plugins.sql.writing import contents
+from plugins.sql.writing import contents, newest_rows
 from plugins.sql.writing.group_commit import GroupCommit
 from plugins.sql.writing.mirror import Mirror
 from plugins.sql.writing.moves import RowMover
@@ -182,6 +183,7 @@ class SqlSink(
     ReadsDefinitions,
     ListsCopies,
     KeepsScopes,
+    TracksNewestRows,
 ):
     """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB."""
 
@@ -508,6 +510,12 @@ class SqlSink(
     async def count_copy(self, copy: CopyContext) -> int:
         async with self._open_copy(copy) as table:
             return 0 if table is None else await table.count_rows()
+
+    async def find_highest_value(self, copy: CopyContext, field: str, now: float) -> Any:
+        if self._db is not None:  # the pool may have no second connection
+            return await newest_rows.find_highest_value(self._verifier, field, now)
+        async with self._open_copy(copy) as table:
+            return None if table is None else await newest_rows.find_highest_value(table, field, now)
 
     async def was_erased(self, copy: CopyContext) -> bool:
         async with self._open_copy(copy) as table:
