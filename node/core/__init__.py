@@ -7,6 +7,7 @@ simulator (`tests/sim`) runs the production code under a virtual clock.
 - `machine`: one node's core; ties the parts below to replication
 - `protocol/`: the data that nodes exchange, and the effects
 - `scheduling/`: plans runs, leases their shards to nodes, records the results
+- `starts/`: decides whether a table continues, reloads, starts over or is refused
 - `forecast/`: predicts the next run of a task, and finds unusual runs
 - `quorum/`: leases that need a majority of a slot's replicas
 - `departure`: what a stopping node waits for before it exits

@@ -23,6 +23,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs import planning
 from node.execution.jobs.job import build_failure_fields
 from node.execution.jobs.source_identity import may_reveal_values
+from node.execution.jobs.stream_starts import plan_stream_start
 from node.execution.pipeline.bookmarks import (
     describe_rejected_rows,
     dismisses_rejected_rows,
@@ -183,9 +184,9 @@ class TablePlanner(planning.RunPlanner):
             reload=job.reload,
             warnings=[],
         )
-        stream = planning.choose_generation(self._facts, stream, state)
-        cursor = state.cursor if state and planning.continues_stream(stream, state) else None
-        stream = replace(stream, mode=spec.mode, cursor=cursor, cursor_field="")
+        stream = plan_stream_start(self._facts, stream, state)
+        cursor = stream.cursor
+        stream = replace(stream, mode=spec.mode, cursor_field="")
         if spec.incremental is not None:
             return replace(stream, cursor_field=spec.incremental.field, since=compute_lower_bound(spec, cursor))
         return stream if cursor is None or source.sharded else replace(stream, since=(cursor, False))

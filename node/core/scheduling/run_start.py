@@ -35,6 +35,9 @@ from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.stream_state import apply_given_cursors, collect_stream_states, has_separate_streams
 from node.core.scheduling.streams import RunStreams
 from node.core.scheduling.task import LiveTask
+from node.core.starts.answers import StartAction
+from node.core.starts.decide import decide_start
+from node.core.starts.facts import Intent, KnownPast, StartFacts
 from node.spec.effective import EffectiveSpec, compute_lower_bound, find_ranges_to_collect
 from sharding.ownership import Token
 from state import merge
@@ -195,15 +198,20 @@ def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) 
             run.origin = ""
         return
 
-    if origin := _find_run_to_resume(scheduler, task, run):
-        _resume_from_run(scheduler, task, run, origin)
-        return
+    origin = _find_unfinished_run(scheduler, task, run)
+    cursor = find_cursor(task, run.generation)
+    # An edit, a refresh or a reload is a command in the ledger, so the generation and the cursor reflect it already.
+    past = KnownPast(generation=run.generation, has_progress=cursor is not None, has_unfinished_run=bool(origin))
+    start = decide_start(StartFacts(intent=Intent(is_incremental=spec.mode == "incremental"), past=past))
+    if not start.keeps_cursor:
+        cursor = None
 
-    if spec.incremental is not None:
-        run.since = compute_lower_bound(spec, find_cursor(task, run.generation))
+    if start.action is StartAction.RESUME:
+        _resume_from_run(scheduler, task, run, origin)
+    elif spec.incremental is not None:
+        run.since = compute_lower_bound(spec, cursor)
     elif run.resumes_by_position:
-        position = find_cursor(task, run.generation)
-        run.since = None if position is None else (position, False)
+        run.since = None if cursor is None else (cursor, False)
     elif spec.mode == "range":
         run.ranges = find_ranges_to_collect(
             spec, list_covered_range_parts(task, run.generation), force=run.request.force
@@ -223,8 +231,8 @@ def _find_load_to_retry(task: LiveTask, run: LiveRun) -> FinishedLoad | None:
     return fact.loaded
 
 
-def _find_run_to_resume(scheduler: SchedulerState, task: LiveTask, run: LiveRun) -> str:
-    """Return the earlier run whose positions this run takes over. "": none.
+def _find_unfinished_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun) -> str:
+    """Return the earlier run whose positions this run can take over. "": none.
 
     Usually that is the run that the user retries. An incremental run also continues an unpublished last run if:
 

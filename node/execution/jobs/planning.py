@@ -2,10 +2,6 @@
 
 Each of several streams is planned like a task of its own, with its own cursor, source state and sinks. A stream whose
 planning fails is marked as failed in the plan, and the others run.
-
-A stream has its own generation. It starts over when the task does, when its `[streams]` settings change, or when the
-user refreshes it. If the source changes its key or drops its cursor column instead, the stream stops, because starting
-over would delete the history in its sinks.
 """
 
 import contextlib
@@ -43,6 +39,7 @@ from node.execution.jobs.omissions import report_omitted_tables
 from node.execution.jobs.small_runs import is_small_source, publish_plan
 from node.execution.jobs.small_streams import SmallStreamCopier, adopt_copied_stream
 from node.execution.jobs.stream_order import order_by_references
+from node.execution.jobs.stream_starts import continue_only_stream, plan_stream_start
 from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
@@ -400,7 +397,7 @@ async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugi
     stream = replace(stream, generation=job.generation, task_generation=job.generation)
     state = job.stream_states.get("")
     if state and state.published and state.plan.generation == job.generation:
-        stream = _keep_published_settings(facts, stream, state.plan)
+        stream = continue_only_stream(facts, stream, state.plan)
     narrowed = plugins.derive_plugins(replace(job, stream=stream))
 
     since = job.since
@@ -440,69 +437,21 @@ async def choose_stream(facts: JobFacts, source: Source, name: str, label: str, 
     )
     stream = replace(stream, label=label, task_generation=job.generation, rules_hash=rules_hash, reset=reset)
     stream = replace(stream, reload=max(job.reload, state.plan.reload if state else 0))
-    stream = choose_generation(facts, replace(stream, serial=source.resumes_last_run), state)
+    stream = plan_stream_start(facts, replace(stream, serial=source.resumes_last_run), state)
 
     narrowed = streams.narrow_spec(spec, stream, facts.registry)
     warnings = list(stream.warnings)
     if label:
         warnings.append(f"written as {label!r}, because another name differs only in case")
     if stream.mode != "incremental":
-        return replace(stream, warnings=warnings)
+        return replace(stream, cursor=None, warnings=warnings)
 
-    cursor = state.cursor if state and continues_stream(stream, state) else None
     # Without a cursor field, the cursor is the position at which the last run ended.
     if narrowed.incremental is None:
-        return replace(stream, cursor=cursor, since=(cursor, False), warnings=warnings)
+        return replace(stream, since=(stream.cursor, False), warnings=warnings)
     if narrowed.incremental.lag and not (source.deduplicates_overlap or has_keys_in_all_sinks(narrowed)):
         warnings.append("lag does not apply, because it has no key")
-    return replace(stream, cursor=cursor, since=compute_lower_bound(narrowed, cursor), warnings=warnings)
-
-
-def choose_generation(facts: JobFacts, stream: StreamPlan, state: StreamState | None) -> StreamPlan:
-    """Continue the generation of the stream, or begin one that is newer than any in its sinks."""
-    job = facts.job
-    # `refreshes`: the user has asked for a full refresh, so the new generation replaces whatever the sinks hold. A full
-    # run always `replaces`, so there the flag says nothing about a refresh.
-    refreshes = job.replaces and job.mode != "full"
-    if state is None:
-        return replace(stream, generation=job.generation, refreshes=refreshes or bool(stream.reset))
-
-    before = state.plan
-    unchanged = (before.task_generation, before.rules_hash) == (stream.task_generation, stream.rules_hash)
-    pending = before.refreshes and not state.published
-    # `reset` is the revision at which the user last refreshed this stream.
-    if unchanged and stream.reset <= before.reset:
-        keeps_history = before.mode != "full" or any(sink.mode in ("append", "upsert") for sink in before.sinks)
-        if state.published and keeps_history:
-            stream = _keep_published_settings(facts, stream, before)
-        if (stream.mode, stream.cursor_field, stream.sinks) == (before.mode, before.cursor_field, before.sinks):
-            return replace(stream, generation=before.generation, refreshes=pending)
-
-    refreshes = pending or stream.reset > before.reset or (refreshes and before.task_generation != job.generation)
-    # A refresh must also exceed the generation in a sink that has stopped the stream with a conflict.
-    newest = max(before.generation, before.sink_generation if refreshes else 0)
-    return replace(stream, generation=max(newest + 1, job.generation), refreshes=refreshes)
-
-
-def _keep_published_settings(facts: JobFacts, stream: StreamPlan, before: StreamPlan) -> StreamPlan:
-    """Return the stream with the key and the cursor that it has published with. Raises Permanent if they are gone."""
-    old_key, new_key = (next((sink.key for sink in plan.sinks if sink.key), []) for plan in (before, stream))
-    if old_key and set(old_key) != set(new_key):
-        change = f"its key has changed from {', '.join(old_key)} to {', '.join(new_key) or 'none'}"
-    elif before.cursor_field and not stream.cursor_field:
-        change = f"it no longer has its cursor field {before.cursor_field!r}"
-    elif (before.mode, stream.mode) == ("incremental", "full"):
-        change = "it no longer has a cursor"
-    else:
-        warnings = stream.warnings if stream.sinks == before.sinks else before.warnings
-        return replace(
-            stream, mode=before.mode, cursor_field=before.cursor_field, sinks=before.sinks, warnings=warnings
-        )
-    raise Permanent(
-        change,
-        code="schema",
-        remedy=("undo that in the source, or ", facts.suggest_rerun(stream=stream.name), " to collect it again"),
-    )
+    return replace(stream, since=compute_lower_bound(narrowed, stream.cursor), warnings=warnings)
 
 
 def _is_required_stream(facts: JobFacts, name: str) -> bool:

@@ -1,0 +1,15 @@
+"""Decides how a run begins in one table: it resumes, continues, reloads, starts over, or is refused.
+
+- `facts`: the input: what the user has asked for, what earlier runs have left, and what the sink holds
+- `answers`: the output: an action, its reason, and the generation in which the run writes
+- `decide`: `decide_start`, the only place that gets from one to the other
+
+A command, a task and a target keep their past in different places, so each gathers the facts in its own way. The rules
+do not know who is asking. To handle a new situation, add a fact and a rule here; the callers only carry out the answer.
+
+    `collect copy`                     node.cli.copy.start_facts
+    a table of a task or of a target   node.execution.jobs.stream_starts
+    a task with a single table         node.core.scheduling.run_start
+
+Whether the user must confirm a start is a separate question, which `node.spec.write_modes` answers.
+"""

@@ -1,0 +1,42 @@
+"""The answers of `decide_start`. Each caller words the reasons itself, because the remedies differ."""
+
+import enum
+from dataclasses import dataclass
+
+
+class StartAction(enum.Enum):
+    """What the run does in one table."""
+
+    RESUME = "finish the last run, from its checkpoints"
+    CONTINUE = "begin a new run at the cursor"
+    RELOAD = "read all rows, and keep those that the table has"
+    START_OVER = "read all rows, and replace those that the table has"
+    REFUSE = "leave the table alone"
+
+
+class StartReason(enum.Enum):
+    """Why the run does that."""
+
+    ORDINARY = "nothing special has happened"
+    REQUESTED = "the user has asked for it"
+    EDITED = "the job was edited or reset"
+    NO_CURSOR = "no cursor is known for the rows of the table"
+    COPY_GONE = "the table was dropped or emptied"
+    SOURCE_CHANGED = "the input has changed since the last run was interrupted"
+    WOULD_DOUBLE = "a reload without a key would store the rows twice"
+    HANDED_OVER = "a task has taken over the copy"
+    KEY_OR_CURSOR_LOST = "the source has changed its key, or dropped its cursor column"
+
+
+@dataclass(frozen=True)
+class TableStart:
+    """How a run begins in one table. `generation`: the one in which it writes; a refusal has none."""
+
+    action: StartAction
+    reason: StartReason
+    generation: int = 0
+
+    @property
+    def keeps_cursor(self) -> bool:
+        """Whether the run skips what earlier runs have read."""
+        return self.action in (StartAction.RESUME, StartAction.CONTINUE)

@@ -1,0 +1,122 @@
+"""The rules for the start of a run. The first one that applies gives the answer.
+
+Invariants, which the tests check for every combination of facts:
+
+- Rows are replaced only if the user has asked for that, or if none is lost that the write mode keeps. The exception is
+  a change stream without a position, which its caller must have confirmed.
+- A cursor is never continued past missing rows without a reason that the caller reports.
+"""
+
+from node.core.starts.answers import StartAction, StartReason, TableStart
+from node.core.starts.facts import KnownPast, StartFacts
+
+
+def decide_start(facts: StartFacts) -> TableStart:
+    """Decide how the next run begins in one table."""
+    intent = facts.intent
+    past = facts.past
+
+    if intent.refreshes:
+        return _start_over(facts, StartReason.REQUESTED)
+    if intent.is_edited:
+        return _start_over(facts, StartReason.EDITED)
+    if refusal := _find_refusal(facts):
+        return TableStart(StartAction.REFUSE, refusal)
+
+    if past is None or past.is_cursor_lost:
+        return _start_without_cursor(facts)
+    if _is_copy_gone(facts, past):
+        return _start_without_loss(facts, StartReason.COPY_GONE)
+    if _is_superseded(facts, past):
+        return _start_without_cursor(facts)
+
+    if intent.reloads:
+        return _keep_rows(facts, StartAction.RELOAD, StartReason.REQUESTED)
+    return _follow_last_run(facts, past)
+
+
+def _find_refusal(facts: StartFacts) -> StartReason | None:
+    """Return why the run can neither keep the rows of the table nor replace them unasked; None if it can go on."""
+    if facts.intent.reloads and facts.intent.appends:
+        return StartReason.WOULD_DOUBLE
+    if facts.table.is_handed_over:
+        return StartReason.HANDED_OVER
+    if facts.past and facts.past.has_lost_key_or_cursor:
+        return StartReason.KEY_OR_CURSOR_LOST
+    return None
+
+
+def _is_copy_gone(facts: StartFacts, past: KnownPast) -> bool:
+    return past.has_progress and not (facts.table.has_rows or facts.table.is_consumed)
+
+
+def _is_superseded(facts: StartFacts, past: KnownPast) -> bool:
+    """Check whether the table has started over since the known runs, which voids their cursor."""
+    return past.is_published and past.generation < facts.table.generation
+
+
+def _start_without_cursor(facts: StartFacts) -> TableStart:
+    """All rows are read. Decide whether they replace those of the table, or join them."""
+    intent = facts.intent
+    table = facts.table
+    reason = StartReason.NO_CURSOR
+
+    if intent.is_one_off or (intent.replaces and table.has_rows):
+        return _start_over(facts, reason)
+    if intent.reloads:
+        return _keep_rows(facts, StartAction.RELOAD, reason)
+
+    # A new position in a log needs a new generation. Only the first load can join the rows of others.
+    if intent.follows_log:
+        joins_table = intent.states_mode and not table.knows_job
+        return _keep_rows(facts, StartAction.RELOAD, reason) if joins_table else _start_over(facts, reason)
+
+    # A full append or upsert reads all rows each time, so it normally gains nothing from a new generation.
+    if table.is_expendable and (intent.is_incremental or table.has_generation_conflict):
+        return _start_without_loss(facts, reason)
+    return _keep_rows(facts, StartAction.RELOAD, reason)
+
+
+def _follow_last_run(facts: StartFacts, past: KnownPast) -> TableStart:
+    """The past agrees with the table. Decide whether to finish its last run, or to begin the next one."""
+    intent = facts.intent
+
+    # Only a new run can accept what was held back.
+    if past.has_unfinished_run and not (past.has_source_changed or intent.accepts_new):
+        return _keep_rows(facts, StartAction.RESUME, StartReason.ORDINARY)
+
+    if intent.is_one_off:
+        if intent.accepts_new:
+            return _start_over(facts, StartReason.REQUESTED)
+        if past.has_unfinished_run:
+            return _start_over(facts, StartReason.SOURCE_CHANGED)
+        if not intent.compares_runs:
+            return _start_over(facts, StartReason.ORDINARY)
+    return _keep_rows(facts, StartAction.CONTINUE, StartReason.ORDINARY)
+
+
+# ---- the generation of each answer
+
+
+def _keep_rows(facts: StartFacts, action: StartAction, reason: StartReason) -> TableStart:
+    """Stay in the newest generation."""
+    return TableStart(action, reason, _find_newest_generation(facts))
+
+
+def _start_over(facts: StartFacts, reason: StartReason) -> TableStart:
+    """Begin a generation above all others. The sink then refuses every earlier run that is still writing."""
+    generation = max(_find_newest_generation(facts) + 1, facts.intent.min_generation)
+    return TableStart(StartAction.START_OVER, reason, generation)
+
+
+def _start_without_loss(facts: StartFacts, reason: StartReason) -> TableStart:
+    """Start over just above the published rows. Two calls that overlap thus share a generation, and one bookmark."""
+    table = facts.table
+    above_published = 0 if table.published_generation is None else table.published_generation + 1
+    generation = max(above_published, table.generation, facts.intent.min_generation)
+    return TableStart(StartAction.START_OVER, reason, generation)
+
+
+def _find_newest_generation(facts: StartFacts) -> int:
+    known = facts.past.generation if facts.past else facts.intent.min_generation
+    return max(known, facts.table.generation)

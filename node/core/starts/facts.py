@@ -1,0 +1,96 @@
+"""What is known about one table before a run. Each default describes the ordinary night of an incremental upsert."""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, kw_only=True)
+class Intent:
+    """What the user has asked for, by the options of the job or for this run alone.
+
+    Attributes:
+        refreshes: A full refresh.
+        reloads: A reload by key.
+        accepts_new: The run is to copy tables or columns that a mask has held back so far.
+        is_edited: The job was reset or edited since its last run, in a way that makes the earlier rows invalid.
+        is_incremental: A run reads only what is new.
+        follows_log: The source is a change stream.
+        appends: The rows are added without a key, so a row that is read again is stored twice.
+        replaces: Each run replaces the rows of the table.
+        states_mode: The user has named the write mode, or a key.
+        is_one_off: Each call makes a new copy, as a plain `collect copy` does. It keeps its state only to finish that.
+        compares_runs: The source, such as a crawl, compares its rows with those of the last run.
+        min_generation: The generation of the task. No table starts over below it.
+
+    """
+
+    refreshes: bool = False
+    reloads: bool = False
+    accepts_new: bool = False
+    is_edited: bool = False
+    is_incremental: bool = True
+    follows_log: bool = False
+    appends: bool = False
+    replaces: bool = False
+    states_mode: bool = False
+    is_one_off: bool = False
+    compares_runs: bool = False
+    min_generation: int = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class KnownPast:
+    """What the earlier runs have left for this one, in the ledger of the task or in a bookmark.
+
+    Attributes:
+        generation: The one in which they have written.
+        is_published: One of them was published in that generation.
+        has_progress: They have moved a cursor past some rows, which the next run would not read again.
+        is_cursor_lost: That cursor is unknown, for example because it was encrypted with a key that is gone.
+        has_unfinished_run: The last one was interrupted, or has failed in a way that a retry repairs.
+        has_source_changed: The input is no longer the one to which the positions of that run refer.
+        has_lost_key_or_cursor: The source no longer has the key or the cursor column with which they were published.
+
+    """
+
+    generation: int = 0
+    is_published: bool = True
+    has_progress: bool = True
+    is_cursor_lost: bool = False
+    has_unfinished_run: bool = False
+    has_source_changed: bool = False
+    has_lost_key_or_cursor: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class FoundTable:
+    """What the sink says about the table. A caller that has not looked leaves the defaults: rows that must be kept.
+
+    Attributes:
+        generation: The newest one in which a run has begun to write.
+        published_generation: That of the last published run; None if there is none.
+        has_rows: The table exists, and is not empty.
+        is_consumed: Another program removes the rows on purpose.
+        is_expendable: Replacing the rows would lose none that the write mode keeps.
+        knows_job: A job with this name has written there.
+        is_handed_over: A task has taken over the copy that this command has begun.
+        has_generation_conflict: The tables that start together with this one have no generation in common.
+
+    """
+
+    generation: int = 0
+    published_generation: int | None = None
+    has_rows: bool = True
+    is_consumed: bool = False
+    is_expendable: bool = False
+    knows_job: bool = True
+    is_handed_over: bool = False
+    has_generation_conflict: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class StartFacts:
+    """The input of `decide_start`. `past`: None if no earlier run is known, or its state is not that of these rows."""
+
+    intent: Intent
+    past: KnownPast | None
+    table: FoundTable = FoundTable()

@@ -1,0 +1,125 @@
+"""Describes one table of a task or of a target to `decide_start`, and puts the answer into its plan.
+
+A table has its own generation. It starts over when the task does, when its `[streams]` settings change, or when the
+user refreshes it. If the source changes its key or drops its cursor column instead, the table stops, because starting
+over would delete the history in its sinks.
+"""
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Permanent
+from node.core.protocol.jobs import Job
+from node.core.starts.answers import StartAction
+from node.core.starts.decide import decide_start
+from node.core.starts.facts import FoundTable, Intent, KnownPast, StartFacts
+from node.execution.host.facts import JobFacts
+from state.facts import StreamPlan, StreamState
+
+
+def plan_stream_start(facts: JobFacts, stream: StreamPlan, state: StreamState | None) -> StreamPlan:
+    """Give a stream its generation, its cursor, and the settings that earlier runs have fixed.
+
+    Args:
+        facts: Those of the job that plans.
+        stream: The settings that a first run would have now.
+        state: What the earlier runs have left; None if there were none.
+
+    Raises:
+        Permanent: If the start is refused.
+
+    """
+    start = decide_start(gather_stream_facts(facts.job, stream, state))
+    if start.action is StartAction.REFUSE:
+        assert state is not None
+        raise _build_refusal(facts, stream, state.plan)
+
+    if state and _has_fixed_settings(state) and start.action is not StartAction.START_OVER:
+        stream = _keep_settings(stream, state.plan)
+    cursor = state.cursor if state and start.keeps_cursor else None
+    refreshes = _asks_for_refresh(facts.job, stream, state) or _is_refresh_pending(state)
+    return replace(stream, generation=start.generation, cursor=cursor, refreshes=refreshes)
+
+
+def continue_only_stream(facts: JobFacts, stream: StreamPlan, before: StreamPlan) -> StreamPlan:
+    """Give a task's only stream the settings that it has published with. Raises Permanent if they are gone.
+
+    Its generation and its cursor were chosen before the source was asked for its key.
+    """
+    past = KnownPast(has_lost_key_or_cursor=bool(_describe_lost_setting(stream, before)))
+    if decide_start(StartFacts(intent=Intent(), past=past)).action is StartAction.REFUSE:
+        raise _build_refusal(facts, stream, before)
+    return _keep_settings(stream, before)
+
+
+def gather_stream_facts(job: Job, stream: StreamPlan, state: StreamState | None) -> StartFacts:
+    """Describe a stream by its state alone. `sink_check` compares that with the sinks before the run writes."""
+    if state is None:
+        return StartFacts(intent=Intent(min_generation=job.generation), past=None)
+
+    before = state.plan
+    is_fixed = _has_fixed_settings(state)
+    has_other_rules = (before.task_generation, before.rules_hash) != (stream.task_generation, stream.rules_hash)
+    is_edited = has_other_rules or not (is_fixed or _has_same_settings(stream, before))
+    refreshes = _asks_for_refresh(job, stream, state) or (is_edited and _is_refresh_pending(state))
+
+    intent = Intent(
+        refreshes=refreshes,
+        reloads=stream.reload > before.reload,
+        is_edited=is_edited,
+        is_incremental=stream.mode == "incremental",
+        min_generation=job.generation,
+    )
+    past = KnownPast(
+        generation=before.generation,
+        is_published=bool(state.published),
+        has_progress=state.cursor is not None,
+        has_lost_key_or_cursor=is_fixed and bool(_describe_lost_setting(stream, before)),
+    )
+    # Only a refresh may exceed the generation of a sink that has stopped the stream with a conflict.
+    table = FoundTable(generation=before.sink_generation if refreshes else before.generation)
+    return StartFacts(intent=intent, past=past, table=table)
+
+
+def _asks_for_refresh(job: Job, stream: StreamPlan, state: StreamState | None) -> bool:
+    """Check whether the user has refreshed the stream, or its whole task, since it was last planned."""
+    refreshes_task = job.replaces and job.mode != "full"  # a full run always `replaces`
+    if state is None:
+        return refreshes_task or bool(stream.reset)
+    return stream.reset > state.plan.reset or (refreshes_task and state.plan.task_generation != job.generation)
+
+
+def _is_refresh_pending(state: StreamState | None) -> bool:
+    return state is not None and state.plan.refreshes and not state.published
+
+
+def _has_fixed_settings(state: StreamState) -> bool:
+    """Check whether the sinks hold a history, which the next run must continue with the same key and cursor."""
+    plan = state.plan
+    keeps_history = plan.mode != "full" or any(sink.mode in ("append", "upsert") for sink in plan.sinks)
+    return bool(state.published) and keeps_history
+
+
+def _has_same_settings(stream: StreamPlan, before: StreamPlan) -> bool:
+    return (stream.mode, stream.cursor_field, stream.sinks) == (before.mode, before.cursor_field, before.sinks)
+
+
+def _keep_settings(stream: StreamPlan, before: StreamPlan) -> StreamPlan:
+    warnings = stream.warnings if stream.sinks == before.sinks else before.warnings
+    return replace(stream, mode=before.mode, cursor_field=before.cursor_field, sinks=before.sinks, warnings=warnings)
+
+
+def _describe_lost_setting(stream: StreamPlan, before: StreamPlan) -> str:
+    """Say why the stream can no longer have its earlier key or cursor; "" if it can."""
+    old_key, new_key = (next((sink.key for sink in plan.sinks if sink.key), []) for plan in (before, stream))
+    if old_key and set(old_key) != set(new_key):
+        return f"its key has changed from {', '.join(old_key)} to {', '.join(new_key) or 'none'}"
+    if before.cursor_field and not stream.cursor_field:
+        return f"it no longer has its cursor field {before.cursor_field!r}"
+    if (before.mode, stream.mode) == ("incremental", "full"):
+        return "it no longer has a cursor"
+    return ""
+
+
+def _build_refusal(facts: JobFacts, stream: StreamPlan, before: StreamPlan) -> Permanent:
+    remedy = ("undo that in the source, or ", facts.suggest_rerun(stream=stream.name), " to collect it again")
+    return Permanent(_describe_lost_setting(stream, before), code="schema", remedy=remedy)
