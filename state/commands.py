@@ -154,6 +154,7 @@ class StartRun(RunCommand, frozen=True):
     generation that this full refresh begins. `streams`: names or patterns of the streams that start over.
     `accepted`: the tables and columns that are no longer held back, as in `BoundNames.held_back`.
     `targets`: the run collects only those with these ids. `refreshes_targets`: they start over.
+    `reloads_targets`: they read all rows again, and update them by key.
     """
 
     kind = "run"
@@ -164,6 +165,7 @@ class StartRun(RunCommand, frozen=True):
     accepted: dict[str, list[str]] = {}
     targets: tuple[str, ...] = ()
     refreshes_targets: bool = False
+    reloads_targets: bool = False
 
 
 class RetryRun(RunCommand, frozen=True):

@@ -84,6 +84,7 @@ class RunRequest(msgspec.Struct, frozen=True):
     accepted: Fields = {}
     targets: tuple[str, ...] = ()
     refreshes_targets: bool = False
+    reloads_targets: bool = False
 
 
 class EditRecord(msgspec.Struct, frozen=True, kw_only=True):

@@ -50,6 +50,7 @@ def copy(
     key: str | Iterable[str] = (),
     transform: Transforms = (),
     targets: Address | Iterable[Mapping[str, Any]] | None = None,
+    target: str | Iterable[str] = (),
     limit: int | None = None,
     format: Literal["parquet", "csv", "jsonl"] | None = None,  # noqa: A002 -- the option's name in the command
     source_format: SourceFormat | None = None,
@@ -99,6 +100,7 @@ def copy(
             process. A list of functions is applied in order.
         targets: Copy once for each row of this list, which fills in `{target.FIELD}` in the source. It is an address
             like `source`, or a few hundred dicts, each with an `id`.
+        target: With `targets`, copy, reload or refresh only those with these ids.
         limit: Copy at most this many rows of each table, as a sample.
         format: The format of the files in a sink that is a folder.
         source_format: The format of the source, if its name does not tell.
@@ -127,7 +129,7 @@ def copy(
         "table": table, "schema": schema, "query": query, "sink-table": sink_table, "incremental": incremental,
         "key": key, "format": format, "source-format": source_format, "set": _format_settings(set or {}), "save": save,
         "full-refresh": full_refresh, "accept-new": accept_new, "reload": reload, "yes": yes, "follow": follow,
-        "keep-slot": keep_slot, "stream": stream, "write-mode": write_mode, "replace-by": replace_by,
+        "keep-slot": keep_slot, "stream": stream, "write-mode": write_mode, "replace-by": replace_by, "target": target,
     }  # fmt: skip
     if isinstance(targets, str | os.PathLike):
         options["targets"] = _format_address(targets)

@@ -94,6 +94,7 @@ class Rerun(msgspec.Struct, frozen=True):
         tables: The only tables to which it applies.
         at_site: It applies to one site.
         is_whole: It cannot be limited to a table.
+        target: The id of the only target to which it applies.
 
     """
 
@@ -102,6 +103,7 @@ class Rerun(msgspec.Struct, frozen=True):
     tables: tuple[str, ...] = ()
     at_site: bool = False
     is_whole: bool = False
+    target: str = ""
 
     def narrow(self, table: str, *, at_site: bool = False) -> "Rerun":
         """Limit a full refresh to one table; "" stands for all."""
@@ -120,10 +122,11 @@ class Rerun(msgspec.Struct, frozen=True):
         return str(Phrase(self.name if self.name in wording else "rerun", values=values))
 
     def _list_arguments(self) -> dict[str, str]:
+        option = "" if self.name == "run" else f" --{self.name}"
         return {
             "task": self.task,
             "site": " --site SITE" if self.at_site else "",
-            "option": "" if self.name == "run" else f" --{self.name}",
+            "option": format_target_option(self.target) + option,
             "stream": "".join(f" --stream {shlex.quote(table)}" for table in self.tables),
         }
 
@@ -135,6 +138,11 @@ Remedy = RemedyPart | tuple[RemedyPart, ...]
 KEEP_SLOT = Phrase("keep-slot", "remove temporary_slot")
 SET_KEY = Phrase("set-key", "set key")
 THE_URL = Phrase("url", "url")
+
+
+def format_target_option(target: str) -> str:
+    """Return the option that chooses this target, with a leading space; "" for no target."""
+    return f" --target {shlex.quote(target)}" if target else ""
 
 
 def format_remedy(remedy: Remedy) -> str:

@@ -10,6 +10,7 @@ only counts, so its state does not grow with the list.
     jobs      chooses what carries out a job
     planning  reads the list, and cuts it into shards
     shards    runs the targets of a shard, retries them and reports
+    warnings  merges the warnings of a shard's targets
     moves     decides when a shard tries its failed targets on another host
     runs      one attempt at one target
     tables    decides where each table of a target starts

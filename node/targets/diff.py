@@ -13,7 +13,7 @@ from node.core.task_view import format_timestamp
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.diff_rows import StreamRows
 from node.execution.jobs.diff_subject import Subject
-from node.execution.jobs.target_list import find_target
+from node.execution.jobs.target_list import find_target, read_targets
 from node.execution.stages.scoping import add_scope
 from node.spec.targets import Target
 from node.targets.logs import add_saved_names, read_checkpoint, read_identity
@@ -32,6 +32,10 @@ class TargetSubject(Subject):
     async def refresh(self, *, catch_up: bool = False) -> None:
         await super().refresh(catch_up=catch_up)
         whole = self.companion.derive_plugins(self.build_task_job())
+        if self.task.is_command:  # it has its own list, and compares all rows whatever the cursor
+            self._target = find_target(await read_targets(whole), self.comparison.target)
+            return
+
         if not (stored := await TargetStore(whole).read_targets()):
             raise Permanent("no run has read the list of targets yet", code="not-comparable")
         self._target = find_target([listed.target for listed, _ in stored], self.comparison.target)

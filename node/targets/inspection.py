@@ -1,16 +1,24 @@
 """Tells `collect copy` what earlier calls have left in the tables of its targets. It contacts no target."""
 
+import contextlib
+from collections.abc import Sequence
+
 import msgspec
 from msgspec.structs import replace
 
 from collect_node.grouping import group_pairs
+from collect_node.plugin import CollectError, Comparable, Permanent
+from collect_node.plugin.copies import CopyContext
+from collect_node.plurals import abbreviate_names, format_count
 from node.execution.host.job_calls import JobCall
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.inspection import InspectedStream, describe_sink_content
-from node.execution.jobs.target_list import read_targets
+from node.execution.jobs.target_list import find_target, read_targets
 from node.spec.streams import merge_stream_rules
+from node.spec.targets import Target
 from node.targets.planning import hash_list
 from node.targets.scope import enter_scope
+from node.targets.states import decode_table_state
 from node.targets.store import TargetStore
 from state.facts import StreamPlan
 
@@ -26,33 +34,75 @@ class TargetInspection(msgspec.Struct):
 
 
 class InspectTargetsJob(JobCall[TargetInspection]):
-    """The kind "inspect-targets"."""
+    """The kind "inspect-targets". `targets`: look only at these. `count`: say whose rows there are, and how many."""
 
     compares_list: bool = False
+    targets: tuple[str, ...] = ()
+    count: bool = False
 
 
 async def inspect_tables(plugins: JobPlugins) -> TargetInspection:
-    """Describe each table by the target that has written there last. One call writes all targets in the same way."""
+    """Describe each table by the target that has written there last. Raises Permanent if a chosen one is not listed."""
+    call = InspectTargetsJob.from_job(plugins.facts.job)
     stored = await TargetStore(plugins).read_targets()
+    previous = [listed.target for listed, _ in stored if not listed.is_missing]
+    if call.targets or call.count:
+        chosen = await _choose_targets(plugins, call.targets, previous)
+        stored = [(listed, status) for listed, status in stored if listed.target.id in chosen]
+
     stored.sort(key=lambda entry: (entry[1].success_ms, entry[1].rows), reverse=True)
     writers = group_pairs((table, listed.target.id) for listed, status in stored for table in status.tables.items())
-    previous = (listed.target for listed, _ in stored if not listed.is_missing)
-    call = InspectTargetsJob.from_job(plugins.facts.job)
+    spec = plugins.facts.spec
     return TargetInspection(
         [
-            await _inspect_table(plugins, StreamPlan(name, label, mode=plugins.facts.spec.mode), targets)
+            await _inspect_table(plugins, StreamPlan(name, label, mode=spec.mode), targets, count=call.count)
             for (name, label), targets in writers.items()
-            if not merge_stream_rules(plugins.facts.spec, name).skip
+            if not merge_stream_rules(spec, name).skip
         ],
         has_new_list=call.compares_list and hash_list(await read_targets(plugins)) != hash_list(previous),
     )
 
 
-async def _inspect_table(plugins: JobPlugins, plan: StreamPlan, targets: list[str]) -> InspectedStream:
-    for target in targets[:MAX_SAMPLES]:
-        scoped = enter_scope(plugins, target, stream=plan if plan.name else None)
+async def _choose_targets(plugins: JobPlugins, names: Sequence[str], previous: list[Target]) -> set[str]:
+    """Return the ids of the targets that a run would read. Like a run, fall back on the `previous` list."""
+    try:
+        targets = await read_targets(plugins)
+    except CollectError:
+        if not previous:
+            raise
+        targets = previous
+    return {find_target(targets, name).id for name in names} or {target.id for target in targets}
+
+
+async def _inspect_table(plugins: JobPlugins, plan: StreamPlan, targets: list[str], *, count: bool) -> InspectedStream:
+    samples = [enter_scope(plugins, target, stream=plan if plan.name else None) for target in targets[:MAX_SAMPLES]]
+    for scoped in samples:
         if (content := await scoped.read_sink_content(0)).has_records:
             break
-    has_records = content.has_records or (len(targets) > MAX_SAMPLES and bool(content.history.run))
-    content = replace(content, has_records=has_records, records=None, is_foreign=False)
-    return InspectedStream(name=plan.name, sinks=[describe_sink_content(scoped.facts, 0, content, is_edited=False)])
+    is_complete = len(samples) == len(targets)
+    has_records = content.has_records or (not is_complete and bool(content.history.run))
+    records = await _count_rows(samples) if count and is_complete else None
+    content = replace(content, has_records=has_records, records=records, is_foreign=False)
+
+    # An incremental copy upserts if its source has a key, and only the state of its last run knows that.
+    state = decode_table_state(scoped, content.history)
+    if state and state.stream.plan.mode == plan.mode == "incremental" and "mode" not in scoped.facts.spec.sink[0]:
+        scoped = scoped.derive_plugins(replace(scoped.facts.job, stream=replace(plan, sinks=state.stream.plan.sinks)))
+    sink = describe_sink_content(scoped.facts, 0, content, is_edited=False)
+    owners = abbreviate_names(sorted(targets), limit=MAX_SAMPLES)
+    return InspectedStream(name=plan.name, sinks=[sink], owners=f"{format_count(len(targets), 'target')} ({owners})")
+
+
+async def _count_rows(scopes: Sequence[JobPlugins]) -> int | None:
+    """Count the rows of these targets; None if the sink cannot, or the user lacks the right to read."""
+    total = 0
+    for scoped in scopes:
+        rows = None
+        async with scoped.open_sink(0) as sink:
+            if isinstance(sink, Comparable):
+                with contextlib.suppress(Permanent):
+                    rows = await sink.count_copy(CopyContext(task=scoped.facts.job.key.task))
+        if rows is None:
+            return None
+        total += rows
+    return total

@@ -140,7 +140,7 @@ def _command_starts_over(scoped: JobPlugins, identity: TaskIdentity, *, is_asked
 
 def _asks_for_refresh(job: Job) -> bool:
     if job.is_command:
-        return bool(job.stream_resets)
+        return bool(job.stream_resets) or job.target in job.target_resets
     return job.replaces or (job.target in job.targets and job.target in job.target_resets)
 
 

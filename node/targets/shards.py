@@ -30,6 +30,7 @@ from node.targets.moves import DEFAULT_ATTEMPTS, describe_local_failure, forget_
 from node.targets.planning import TARGETS_PER_SHARD, hash_list
 from node.targets.runs import TargetRun
 from node.targets.store import TargetStore
+from node.targets.warnings import TargetWarnings
 from plugins.tables.scopes import hash_scope
 from state.facts import MAX_TARGET_ERRORS, TargetTotals, Totals
 
@@ -40,9 +41,8 @@ HANG_MEMORY = 3600.0
 because it may only be slow."""
 TICK_INTERVAL = 0.25
 """Seconds between two checks of the timeouts, and of whether the shard must stop."""
-MAX_WARNINGS = 5
 MAX_ERROR_LENGTH = 500
-"""The limits of what a shard reports, because every replica stores it."""
+"""The characters of an error that a shard reports, because every replica stores it."""
 
 
 class TargetShard:
@@ -67,8 +67,7 @@ class TargetShard:
         self._is_first_host = True
         self._throttled_since: dict[str, float] = {}
         self._running: dict[asyncio.Task[None], TargetRun] = {}
-        self._warnings: dict[str, tuple[str, int]] = {}
-        """A text -> the first target that had it, and the number of the others."""
+        self._warnings = TargetWarnings()
         self._totals = Totals()
         self._ended = 0
 
@@ -183,9 +182,7 @@ class TargetShard:
         # `_count_end` adds the written rows once for each target, after its last attempt.
         self._totals = self._totals.add(replace(run.totals, written=0, warnings=()))
         for text in run.totals.warnings:
-            if text in self._warnings or len(self._warnings) < MAX_WARNINGS:
-                first, others = self._warnings.get(text, (name, 0))
-                self._warnings[text] = first, others + (first != name)
+            self._warnings.add(name, text)
 
         status = replace(run.status, run=self._job.key.run, attempt_ms=self._job.load_ms)
         if any(failure.state == "stopped" for failure in run.failures):
@@ -252,10 +249,7 @@ class TargetShard:
 
     def _build_fields(self, targets: TargetTotals | None) -> dict[str, Any]:
         """`written` includes the targets of earlier attempts at the shard."""
-        warnings = tuple(
-            f"target {name}{f' and {others:,} more' if others else ''}: {text}"
-            for text, (name, others) in self._warnings.items()
-        )
+        warnings = self._warnings.format_lines()
         read = self._totals.read + sum(run.totals.read + run.progress.read for run in self._running.values())
         written = self._totals.written + sum(run.status.rows + run.progress.written for run in self._running.values())
         totals = replace(self._totals, read=read, written=written, warnings=warnings, targets=targets)

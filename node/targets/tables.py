@@ -210,6 +210,13 @@ class TablePlanner(planning.RunPlanner):
         if job.is_command and state and state.stream.published_with_records:
             self._require_own_rows(plugins.facts, stream.name, state)
 
+        is_reload = (
+            state and state.stream.plan.generation == stream.generation and state.stream.plan.reload < stream.reload
+        )
+        if is_reload and stream.mode != "full" and plugins.facts.spec.sink[0].get("mode") != "upsert":
+            remedy = ("to replace them, ", plugins.facts.suggest_rerun())
+            raise Permanent("it has no key, so --reload would double its rows", remedy=remedy, code="key")
+
         plugins.notices.pending = self._plugins.notices.pending
         plan = await self._ask_source(source, plugins) if source.sharded else None
         if plan and not source.declares_fields:
@@ -220,7 +227,7 @@ class TablePlanner(planning.RunPlanner):
         # The ids differ if the table continues an interrupted run, whose plan or cursor may not reach the newest rows.
         is_outdated = job.sink_run != job.key.run and (plan or stream.cursor_field)  # a run for newer rows follows
         before = StreamState(
-            replace(stream, cursor=None, since=None),
+            replace(stream, cursor=None, since=None, reload=0 if job.is_command else stream.reload),
             run="" if is_outdated else self._run,
             published_with_records=job.past.last_run_with_records,
         )
@@ -340,9 +347,12 @@ def _warn_of_settings(plugins: JobPlugins, stream: StreamPlan, earlier: TargetTa
 def _apply_resets(job: Job) -> Job:
     """A refresh of a target is one of all its tables. A command has no lasting revisions, so it takes its time."""
     reset = max(job.target_resets.get(job.target, 0), job.stream_resets.get("*", 0))
+    reload = max(job.target_reloads.get(job.target, 0), job.reload)
     if not job.is_command:
-        return replace(job, stream_resets=job.stream_resets | {"*": reset})
-    return replace(job, generation=0, reload=0, stream_resets={"*": job.load_ms} if reset else {})
+        return replace(job, reload=reload, stream_resets=job.stream_resets | {"*": reset})
+    return replace(
+        job, generation=0, reload=job.load_ms if reload else 0, stream_resets={"*": job.load_ms} if reset else {}
+    )
 
 
 def hash_source(facts: JobFacts, template: JobFacts | None = None) -> str:

@@ -45,6 +45,9 @@ def copy_data(
     targets: Annotated[
         Text, Parameter(help="A list, such as customers.csv. Copy once for each row, which fills in {target.FIELD}.")
     ] = "",
+    target: Annotated[
+        RepeatedOption, Parameter(help="With --targets: copy, reload or refresh only the one with this id.")
+    ] = (),
     limit: Annotated[int | None, Parameter(help="Copy at most this many rows of each table, as a sample.")] = None,
     sink_format: Annotated[Text, Parameter(name="--format", help="For a folder or -: parquet, csv or jsonl.")] = "",
     source_format: Annotated[Text, Parameter(help="csv, jsonl, json, parquet, lines, sqlite or duckdb.")] = "",
@@ -77,6 +80,7 @@ def copy_data(
         collect copy postgresql://me@localhost/shop lake/
         collect copy mysql://me@db/shop postgresql://me@dwh/reports --table orders --incremental updated_at
         collect copy 'mysql://me@db/{target.db}' all.db --targets customers.csv
+        collect copy customers.toml --target acme --reload
         collect copy https://api.example.org/items - | jq .
         collect copy task.toml
     """
@@ -98,6 +102,8 @@ def copy_data(
         follow=follow, keep_slot=keep_slot, where=where, compute=compute, targets=targets,
         functions=transform, limit=limit, write_mode=write_mode or "", replace_by=replace_by,
     )  # fmt: skip
+    if save is not None and target:
+        raise UsageError("--save writes a task for all targets; leave out --target")
     if save is not None:
         session.save_task(arguments, save, yes=yes)
         return OK
@@ -105,5 +111,5 @@ def copy_data(
         raise UsageError("--output json and the sink - both need standard output; leave out one of them")
     return session.run_copy_command(
         arguments, yes=yes, full_refresh=full_refresh, streams=stream, accept_new=accept_new, reload=reload,
-        quiet=quiet, output=output,
+        targets=target, quiet=quiet, output=output,
     )  # fmt: skip

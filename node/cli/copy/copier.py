@@ -649,7 +649,7 @@ class Copier:
         """Store the new settings. An interrupted run would keep the old ones, so a retry continues in its place."""
         commands: list[Command] = [ReplaceSpec(self._job.task.data)]
         if request := self._node.open_task().live_task.find_next_request():
-            commands += [AbandonRun(request.run), RetryRun(self._name_run("retry"), request.run)]
+            commands += [AbandonRun(request.run), RetryRun(self._name_run("retry"), request.run, request.targets)]
         await self._node.write_commands(commands)
 
     def _retries_run(self, reader: TaskReader) -> bool:
@@ -663,9 +663,7 @@ class Copier:
             return run
         reader = self._node.open_task()
         run = msgspec.structs.replace(run, accepted=collect_bound_names(reader.live_task).held_back)
-        can_reload = self._is_replayable and not (
-            self._follows or self._job.task.spec.targets or self._find_appending_sink()
-        )
+        can_reload = self._is_replayable and not (self._follows or self._find_appending_sink())
         self.result.warnings += explain_acceptance(run, reader, can_reload=can_reload)
         return run
 
@@ -747,7 +745,7 @@ class Copier:
             upserts = any(sink.upserts for sink in self._list_sinks())
             if upserts and self._job.task.spec.incremental is not None:
                 self.result.overlaps = True
-            run = StartRun(self._name_run("run"), streams=tuple(refreshed or ()))
+            run = StartRun(self._name_run("run"), streams=tuple(refreshed or ()), targets=self._options.targets)
             await self._node.write_commands([*self._abandon_open_run(), self._accept_new_names(run)])
 
     async def _start_over(self) -> None:

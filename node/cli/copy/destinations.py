@@ -149,19 +149,21 @@ class Destinations:
     def list_questions(self, streams: Sequence[InspectedStream], counted: Sequence[InspectedStream]) -> list[Loss]:
         """Return each question once, with its destinations. `counted`: an inspection that has counted their rows."""
         counts = {describe_sink(sink.table): sink.content.records for stream in counted for sink in stream.sinks}
+        owners = {stream.name: f", for {stream.owners}," for stream in counted if stream.owners}
         questions: dict[tuple[str, str | None], dict[str, int]] = {}
         for stream in streams:
             for sink, write in self._list_writes([stream]):
                 if effect := describe_question(write):
                     if self.job.skips_existing_rows and decide_write(write) is Decision.ASK_DUPLICATES:
                         effect = "skip all changes since the last call: it has no cursor, and initial_snapshot is false"
+                    effect = f"the copy would{owners.get(stream.name, '')} {effect}"
                     name = describe_sink(sink.table)
                     remedy = self._offer_remedy(stream.name, sink, write)
                     questions.setdefault((effect, remedy), {})[name] = counts.get(name) or 0
 
         return [
             Loss(
-                effect=f"the copy would {effect}",
+                effect=effect,
                 tables=tuple(rows),
                 rows=sum(rows.values()) if all(rows.values()) else None,
                 alternative=remedy,

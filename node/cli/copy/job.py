@@ -72,6 +72,7 @@ class CopyOptions:
         confirm: Asks about losses, and raises CopyFailed unless the user agrees. Its second argument says that only a
             write mode is missing. None: the user has agreed already.
         streams: The only tables of a change stream to which `full_refresh` applies.
+        targets: The ids of the only targets to copy.
         bare_patterns: The patterns of `--table`, if the user has named no schema.
         on_progress: Gets the numbers of finished tables and of rows as a text, several times a second.
     """
@@ -83,6 +84,7 @@ class CopyOptions:
     is_quiet: bool = False
     accept_new: bool = False
     streams: Sequence[str] = ()
+    targets: tuple[str, ...] = ()
     bare_patterns: tuple[str, ...] = ()
     on_progress: Callable[[str], None] | None = None
 

@@ -195,9 +195,16 @@ class PrivateNode(LocalNode):
         if drafts := {stream.name: stream.draft for stream in streams if stream.draft}:
             self._runner.complete_job = lambda job: _attach_drafts(job, drafts, self.open_task())
 
-    def refresh_all_tables(self) -> None:
-        """Let each target start over. Unlike a command in the task's history, this ends with the call."""
-        self._runner.complete_job = lambda job: replace(job, stream_resets={"*": 1})
+    def refresh_targets(self, targets: Sequence[str]) -> None:
+        """Let these targets start over, or all. Unlike a command in the task's history, this ends with the call."""
+        if targets:
+            self._runner.complete_job = lambda job: replace(job, target_resets=dict.fromkeys(targets, 1))
+        else:
+            self._runner.complete_job = lambda job: replace(job, stream_resets={"*": 1})
+
+    def reload_targets(self) -> None:
+        """Let the targets of this call read all rows again."""
+        self._runner.complete_job = lambda job: replace(job, reload=1)
 
     def accept_all_columns(self) -> None:
         """Let each target copy what it has held back, which a new state folder does not know."""

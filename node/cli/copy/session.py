@@ -81,6 +81,7 @@ def run_copy_command(
     yes: bool = False,
     full_refresh: bool = False,
     streams: Sequence[str] = (),
+    targets: Sequence[str] = (),
     reload: bool = False,
     accept_new: bool = False,
     quiet: bool = False,
@@ -91,7 +92,7 @@ def run_copy_command(
     result = CopyResult(state="failed")
     code = run_copies(
         arguments, result, yes=yes, full_refresh=full_refresh, streams=streams, accept_new=accept_new, reload=reload,
-        quiet=quiet,
+        targets=targets, quiet=quiet,
     )  # fmt: skip
     result.seconds = round(time.monotonic() - started, 3)
     if output == "json":
@@ -109,6 +110,7 @@ def run_copies(
     yes: bool,
     full_refresh: bool,
     streams: Sequence[str],
+    targets: Sequence[str],
     reload: bool,
     accept_new: bool = False,
     quiet: bool = False,
@@ -120,6 +122,7 @@ def run_copies(
         confirm=None if yes else _confirm_losses,
         full_refresh=full_refresh,
         streams=streams,
+        targets=tuple(dict.fromkeys(targets)),
         accept_new=accept_new,
         reload=reload,
         shows_progress=sys.stderr.isatty() and not quiet,
@@ -385,6 +388,8 @@ def _run_jobs(
         follows = registry.get_source(job.task.spec.source["plugin"]).captures_changes
         if options.streams and not follows:
             raise UsageError("--stream needs --follow, or a task file with a source of changes; leave it out")
+        if options.targets and not job.task.spec.targets:
+            raise UsageError("--target chooses from a list; name that with --targets, or leave out --target")
 
         # With a temporary slot, each call loads all tables again, so messages must not suggest --stream.
         loads_singly = follows and not job.task.spec.source.get("temporary_slot")

@@ -1,8 +1,11 @@
 """Copies a list of targets. Each finds its cursor in the sink, so a call only starts a run and sums it up."""
 
+from msgspec.structs import replace
+
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plurals import format_count
+from collect_node.schema.targets import TargetItem
 from collect_node.schema.tasks import TERMINAL, Task
 from node.cli.copy.copier import Copier
 from node.cli.copy.messages import CopyFailed, format_message
@@ -19,17 +22,14 @@ from state.facts import TargetTotals
 
 MAX_FAILURES = 1000
 """The failed targets that the result names."""
-ACCEPTED_WARNING = "earlier rows lack any accepted columns until they change; --full-refresh fills them"
+ACCEPTED_WARNING = "earlier rows lack any accepted columns until they change; --reload fills those with a key"
 
 
 class TargetCopier(Copier):
     """The copier of a task with `[targets]`."""
 
     async def _copy_streams(self) -> None:
-        if self._options.reload or self._options.streams:
-            option = "--reload" if self._options.reload else "--stream"
-            raise UsageError(f"{option} cannot be used with targets; use --full-refresh")
-
+        self._check_options()
         self._streams = await self._inspect_task(InspectJob())
         for sink in self._list_sinks():
             is_own = bool(sink.identity and sink.identity.request == self._node.request)
@@ -47,8 +47,15 @@ class TargetCopier(Copier):
         self._keeps_state = self._job.adds_records or self._hides_fields
         await self._report_targets(task, code)
 
+    def _check_options(self) -> None:
+        if self._options.streams:
+            raise UsageError("--stream cannot be used with targets; to refresh one of them, use --target ID")
+        if self._options.reload and self._job.task.spec.sink[0].get("mode") == "append":
+            raise UsageError("--reload: the sink appends, so its rows would be doubled; use --full-refresh")
+
     async def _inspect_task(self, call: InspectJob) -> list[InspectedStream]:
-        return InspectJob.read_result(await self._ask_sink(call, "inspect-targets")).streams
+        inspection = InspectTargetsJob(targets=self._options.targets, count=call.count)
+        return InspectTargetsJob.read_result(await self._ask_sink(inspection, "inspect-targets")).streams
 
     async def _ask_sink(self, call: JobCall[object], kind: str) -> JobReport:
         if (report := await self._node.run_call(call, kind)).state != "done":
@@ -63,20 +70,25 @@ class TargetCopier(Copier):
             await self._replace_settings()
 
         if self._options.full_refresh:
-            self._node.refresh_all_tables()
+            self._node.refresh_targets(self._options.targets)
+        if self._options.reload:
+            self._node.reload_targets()
         if self._options.accept_new:
             self._node.accept_all_columns()
             if reader is None and self._hides_fields and self._is_incremental and not self._options.full_refresh:
                 self.result.warnings.append(ACCEPTED_WARNING)
 
         is_open = reader is not None and reader.describe_task().state not in TERMINAL
-        self.result.resumed = is_open and not (self._is_incremental or self._options.full_refresh)
+        request = self._node.open_task().live_task.find_next_request()
+        has_same_targets = request is None or request.targets == self._options.targets
+        reads_anew = self._is_incremental or self._options.full_refresh or self._options.reload
+        self.result.resumed = is_open and has_same_targets and not reads_anew
         if not self.result.resumed:
             await self._start_run()
-        elif request := self._node.open_task().live_task.find_next_request():
+        elif request:
             report = await self._ask_sink(InspectTargetsJob(compares_list=True), "inspect-targets")
             if InspectTargetsJob.read_result(report).has_new_list:  # the run holds its list fixed, but a retry reads it
-                retry = RetryRun(self._name_run("retry"), request.run)
+                retry = RetryRun(self._name_run("retry"), request.run, request.targets)
                 await self._node.write_commands([AbandonRun(request.run), retry])
 
     def _describe_whole_copy(self) -> list[InspectedStream]:
@@ -97,19 +109,27 @@ class TargetCopier(Copier):
         assert task.run is not None
         fact = merge.pick_run_fact(self._node.open_task().facts.runs[task.run.id].facts)
         totals = (fact and fact.totals.targets) or TargetTotals()
+        failed = await self._list_failed_targets() if totals.failed else []
+        if self._options.targets and totals.listed:  # the totals also count the others, as their last run left them
+            chosen = len(self._options.targets)
+            totals = replace(totals, listed=chosen, succeeded=chosen - len(failed), failed=len(failed))
         self.result.targets = totals.succeeded
 
         if task.state != "failed" or not totals.failed:
             self._finish_run(task, code if task.state == "failed" else "")
         if totals.failed:
-            await self._report_failures(totals)
+            self._report_failures(totals, failed)
         if totals.list_error:
             self.result.warnings = [text for text in self.result.warnings if not text.endswith(totals.list_error)]
             raise CopyFailed(f"the previous list of targets was used: {totals.list_error}", "targets")
 
-    async def _report_failures(self, totals: TargetTotals) -> None:
+    async def _list_failed_targets(self) -> list[TargetItem]:
         call = ListTargetsJob(state="failed", limit=MAX_FAILURES)
         failed = ListTargetsJob.read_result(await self._ask_sink(call, "list-targets")).items
+        chosen = self._options.targets
+        return [target for target in failed if not chosen or target.id in chosen]
+
+    def _report_failures(self, totals: TargetTotals, failed: list[TargetItem]) -> None:
         self.result.failed_targets = {target.id: format_message(target.error or "") for target in failed}
         text = f"{totals.failed:,} of {format_count(totals.listed, 'target')} failed"
 

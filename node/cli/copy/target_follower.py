@@ -11,7 +11,7 @@ from node.cli.copy.job import CopyOptions
 from node.cli.copy.messages import CopyFailed, format_message
 from node.cli.copy.private_node import PrivateNode
 from node.cli.copy.target_copier import TargetCopier
-from node.cli.failures import INTERRUPTED
+from node.cli.failures import INTERRUPTED, UsageError
 from node.core.stream_view import describe_with_streams
 from node.execution.jobs.inspection import InspectedStream, InspectJob
 from state.facts import TargetTotals
@@ -70,6 +70,15 @@ class TargetFollower(TargetCopier):
         finally:
             if self._display and self._registry.format_release(source) and not source.get("temporary_slot"):
                 self.result.warnings.append(SLOTS_WARNING)
+
+    def _check_options(self) -> None:
+        options = self._options
+        if options.reload:
+            raise UsageError("--reload cannot be used with a change stream; use --target ID --full-refresh")
+        is_endless = self._job.task.spec.source.get("idle_timeout") == "never"
+        if is_endless and options.targets and not options.full_refresh:
+            raise UsageError("--follow follows all targets, and --target only limits --full-refresh; leave it out")
+        super()._check_options()
 
     def _report_end(self, display: TargetsDisplay) -> None:
         totals = display.totals

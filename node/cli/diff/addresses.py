@@ -31,11 +31,13 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.diff_job import DiffJob
 from node.execution.jobs.job import classify_error
 from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream
+from node.execution.jobs.target_list import find_target, read_targets
 from node.execution.jobs.trial import build_trial_job
 from node.problems import build_refusal
 from node.services.tasks.diffs import choose_state, sum_results
 from node.spec.addresses import STANDARD_STREAM
 from node.spec.companions import REQUESTED, Comparison, build_companion, explain_incomparable
+from node.targets.scope import enter_target
 from plugins.registry import Registry
 from plugins.sql.pool import close_pools
 from state.facts import StreamState
@@ -60,8 +62,10 @@ def compare_addresses(arguments: CopyArguments, comparison: Comparison, rate: fl
     with tempfile.TemporaryDirectory() as scratch:
         (job,) = prepare_jobs(build_task(arguments, connections, registry), registry, Path(scratch))
 
-    if job.task.spec.targets:
-        raise UsageError("targets can be compared only through a task, with `collect diff TASK --target ID`")
+    if job.task.spec.targets and not comparison.target:
+        raise UsageError("targets are compared one at a time; name one with --target")
+    if comparison.target and not job.task.spec.targets:
+        raise UsageError("--target chooses from a list; name that with --targets, or leave out --target")
     plugin = job.task.spec.source["plugin"]
     source = registry.get_source(plugin)
     if source.captures_changes:  # the comparison would wait for a task that tells how far it has read the log
@@ -120,7 +124,10 @@ async def open_companion(
     )
 
     async with open_job(build_trial_job(data), job.config, {}, "", is_command=True) as plugins:
-        states = await _choose_streams(plugins)
+        source = plugins
+        if comparison.target:
+            source = enter_target(plugins, find_target(await read_targets(plugins), comparison.target))
+        states = await _choose_streams(source)
         request = hash_request(PRIVATE_MESH_ID, job.origin)
         task = ComparedTask(spec=data, state="succeeded", streams=states, copied_at="", request=request)
 
@@ -160,6 +167,7 @@ async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None
     return DiffResult(
         task=spec.name or "", name=spec.source.get("table"), state=choose_state(streams), quick=comparison.quick,
         repair=comparison.repair, rows=sum(stream.rows for stream in streams), streams=streams,
+        target=comparison.target or None,
     )  # fmt: skip
 
 

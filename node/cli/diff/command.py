@@ -45,7 +45,8 @@ def compare_task(
     repair: Annotated[Flag, Parameter(help="Rewrite the rows that differ.")] = False,
     rate: Annotated[str | None, Parameter(help="The most rows to read from the source, such as 50000/s.")] = None,
     site: Annotated[str | None, Parameter(help="For a task with `sites`: compare only this site.")] = None,
-    target: Annotated[str | None, Parameter(help="For a task with [targets]: the id of the one to compare.")] = None,
+    target: Annotated[str | None, Parameter(help="With a list of targets: the id of the one to compare.")] = None,
+    targets: Annotated[str | None, Parameter(help="With SINK: as for `collect copy`.")] = None,
     settings: Annotated[RepeatedOption, Parameter(name="--set", help="With SINK: as for `collect copy`.")] = (),
     where: Annotated[RepeatedOption, Parameter(help="With SINK: as for `collect copy`.")] = (),
     compute: Annotated[RepeatedOption, Parameter(help="With SINK: as for `collect copy`.")] = (),
@@ -66,6 +67,7 @@ def compare_task(
 
         collect diff orders
         collect diff orders --repair
+        collect diff 'shops/{target.id}.db' all.db --targets shops.csv --target acme
     """
     if quick and repair:
         raise UsageError("--quick finds no rows to repair; leave out --quick or --repair")
@@ -73,10 +75,10 @@ def compare_task(
         raise UsageError("--last starts no comparison; give only the task")
     if sink and site:
         raise UsageError("--site needs a task with `sites`, and no sink")
-    if sink and target:
-        raise UsageError("--target needs a task with [targets], and no sink")
     if not sink:
-        _refuse_copy_options({"--set": settings, "--where": where, "--compute": compute, "--transform": transform})
+        _refuse_copy_options(
+            {"--targets": targets, "--set": settings, "--where": where, "--compute": compute, "--transform": transform}
+        )
 
     options = {
         "streams": stream,
@@ -93,9 +95,10 @@ def compare_task(
         from node.spec.companions import Comparison
 
         arguments = CopyArguments(
-            source=ref, sink=sink, tables=stream, settings=settings, where=where, compute=compute, functions=transform
-        )
-        comparison = Comparison(task="", quick=quick, repair=repair, confirmed=yes)
+            source=ref, sink=sink, tables=stream, settings=settings, where=where, compute=compute, functions=transform,
+            targets=targets or "",
+        )  # fmt: skip
+        comparison = Comparison(task="", quick=quick, repair=repair, confirmed=yes, target=target or "")
         return print_results([compare_addresses(arguments, comparison, _parse_rate_flag(rate))], output)
 
     async def compare_sinks(client: AsyncClient) -> list[DiffResult]:
@@ -107,7 +110,7 @@ def compare_task(
     return print_results(call_mesh(endpoint, compare_sinks), output)
 
 
-def _refuse_copy_options(options: dict[str, RepeatedOption]) -> None:
+def _refuse_copy_options(options: dict[str, object]) -> None:
     """Raise UsageError for the first of these options that was given."""
     for option, given in options.items():
         if given:

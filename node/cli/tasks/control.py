@@ -176,8 +176,8 @@ def run_tasks(
         reload: Read all rows again, and update them by key. Rows that the source no longer has stay in the sinks.
         stream: With --full-refresh: refresh only this table. Wildcards are allowed. The other tables
             run as usual.
-        target: For a task with `[targets]`: run only the target with this id. With --full-refresh, only its rows are
-            replaced. Repeat it for several targets.
+        target: For a task with `[targets]`: run only the target with this id. --reload and --full-refresh then touch
+            only its rows. Repeat it for several targets.
         accept_sink: Continue although a sink has lost earlier runs, or has runs that this mesh does not know. Lost
             rows stay missing, and a sink without a key may get rows twice.
         accept_new: Copy the new tables and columns that the task has held back because it masks or drops a field.

@@ -177,6 +177,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `checkpoint_key`: see `node.execution.host.checkpoints`. Empty for bulk tasks without a transform.
     `bookmarks`: by stream. Only `collect copy` sets it, if its sink keeps them.
     `targets`: the run collects only those with these ids. `target_resets`: like `stream_resets`, by id.
+    `target_reloads`: like `reload`, by id.
     `target`: the one to which a worker has narrowed the job; see `node.targets.scope`.
     """
 
@@ -239,6 +240,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     target_resets: dict[str, int] = {}
     target: str = ""
     host: str = ""
+    target_reloads: dict[str, int] = {}
 
     @property
     def sink_run(self) -> str:

@@ -421,7 +421,9 @@ def _find_last_reload(task: LiveTask, run: LiveRun) -> int:
 def _build_targets_job(task: LiveTask, run: LiveRun, job: Job, *, nodes: int, mesh_id: str) -> Job:
     """Extend the job of a task with targets. Each shard plans and publishes its own, and needs the data for both."""
     effective = task.effective
-    refreshes = [request for request in task.desired.requests if request.refreshes_targets and request.run <= run.name]
+    requests = [request for request in task.desired.requests if request.run <= run.name]
+    refreshes = [request for request in requests if request.refreshes_targets]
+    reloads = [request for request in requests if request.reloads_targets]
     return structs.replace(
         job,
         spec=json.encode(structs.replace(run.effective.spec, limits=effective.limits, retry=effective.retry)),
@@ -432,6 +434,7 @@ def _build_targets_job(task: LiveTask, run: LiveRun, job: Job, *, nodes: int, me
         stream_resets=_collect_stream_resets(task),
         targets=run.request.targets,
         target_resets={target: request.revision for request in refreshes for target in request.targets},
+        target_reloads={target: request.revision for request in reloads for target in request.targets},
     )
 
 

@@ -1,7 +1,6 @@
 """What follows from a job and its task alone, without a plugin instance, a secret or a call to the node."""
 
 import functools
-import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -170,8 +169,8 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         spec = self.spec
         tenant = f" --tenant {spec.tenant}" if spec.name and spec.tenant not in ("default", UPSTREAM) else ""
         task = spec.name or (name_main_task(self.job.key.task) if self.job.target else self.job.key.task)
-        if self.job.target and not all_targets and action not in ("accept-new", "reload"):
-            return Rerun(action, f"{task}{tenant} --target {shlex.quote(self.job.target)}", is_whole=True)
+        if self.job.target and not all_targets and action != "accept-new":
+            return Rerun(action, f"{task}{tenant}", is_whole=True, target=self.job.target)
         at_site = spec.tenant == UPSTREAM and action != "accept-new"
         return Rerun(action, f"{task}{tenant}", (stream,) if stream else (), at_site)
 

@@ -100,6 +100,7 @@ class InspectedStream(msgspec.Struct, kw_only=True):
 
     The other fields need `InspectJob.bookmarks`. `saved`: the state in the bookmark of `draft`. `plan`: that of a first
     run. `columns`: those of the destination, if the task hides fields and has no bookmark.
+    `owners`: for a question, the targets whose rows it concerns, such as "2 targets (acme, birch)".
     """
 
     name: str
@@ -109,6 +110,7 @@ class InspectedStream(msgspec.Struct, kw_only=True):
     saved: SavedState | None = None
     plan: StreamPlan | None = None
     columns: list[str] = []
+    owners: str = ""
 
 
 class Inspection(msgspec.Struct):

@@ -948,8 +948,11 @@ def _reload_task(reader: TaskReader, options: ControlOptions, run_key: str, regi
 
     spec = reader.effective.current
     _require_reloadable(reader, spec, registry)
-    _require_idle_task(reader)
     start = StartRun(name_run("run", reader, run_key), accept_sink=options.accept_sink)
+    if not (options.targets and options.queue):  # a reload of some targets changes nothing under the open run
+        _require_idle_task(reader)
+    if options.targets:
+        return [msgspec.structs.replace(start, targets=tuple(dict.fromkeys(options.targets)), reloads_targets=True)]
     return [ReplaceSpec(msgspec.json.encode(spec, order="deterministic"), cursor=None), start]
 
 

@@ -22,6 +22,7 @@ import msgspec
 from collect_node.plugin import RoutesChanges, Source
 from collect_node.plugin.changes import RowCount
 from collect_node.plugin.faults import NO_FAULT, OTHER_WRITER, REPLACE_SINK
+from collect_node.plugin.remedies import format_target_option
 from collect_node.plugin.tables import choose_on_delete
 from collect_node.plurals import abbreviate_names
 from collect_node.schema.losses import Loss
@@ -208,7 +209,10 @@ class TaskLosses:
             f"{self._name} would replace the rows of {abbreviate_names(targets)}, "
             "including those that the source no longer has"
         )
-        return [Loss(effect=effect, tables=self._name_tables(kept, self._spec))] if kept else []
+        if not kept:
+            return []
+        tables = self._name_tables(kept, self._spec)
+        return [Loss(effect=effect, tables=tables, alternative=self._offer_reload(self._spec, targets))]
 
     def _is_history(self, stream: StreamDetail) -> bool:
         """Check whether every sink gets the changes of the stream as a history, which is never replaced."""
@@ -373,6 +377,8 @@ class TaskLosses:
         """Say why the task cannot read all rows again and update them by key, with the spec `after`. "" if it can."""
         if obstacle := _explain_layout_obstacle(self._spec, after, self._registry):
             return obstacle
+        if after.targets and streams.needs_source_key(after, self._registry):  # only each target knows its keys
+            return ""
         for stream in self._list_streams():
             if "append" in self._list_write_modes(stream) and not self._was_always_skipped(stream):
                 return f"{stream.name or 'the sink'} has no key, so its rows would be stored twice"
@@ -471,21 +477,23 @@ class TaskLosses:
         if write.content is Content.FOREIGN:
             effect = f"read another source than {_name_endpoint(self._spec.source)}, and {effect}"
             alternative = "to keep the two apart, also choose another table or folder"
+        owners = ", for all listed targets," if after.targets else ""
         return Loss(
-            effect=f"{self._name} would {effect}",
+            effect=f"{self._name} would{owners} {effect}",
             tables=self._name_tables(chosen, self._spec),
             rows=self._count_rows(chosen),
             alternative=alternative,
             can_reload=write.content is Content.HISTORY and alternative is not None,
         )
 
-    def _offer_reload(self, after: TaskSpec) -> str | None:
+    def _offer_reload(self, after: TaskSpec, targets: Sequence[str] = ()) -> str | None:
         if self._spec.sites is not None and after == self._spec and not self.explain_site_reload_obstacle():
             return "--reload in place of --full-refresh reads all rows again and keeps the others"
         if self._reader.desired.deleted or self.explain_reload_obstacle(after):
             return None
         is_same = (after.source, after.transform) == (self._spec.source, self._spec.transform)
-        command = f"collect run {self._name} --reload" if is_same else "collect task apply FILE --reload"
+        chosen = "".join(map(format_target_option, targets))
+        command = f"collect run {self._name}{chosen} --reload" if is_same else "collect task apply FILE --reload"
         return f"`{command}` reads all rows again and updates them by key, which keeps the others"
 
     def _list_restarted_patterns(self, commands: Sequence[Command], after: TaskSpec) -> list[str]:

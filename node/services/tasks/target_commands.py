@@ -23,10 +23,8 @@ def check_target_action(spec: TaskSpec, action: str, options: ControlOptions) ->
             raise build_refusal(409, "no-targets", "the task has no [targets]; leave out --target")
         return
 
-    if options.streams or (options.targets and options.reload):
-        raise build_refusal(
-            409, "targets", f"targets have no --stream, and --reload is for all of them; use {_REFRESH}"
-        )
+    if options.streams:
+        raise build_refusal(409, "targets", f"targets have no --stream; use {_REFRESH}")
     if action == "state" and options.cursor is not None:
         raise build_refusal(409, "no-state", f"each target has its own cursor; {_REFRESH} makes one start over")
     selects_letters = options.letters or options.codes or options.ids or options.dead_letters

@@ -135,6 +135,53 @@ def test_a_refresh_asks_and_applies_once() -> None:
     assert read_rows() == ["a6", "a7", "b1"]
 
 
+@pytest.mark.parametrize("tables", [pytest.param(("-t", "t"), marks=pytest.mark.core), ()], ids=["one", "all"])
+def test_one_target_is_copied_reloaded_and_refreshed_alone(tables: tuple[str, ...]) -> None:
+    Path("list.csv").write_text("id\na\nb\nbroken\n")
+    arguments = (SHOPS, "all.db", *tables, "--targets", "list.csv", "--incremental", "id")
+    read_result(*arguments, code=3)
+    for shop in "ab":
+        query_sqlite(Path(f"shops/{shop}.db"), "DELETE FROM t; INSERT INTO t VALUES (0), (7)")
+
+    result = read_result(*arguments, "--target", "a")
+    assert (result.targets, result.failed_targets, read_rows()) == (1, {}, ["a5", "a7", "b1"])
+    read_result(*arguments, "--target", "a", "--reload")
+    assert read_rows() == ["a0", "a5", "a7", "b1"]
+
+    question = read_error(*arguments, "--target", "a", "--full-refresh", code=2)[1]
+    assert all(part in question for part in ("for 1 target (a)", "3 rows", "--reload")), question
+    read_result(*arguments, "--target", "a", "--full-refresh", "--yes")
+    read_result(*arguments, code=3)
+    assert read_rows() == ["a0", "a7", "b1", "b7"]
+
+
+def test_a_reload_applies_once_and_doubles_no_row() -> None:
+    query_sqlite(Path("shops/a.db"), "CREATE TABLE log AS SELECT 1 AS id")
+    arguments = (SHOPS, "all.db", "--targets", "list.csv", "--incremental", "id", "--set", "streams.log*.mode=append")
+    read_result(*arguments)
+    add_row("a", 2)
+    assert "--target a --full-refresh" in run_copy(*arguments, "--reload").stderr
+    add_row("a", 3)
+    read_result(*arguments)
+    assert read_rows() == ["a2", "a5", "b1"]
+    assert query_sqlite(Path("all.db"), "SELECT id FROM log") == [(1,)]
+    assert "did you mean 'b'?" in read_error(*arguments, "--target", "bb", code=1)[1]
+
+
+@pytest.mark.parametrize("tables", [("-t", "t"), ()], ids=["one", "all"])
+def test_one_target_is_compared_and_repaired_without_a_node(tables: tuple[str, ...]) -> None:
+    arguments = (SHOPS, "all.db", *tables, "--targets", "list.csv")
+    read_result(*arguments, "--incremental", "id")
+    add_row("b", 0)
+
+    def compare(*options: str) -> int:
+        return subprocess.run([*COMMAND[:-1], "diff", *arguments, *options], check=False).returncode
+
+    assert [compare(), compare("--target", "a"), compare("--target", "b")] == [2, 0, 1]
+    assert compare("--target", "b", "--repair") == 0
+    assert read_rows() == ["a5", "b0", "b1"]
+
+
 def test_a_host_from_the_list_gets_only_its_own_password(postgresql: str, monkeypatch: pytest.MonkeyPatch) -> None:
     shop = create_database(postgresql, "CREATE TABLE t AS SELECT 1 AS id; GRANT SELECT ON t TO PUBLIC")
     run_psql(shop, "CREATE USER listed PASSWORD 'hunter2'")

@@ -74,6 +74,25 @@ async def test_a_target_is_compared_and_repaired_alone(own_node: RunningNode, ta
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("table", ["t", ""])
+async def test_a_target_is_reloaded_alone(own_node: RunningNode, table: str) -> None:
+    name = f"reloaded{table}"
+    async with AsyncClient(own_node.url) as client:
+        await client.submit(create_shops(own_node.root, name, table))
+        await wait_for_task(client, name)
+        for shop in "ab":
+            query_sqlite(own_node.root / f"{name}-{shop}.db", "UPDATE t SET id = 0 WHERE id = 1")
+        with pytest.raises(ProblemError, match=r"rows of b.*--target b --reload"):
+            await client.control_task(name, "run", {"targets": ["b"], "full_refresh": True})
+
+        for options in ({"targets": ["b"], "reload": True}, {}):
+            await client.control_task(name, "run", options)
+            await wait_for_task(client, name)
+    rows = query_sqlite(own_node.root / f"{name}.db", "SELECT _target || id FROM t ORDER BY 1")
+    assert [row for (row,) in rows] == ["a1", "a9", "b0", "b1", "b2"]
+
+
+@pytest.mark.slow
 async def test_the_folder_of_a_target_is_compared(own_node: RunningNode) -> None:
     task = create_shops(own_node.root, "folder") | {"mode": "full", "incremental": None}
     async with AsyncClient(own_node.url) as client:
