@@ -13,14 +13,16 @@ only counts, so its state does not grow with the list.
     warnings  merges the warnings of a shard's targets
     moves     decides when a shard tries its failed targets on another host
     runs      one attempt at one target
-    tables    decides where each table of a target starts
+    tables    plans each table of a target
+    starts    describes such a table to `decide_start`, and words the answer
+    origins   the digests by which a run notices that a target has another source
     diff      compares one target
     inspection  describes the tables to `collect copy`
     states    what a published table passes on to its next run
     requests  the jobs that list the targets for people, and erase one
     calls     their arguments and results
     following runs all targets of a shard at once, if their source captures changes
-    logs      decides whether such a target continues or starts over
+    logs      finds the checkpoint of such a target, and describes it to `decide_start`
     slots     counts, measures and drops their replication slots
 
 The cursor of a target is a bookmark, not a part of its checkpoints, because it must move exactly when a run is

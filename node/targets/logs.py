@@ -1,4 +1,4 @@
-"""Decides whether the change stream of a target continues at its checkpoint, starts over, or must stop.
+"""Finds the checkpoint of a target's change stream, and asks `decide_start` whether it applies.
 
 In the sink, a target has one run for each generation. That run is never published, because each of its commits is
 visible at once. So every run of the task, and every call of a command, finds the checkpoint in the same place.
@@ -12,14 +12,17 @@ from msgspec.structs import replace
 from collect_node.plugin import FollowsLog, Permanent, Verifiable
 from collect_node.plugin.changes import ChangePosition
 from node.core.protocol.jobs import ACCEPT_NEW_HINT, Job
+from node.core.starts.answers import StartAction, StartReason
+from node.core.starts.decide import decide_start
+from node.core.starts.facts import FoundTable, Intent, KnownPast, StartFacts
 from node.execution.host.change_rules import format_owner
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.log_identity import build_log_identity
 from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, read_sink_history
 from node.spec.targets import Target
+from node.targets.origins import hash_source
 from node.targets.scope import enter_target
-from node.targets.tables import hash_source
 from plugins.capabilities import require_capability
 from state.facts import BoundNames
 
@@ -57,9 +60,11 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
     generation = 0
     names = job.names
     if (identity := await read_identity(scoped)) is not None:
-        generation = identity.generation
-        if _starts_over(scoped, identity, state):
-            generation += 1
+        start = decide_start(_gather_log_facts(scoped, identity, state))
+        if start.action is StartAction.REFUSE:
+            raise _build_stop(scoped.facts, identity, _explain_refusal(scoped.facts, start.reason))
+        generation = start.generation
+
         # The transforms name or hide fields, so restore the names that the checkpoint has bound and accepted.
         if scoped.binder.needs_sample:
             position = await read_checkpoint(scoped, identity)
@@ -94,48 +99,62 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
     return solo
 
 
-def _starts_over(scoped: JobPlugins, identity: TaskIdentity, state: LogState) -> bool:
-    """Check whether a full refresh is due. If not, raise Permanent unless the checkpoint applies."""
-    facts = scoped.facts
-    job = facts.job
+def _gather_log_facts(scoped: JobPlugins, identity: TaskIdentity, state: LogState) -> StartFacts:
+    """Compare the `state` of this run with the one in the `identity` of the sink."""
+    job = scoped.facts.job
     assert job.past is not None
     is_own = identity.is_command if job.is_command else identity.belongs_to_task(job.past)
     stored: LogState | None = msgspec.convert(identity.target_log, LogState | None)
     is_new_run = stored is None or state.load_ms > stored.load_ms  # what the user has asked of a run applies once
     is_asked = is_new_run and _asks_for_refresh(job)
+
     if stored is None or not is_own:
-        if is_asked or (is_own and job.generation):  # an edit has made it follow the log
-            return True
-        raise _build_stop(facts, identity, "its rows are from another task or `collect copy` with the same name")
+        is_edited = is_own and bool(job.generation)  # an edit has made it follow the log
+        return StartFacts(
+            intent=Intent(follows_log=True, refreshes=is_asked, is_edited=is_edited),
+            past=None,
+            table=FoundTable(generation=identity.generation, is_other_copy=not (is_asked or is_edited)),
+        )
+    if job.is_command:
+        return _gather_command_facts(scoped, identity, is_asked=is_asked)
 
-    if job.is_command:  # a command has no lasting revisions, and no edit tells of its options
-        return _command_starts_over(scoped, identity, is_asked=is_asked)
-
+    is_reset = (state.task_generation, state.reset) != (stored.task_generation, stored.reset)
     is_outdated = state.task_generation < stored.task_generation or state.reset < stored.reset
-    if is_outdated and not is_asked:
-        raise _build_stop(facts, identity, "its rows are from a later version of this task")
-    if (state.task_generation, state.reset) != (stored.task_generation, stored.reset):
-        return True
-
     is_accepted = is_new_run and job.past.accept_sink and job.target in job.targets
     has_moved = state.address != stored.address and state.template == stored.template
-    if has_moved and not is_accepted:
-        moved = f"If the same database has only moved, {facts.suggest_rerun('accept-sink')}"
-        raise _build_stop(facts, identity, f"its address has changed, so its checkpoint may not apply. {moved}")
-    return False
+    return StartFacts(
+        intent=Intent(follows_log=True, is_edited=is_reset, accepts_sink=is_asked if is_outdated else is_accepted),
+        past=KnownPast(generation=identity.generation, has_moved=has_moved),
+        table=FoundTable(generation=identity.generation, is_ahead=is_outdated),
+    )
 
 
-def _command_starts_over(scoped: JobPlugins, identity: TaskIdentity, *, is_asked: bool) -> bool:
-    """Do what `_starts_over` does, for a command that finds its own rows. `is_asked`: the user wants a refresh."""
+def _gather_command_facts(scoped: JobPlugins, identity: TaskIdentity, *, is_asked: bool) -> StartFacts:
+    """A command has no lasting revisions, and no edit tells of its options. `is_asked`: the user wants a refresh."""
     own = build_log_identity(scoped)
     log = identity.log
-    if log and log.is_temporary and not own.is_temporary:  # its checkpoint is useless
-        is_asked |= log.route == own.route and not identity.keeps_rows
+    has_same_options = log is not None and replace(log, key=own.key) == own
+    # The checkpoint of a temporary slot is useless. A plain mirror loses nothing if it is loaded again.
+    gets_lasting_slot = log is not None and log.is_temporary and not own.is_temporary and log.route == own.route
+    is_cursor_lost = gets_lasting_slot and not identity.keeps_rows
+    past = KnownPast(
+        generation=identity.generation,
+        is_cursor_lost=is_cursor_lost,
+        has_moved=not (has_same_options or is_cursor_lost),
+    )
+    table = FoundTable(generation=identity.generation)
+    return StartFacts(intent=Intent(follows_log=True, refreshes=is_asked), past=past, table=table)
 
-    has_same_options = log and replace(log, key=own.key) == own
-    if not (is_asked or has_same_options):
-        raise _build_stop(scoped.facts, identity, "its rows were copied with another address or other options")
-    return is_asked
+
+def _explain_refusal(facts: JobFacts, reason: StartReason) -> str:
+    if reason is StartReason.OTHER_COPY:
+        return "its rows are from another task or `collect copy` with the same name"
+    if reason is StartReason.SINK_AHEAD:
+        return "its rows are from a later version of this task"
+    if facts.job.is_command:
+        return "its rows were copied with another address or other options"
+    moved = f"If the same database has only moved, {facts.suggest_rerun('accept-sink')}"
+    return f"its address has changed, so its checkpoint may not apply. {moved}"
 
 
 def _asks_for_refresh(job: Job) -> bool:

@@ -30,6 +30,8 @@ class TargetTableState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
         rows: Those that this run has written.
         template, address: Digests of the source, before and after the values of the target were filled in.
         listing: A digest of the source of the list.
+        database: A digest of the server's own id and the name of the database; "" if the source has no such id.
+        reading: With `database`, see `hash_reading`.
         names: What the names of the task have matched in this target.
         sealed: The cursor and the source state, if they are encrypted. After reading: their key is gone.
 
@@ -42,6 +44,8 @@ class TargetTableState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     listing: str = ""
     names: BoundNames | None = None
     sealed: Any = None
+    database: str = ""
+    reading: str = ""
 
 
 async def read_table_state(plugins: JobPlugins) -> TargetTableState | None:

@@ -1,4 +1,4 @@
-"""Plans the tables of one target: decides from their state in the sink where each starts, as a steward would.
+"""Plans the tables of one target: reads their state from the sink, and builds their jobs, as a steward would.
 
 In the sink, the id of a run is the time at which it began, so that the calls of a command need no shared state. It ends
 with a digest of what its positions depend on. An interrupted incremental run with the same digest is continued.
@@ -9,10 +9,9 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Checkpoint, Permanent, SinkHistory, Source, WritesFiles
+from collect_node.plugin import Checkpoint, SinkHistory, Source, WritesFiles
 from collect_node.plugin.bookmarks import decode_bookmarks
 from collect_node.plugin.data import Bookmark
-from collect_node.plugin.faults import OTHER_WRITER, Fault
 from collect_node.plugin.runs import build_superseded_error
 from node.core.protocol.jobs import ACCEPT_NEW_HINT, FixedPlan, Job
 from node.core.protocol.streams import narrow_job
@@ -31,16 +30,16 @@ from node.execution.pipeline.bookmarks import (
     hash_parts,
     select_names,
 )
-from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, hash_transforms, read_sink_history
+from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, read_sink_history
 from node.spec.connections import strip_connection_url
-from node.spec.effective import compute_lower_bound, drop_operational_options
+from node.spec.effective import compute_lower_bound
 from node.spec.schedule import format_run_instant
 from node.spec.streams import REPEATED_ROWS, merge_stream_rules
-from node.spec.write_modes import find_stated_mode, hash_filter
+from node.targets.origins import hash_reading, hash_source
+from node.targets.starts import KnownTable
 from node.targets.states import TargetTableState, decode_table_state, encode_table_state
+from plugins.capabilities import IdentifiesServer, ServerIdentity
 from state.facts import BoundNames, StreamPlan, StreamState
-
-_SELECTORS = ("table", "schema")
 
 
 @dataclass(kw_only=True)
@@ -91,6 +90,7 @@ class TablePlanner(planning.RunPlanner):
         self._address = hash_source(plugins.facts, template=task)
         self._spec = task.task_spec
         self._listing = hash_parts(self._spec.targets and strip_connection_url(self._spec.targets.source or {}))
+        self._server = ServerIdentity()
         self._known: dict[str, str] = {}
         self._may_continue = may_continue
         self._accepts_new = ACCEPT_NEW_HINT in task.job.hints
@@ -106,6 +106,9 @@ class TablePlanner(planning.RunPlanner):
         """
         self._known = known
         async with self._plugins.open_source() as source:
+            if isinstance(source, IdentifiesServer) and self._spec.mode == "incremental":
+                self._server = await source.identify_server()
+
             if not planning.collects_several_streams(self._facts, source):
                 await self._read_states({"": ""})
                 await self._bind_combined_streams(source)
@@ -159,17 +162,9 @@ class TablePlanner(planning.RunPlanner):
         if identity is None:
             return stream
         plan = replace(stream.plan, sink_generation=identity.generation - 1)
-        is_accepted = self._past.accept_sink or job.target_resets.get(job.target, 0) > plan.reset
         is_foreign = not (identity.belongs_to_task(self._past) or job.is_command)
         if is_foreign and job.replaces and job.mode != "full":
             plan = replace(plan, task_generation=-1)
-        elif plan.task_generation > job.generation and not is_accepted:
-            raise Permanent(
-                "it was written by a later version of this task, or by another task with the same name",
-                remedy=("to replace its rows, ", self._facts.suggest_rerun()),
-                code="sink-ahead",
-                fault=Fault(cause=OTHER_WRITER),
-            )
         return replace(stream, plan=plan)
 
     def _choose_only_stream(self, source: Source) -> StreamPlan:
@@ -193,13 +188,17 @@ class TablePlanner(planning.RunPlanner):
 
     async def _plan_table(self, source: Source, stream: StreamPlan) -> None:
         """Add a table to `tables`, or to `finished` if an earlier attempt at this run has published it."""
-        *_, state = self._stored[stream.name]
+        _, identity, state = self._stored[stream.name]
         if state and state.stream.run == self._run:
             await self._repeat_publication(state.stream)
             self.finished.append(state)
             return
-        if state and planning.continues_stream(stream, state.stream):
-            self._require_usable_cursor(stream, state)
+
+        now = self._describe_table(stream)
+        if state:
+            is_listed = stream.name in self._known
+            known = KnownTable(plugins=self._plugins, before=state, now=now, identity=identity, is_listed=is_listed)
+            stream = known.plan_start()
 
         job = self._narrow_job(stream, has_positions=not (source.sharded or stream.cursor_field))
         plugins = self._plugins.derive_plugins(job)
@@ -207,15 +206,6 @@ class TablePlanner(planning.RunPlanner):
             plugins = await planning.narrow_to_only_stream(plugins, source)
             if keyed := plugins.facts.job.stream:
                 stream = replace(stream, sinks=keyed.sinks, warnings=keyed.warnings)
-        if job.is_command and state and state.stream.published_with_records:
-            self._require_own_rows(plugins.facts, stream.name, state)
-
-        is_reload = (
-            state and state.stream.plan.generation == stream.generation and state.stream.plan.reload < stream.reload
-        )
-        if is_reload and stream.mode != "full" and plugins.facts.spec.sink[0].get("mode") != "upsert":
-            remedy = ("to replace them, ", plugins.facts.suggest_rerun())
-            raise Permanent("it has no key, so --reload would double its rows", remedy=remedy, code="key")
 
         plugins.notices.pending = self._plugins.notices.pending
         plan = await self._ask_source(source, plugins) if source.sharded else None
@@ -227,15 +217,26 @@ class TablePlanner(planning.RunPlanner):
         # The ids differ if the table continues an interrupted run, whose plan or cursor may not reach the newest rows.
         is_outdated = job.sink_run != job.key.run and (plan or stream.cursor_field)  # a run for newer rows follows
         before = StreamState(
-            replace(stream, cursor=None, since=None, reload=0 if job.is_command else stream.reload),
+            replace(stream, cursor=None, since=None, reload=0 if job.is_command else now.stream.plan.reload),
             run="" if is_outdated else self._run,
             published_with_records=job.past.last_run_with_records,
         )
-        state = TargetTableState(stream=before, template=self._template, address=self._address, listing=self._listing)
+        state = replace(now, stream=before)
         is_hidden = await may_reveal_values(plugins, source)
         rejected = self._report_rejected_rows(plugins, stream)
         self.tables.append(
             PlannedTable(plugins=plugins, plan=plan, state=state, is_hidden=is_hidden, rejected=rejected)
+        )
+
+    def _describe_table(self, stream: StreamPlan) -> TargetTableState:
+        server = self._server
+        return TargetTableState(
+            stream=StreamState(stream),
+            template=self._template,
+            address=self._address,
+            listing=self._listing,
+            database=server.database and hash_parts(server.database),
+            reading=server.database and hash_reading(self._facts, stream.name, server),
         )
 
     def _report_rejected_rows(self, plugins: JobPlugins, stream: StreamPlan) -> int | None:
@@ -263,42 +264,6 @@ class TablePlanner(planning.RunPlanner):
             async with plugins.open_sink(0) as sink:
                 await sink.publish(plugins.facts.build_summary(0, (), 0))
 
-    def _require_own_rows(self, table: JobFacts, name: str, state: TargetTableState) -> None:
-        """Check what a command cannot ask about before it starts: other lists, and tables that its own list lacks."""
-        _, identity, _ = self._stored[name]
-        # With an explicit write mode, the user has said what happens to the existing rows.
-        if identity is None or find_stated_mode(self._spec, name, 0):
-            return
-
-        is_refreshed = bool(self._facts.job.stream_resets)
-        has_other_list = state.listing != self._listing and state.address != self._address and not is_refreshed
-        # The earlier copy has kept deleted rows or used another filter, so replacing its rows may lose some.
-        has_more_rows = identity.keeps_rows or identity.row_filter != hash_filter(table.spec)
-        drops_rows = has_more_rows and table.job.mode == "full" and not is_refreshed
-        is_other_copy = name not in self._known and (identity.request != self._past.request or drops_rows)
-        if has_other_list or is_other_copy:
-            raise Permanent(
-                f"the sink has rows with this id from another {'list' if has_other_list else 'copy'}; "
-                "use other ids, or to say what you mean, add --write-mode replace|append|upsert",
-                code="target",
-            )
-
-    def _require_usable_cursor(self, stream: StreamPlan, state: TargetTableState) -> None:
-        """If an edit of the task has changed the source, the user has decided then whether the cursors stay."""
-        facts = self._facts
-        refresh = ("to replace its rows, ", facts.suggest_rerun())
-        if state.sealed:
-            raise Permanent("its cursor was encrypted with another key", remedy=refresh, code="checkpoint")
-
-        has_moved = state.address != self._address and (state.template == self._template or facts.job.is_command)
-        if not has_moved or "incremental" not in (stream.mode, state.stream.plan.mode):
-            return
-        if facts.job.is_command:
-            raise Permanent("its cursor belongs to another address or other options", remedy=refresh, code="connection")
-        if not self._past.accept_sink:
-            remedy = (*refresh, "; if the same data has only moved, ", facts.suggest_rerun("accept-sink"))
-            raise Permanent("its address has changed, so its cursor may not apply", remedy=remedy, code="connection")
-
     def _narrow_job(self, stream: StreamPlan, *, has_positions: bool) -> Job:
         """Build the job of a table. `has_positions`: each of its runs continues at the position of the last one."""
         history, identity, _ = self._stored[stream.name]
@@ -321,6 +286,9 @@ class TablePlanner(planning.RunPlanner):
             past = replace(past, created_ms=(*past.created_ms, identity.created_ms))
             if self._facts.needs_encryption:  # the key of its positions is gone
                 begun = ""
+        # A reload brings back what its own table has lost.
+        if state and stream.reload > state.plan.reload and identity and identity.belongs_to_task(past):
+            past = replace(past, accept_sink=True)
         may_resume = begun == run or has_positions or self._may_continue
 
         notes = state.source_state if state and planning.continues_stream(stream, state) else {}
@@ -353,19 +321,3 @@ def _apply_resets(job: Job) -> Job:
     return replace(
         job, generation=0, reload=job.load_ms if reload else 0, stream_resets={"*": job.load_ms} if reset else {}
     )
-
-
-def hash_source(facts: JobFacts, template: JobFacts | None = None) -> str:
-    """Hash the options of the source. No edit tells of the other options of a command, so they count too."""
-    spec = facts.spec
-    options = drop_operational_options(facts.source_class, strip_connection_url(spec.source))
-    options = {name: value for name, value in options.items() if name not in facts.source_class.stream_filters}
-    if not facts.job.is_command:
-        return hash_parts(options)
-    # Leave out a table or schema that is the same for all targets, so that the digest does not depend on whether a
-    # table is copied alone or with others.
-    if template and facts.job.past and options.keys() & _SELECTORS:  # the request is the same for one table and for all
-        fixed = {name for name in _SELECTORS if options.get(name) == template.spec.source.get(name)}
-        options = {name: options[name] for name in options.keys() - fixed} | {"request": facts.job.past.request}
-    field = spec.incremental and spec.incremental.field
-    return hash_parts(options, spec.mode, field, hash_transforms(replace(spec, streams={})))

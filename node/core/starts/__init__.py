@@ -9,6 +9,7 @@ do not know who is asking. To handle a new situation, add a fact and a rule here
 
     `collect copy`                     node.cli.copy.start_facts
     a table of a task or of a target   node.execution.jobs.stream_starts
+    what only a target has             node.targets.starts, and node.targets.logs for a change stream
     a task with a single table         node.core.scheduling.run_start
 
 Whether the user must confirm a start is a separate question, which `node.spec.write_modes` answers.

@@ -24,6 +24,9 @@ class StartReason(enum.Enum):
     COPY_GONE = "the table was dropped or emptied"
     SOURCE_CHANGED = "the input has changed since the last run was interrupted"
     WOULD_DOUBLE = "a reload without a key would store the rows twice"
+    MOVED = "the cursor belongs to another address or other options"
+    SINK_AHEAD = "a later version of the job has written the table"
+    OTHER_COPY = "the rows belong to another job with the same name"
     HANDED_OVER = "a task has taken over the copy"
     KEY_OR_CURSOR_LOST = "the source has changed its key, or dropped its cursor column"
 

@@ -16,6 +16,8 @@ def decide_start(facts: StartFacts) -> TableStart:
     intent = facts.intent
     past = facts.past
 
+    if other_writer := _find_other_writer(facts):
+        return TableStart(StartAction.REFUSE, other_writer)
     if intent.refreshes:
         return _start_over(facts, StartReason.REQUESTED)
     if intent.is_edited:
@@ -35,6 +37,15 @@ def decide_start(facts: StartFacts) -> TableStart:
     return _follow_last_run(facts, past)
 
 
+def _find_other_writer(facts: StartFacts) -> StartReason | None:
+    """Return why the rows are not this job's to replace, even by a refresh or an edit; None if they are."""
+    if facts.table.is_ahead and not facts.intent.accepts_sink:
+        return StartReason.SINK_AHEAD
+    if facts.table.is_other_copy and not facts.intent.states_mode:
+        return StartReason.OTHER_COPY
+    return None
+
+
 def _find_refusal(facts: StartFacts) -> StartReason | None:
     """Return why the run can neither keep the rows of the table nor replace them unasked; None if it can go on."""
     if facts.intent.reloads and facts.intent.appends:
@@ -43,7 +54,14 @@ def _find_refusal(facts: StartFacts) -> StartReason | None:
         return StartReason.HANDED_OVER
     if facts.past and facts.past.has_lost_key_or_cursor:
         return StartReason.KEY_OR_CURSOR_LOST
+    if facts.past and _may_be_other_database(facts, facts.past):
+        return StartReason.MOVED
     return None
+
+
+def _may_be_other_database(facts: StartFacts, past: KnownPast) -> bool:
+    """A mistake in a list of targets would mix the rows of two customers, so not even an upsert goes on unasked."""
+    return past.has_moved and not (past.is_same_database or facts.intent.reloads or facts.intent.accepts_sink)
 
 
 def _is_copy_gone(facts: StartFacts, past: KnownPast) -> bool:
@@ -74,6 +92,8 @@ def _start_without_cursor(facts: StartFacts) -> TableStart:
     # A full append or upsert reads all rows each time, so it normally gains nothing from a new generation.
     if table.is_expendable and (intent.is_incremental or table.has_generation_conflict):
         return _start_without_loss(facts, reason)
+    if intent.appends and not intent.can_ask:
+        return TableStart(StartAction.REFUSE, reason)
     return _keep_rows(facts, StartAction.RELOAD, reason)
 
 

@@ -11,6 +11,8 @@ class Intent:
         refreshes: A full refresh.
         reloads: A reload by key.
         accepts_new: The run is to copy tables or columns that a mask has held back so far.
+        accepts_sink: The cursor is to apply, whatever has happened to the sink or to the address of the source.
+        can_ask: The caller can have a start confirmed. A target starts in the middle of a run, so it cannot.
         is_edited: The job was reset or edited since its last run, in a way that makes the earlier rows invalid.
         is_incremental: A run reads only what is new.
         follows_log: The source is a change stream.
@@ -26,6 +28,8 @@ class Intent:
     refreshes: bool = False
     reloads: bool = False
     accepts_new: bool = False
+    accepts_sink: bool = False
+    can_ask: bool = True
     is_edited: bool = False
     is_incremental: bool = True
     follows_log: bool = False
@@ -46,6 +50,8 @@ class KnownPast:
         is_published: One of them was published in that generation.
         has_progress: They have moved a cursor past some rows, which the next run would not read again.
         is_cursor_lost: That cursor is unknown, for example because it was encrypted with a key that is gone.
+        has_moved: They have read another address, or with other options, and no edit of the job has told of that.
+        is_same_database: Only the address differs, and the server's own id shows that it leads to the same database.
         has_unfinished_run: The last one was interrupted, or has failed in a way that a retry repairs.
         has_source_changed: The input is no longer the one to which the positions of that run refer.
         has_lost_key_or_cursor: The source no longer has the key or the cursor column with which they were published.
@@ -56,6 +62,8 @@ class KnownPast:
     is_published: bool = True
     has_progress: bool = True
     is_cursor_lost: bool = False
+    has_moved: bool = False
+    is_same_database: bool = False
     has_unfinished_run: bool = False
     has_source_changed: bool = False
     has_lost_key_or_cursor: bool = False
@@ -72,6 +80,8 @@ class FoundTable:
         is_consumed: Another program removes the rows on purpose.
         is_expendable: Replacing the rows would lose none that the write mode keeps.
         knows_job: A job with this name has written there.
+        is_ahead: A later version of the job has written there.
+        is_other_copy: The rows are those of another job with the same name, and the user was not asked about them.
         is_handed_over: A task has taken over the copy that this command has begun.
         has_generation_conflict: The tables that start together with this one have no generation in common.
 
@@ -83,6 +93,8 @@ class FoundTable:
     is_consumed: bool = False
     is_expendable: bool = False
     knows_job: bool = True
+    is_ahead: bool = False
+    is_other_copy: bool = False
     is_handed_over: bool = False
     has_generation_conflict: bool = False
 

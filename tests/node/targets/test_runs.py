@@ -226,12 +226,35 @@ async def test_a_changed_address_stops_a_target_until_it_is_refreshed(shops: Sho
     shops.spec |= INCREMENTAL
     await shops.run()
     shops.write_list("b", a="b")
-    assert "--target a --full-refresh" in (await shops.run("a")).errors[0][1]
+    assert "--target a --reload" in (await shops.run("a")).errors[0][1]
     await shops.run(targets=("a",), target_resets={"a": 3})
     assert shops.read_copy() == "a1 b1"
     shops.query("b", "UPDATE orders SET id = 2")
     await shops.run(target_resets={"a": 3})
     assert shops.read_copy() == "a1 a2 b1 b2"
+
+
+@pytest.mark.costly
+async def test_a_moved_target_is_reloaded_once_and_keeps_its_rows(shops: Shops) -> None:
+    shops.spec |= INCREMENTAL
+    await shops.run()
+    shops.write_list("b", a="moved")
+    for key in (3, 2):
+        shops.add_rows("moved", key)
+        await shops.run(target_reloads={"a": 3})
+        assert shops.read_copy() == "a1 a3 a8 b1"
+
+
+@pytest.mark.costly
+async def test_a_reload_neither_doubles_nor_stops_a_table_without_a_key(shops: Shops) -> None:
+    shops.spec |= INCREMENTAL
+    shops.spec["sink"][0]["mode"] = "append"
+    await shops.run()
+    shops.add_rows("a", 9)
+    (warning,) = (await shops.run_job(await shops.plan(reload=3))).counts.warnings
+    assert all(part in warning for part in ("not reloaded", "--target a", "--target b"))
+    assert not (await shops.run_job(await shops.plan(reload=3))).counts.warnings
+    assert shops.read_copy() == "a1 a8 a9 b1"
 
 
 @pytest.mark.costly

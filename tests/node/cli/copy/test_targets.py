@@ -182,6 +182,41 @@ def test_one_target_is_compared_and_repaired_without_a_node(tables: tuple[str, .
     assert read_rows() == ["a5", "b0", "b1"]
 
 
+def test_a_target_keeps_its_cursor_only_in_the_same_database(postgresql: str) -> None:
+    shop, other = (create_database(postgresql, "CREATE TABLE t (id int PRIMARY KEY)") for _ in range(2))
+    port = shop.rpartition(":")[2].partition("/")[0]
+    arguments = (
+        f"{shop.rpartition('@')[0]}@{{target.host}}:{port}/{{target.db}}",
+        "all.db",
+        *LIST,
+        "--incremental",
+        "id",
+    )
+
+    def move(host: str, url: str, rows: str) -> None:
+        Path("list.csv").write_text(f"id,host,db\na,{host},{url.rpartition('/')[2]}\n")
+        run_psql(url, f"INSERT INTO t VALUES {rows}")
+
+    move("127.0.0.1", shop, "(5)")
+    read_result(*arguments)
+    move("localhost", shop, "(1), (6)")
+    assert (read_result(*arguments).warnings, read_rows()) == ([], ["a5", "a6"])
+    move("localhost", other, "(2)")
+    assert "--target a --reload" in read_result(*arguments, code=1).failed_targets["a"]
+    read_result(*arguments, "--target", "a", "--reload")
+    assert (read_result(*arguments).warnings, read_rows()) == ([], ["a2", "a5", "a6"])
+
+
+def test_other_rules_for_a_table_drop_no_history_unasked() -> None:
+    arguments = (SHOPS, "all.db", "--targets", "list.csv", "--incremental", "id")
+    read_result(*arguments)
+    query_sqlite(Path("shops/a.db"), "UPDATE t SET id = 6")
+    edited = (*arguments, "--set", "streams.t.mode=upsert")
+    assert "--reload" in read_result(*edited, code=1).failed_targets["a"]
+    read_result(*edited, "--reload")
+    assert read_rows() == ["a5", "a6", "b1"]
+
+
 def test_a_host_from_the_list_gets_only_its_own_password(postgresql: str, monkeypatch: pytest.MonkeyPatch) -> None:
     shop = create_database(postgresql, "CREATE TABLE t AS SELECT 1 AS id; GRANT SELECT ON t TO PUBLIC")
     run_psql(shop, "CREATE USER listed PASSWORD 'hunter2'")

@@ -1,0 +1,194 @@
+"""Describes one table of a target to `decide_start`, and words its answer.
+
+`stream_starts` has already planned the table as it would for any task. This module adds the facts that only the sink
+knows, because a target has no steward that would have seen its address change, and no user whom it could ask.
+"""
+
+import dataclasses
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Permanent
+from collect_node.plugin.faults import OTHER_WRITER, Fault
+from collect_node.plugin.remedies import RemedyPart
+from node.core.starts.answers import StartAction, StartReason, TableStart
+from node.core.starts.decide import decide_start
+from node.core.starts.facts import StartFacts
+from node.execution.host.facts import JobFacts
+from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.stream_starts import gather_stream_facts
+from node.execution.pipeline.sink_check import TaskIdentity
+from node.spec.effective import compute_lower_bound
+from node.spec.streams import choose_cursor_field, merge_stream_rules, narrow_spec
+from node.spec.write_modes import find_stated_mode, hash_filter
+from node.targets.states import TargetTableState
+from state.facts import StreamPlan
+
+_RELOAD_CAUSES = {StartReason.NO_CURSOR: "its cursor was encrypted with another key"}
+
+
+@dataclass(frozen=True, kw_only=True)
+class KnownTable:
+    """A table of a target that an earlier run has published.
+
+    Attributes:
+        plugins: Those of the target, with the states of its tables.
+        before: What that run has left.
+        now: What this run would leave, with its plan.
+        identity: That of the last writer.
+        is_listed: The status of the target names the table, so a command has seen it before it began.
+
+    """
+
+    plugins: JobPlugins
+    before: TargetTableState
+    now: TargetTableState
+    identity: TaskIdentity | None
+    is_listed: bool
+
+    def plan_start(self) -> StreamPlan:
+        """Return the plan with which the table is read. Raises Permanent if its start is refused."""
+        facts = self._gather_facts()
+        start = decide_start(facts)
+        stream = self._stream
+
+        # The reload of a task is due until a run has published the table, so a refusal would stop that for good.
+        if start.reason is StartReason.WOULD_DOUBLE and not self._facts.job.is_command:
+            self._warn(f"it has no key, so it was not reloaded; to replace its rows, {self._facts.suggest_rerun()}")
+            start = decide_start(dataclasses.replace(facts, intent=dataclasses.replace(facts.intent, reloads=False)))
+            stream = self._read_from(replace(stream, reload=self.before.stream.plan.reload), self.before.stream.cursor)
+
+        if start.action is StartAction.REFUSE:
+            raise self._build_refusal(start.reason)
+        if start.action is StartAction.RELOAD:
+            return self._plan_reload(start)
+        return stream
+
+    @property
+    def _facts(self) -> JobFacts:
+        return self.plugins.facts
+
+    @property
+    def _stream(self) -> StreamPlan:
+        return self.now.stream.plan
+
+    @property
+    def _upserts(self) -> bool:
+        return narrow_spec(self._facts.spec, self._stream, self._facts.registry).sink[0].get("mode") == "upsert"
+
+    # ---- the facts
+
+    def _gather_facts(self) -> StartFacts:
+        job = self._facts.job
+        stream = self._stream
+        state = job.stream_states[stream.name]
+        facts = gather_stream_facts(job, stream, state)
+        assert facts.past is not None
+        assert job.past is not None
+
+        has_cursor = "incremental" in (stream.mode, state.plan.mode)
+        # The user confirms the edit of a task. A command just comes with other options, which must not drop a history.
+        is_edited = stream.generation != state.plan.generation
+        has_other_rules = job.is_command and state.plan.mode != "full" and stream.rules_hash != state.plan.rules_hash
+        is_refreshed_alone = job.target_resets.get(job.target, 0) > state.plan.reset
+
+        intent = dataclasses.replace(
+            facts.intent,
+            is_edited=is_edited and not has_other_rules,
+            accepts_sink=job.past.accept_sink or is_refreshed_alone,
+            appends=has_cursor and not self._upserts,
+            states_mode=bool(find_stated_mode(self._facts.task_spec, stream.name, 0)),
+            can_ask=False,
+        )
+        past = dataclasses.replace(
+            facts.past,
+            is_cursor_lost=bool(self.before.sealed),
+            has_moved=has_other_rules or (has_cursor and self._has_other_address()),
+            is_same_database=self._is_same_database() and not has_other_rules,
+            has_lost_key_or_cursor=False,  # the plan would have failed
+        )
+        table = dataclasses.replace(
+            facts.table,
+            is_ahead=self.identity is not None and state.plan.task_generation > job.generation,
+            is_other_copy=bool(self._name_other_copy()),
+        )
+        return StartFacts(intent=intent, past=past, table=table)
+
+    def _has_other_address(self) -> bool:
+        """If an edit of the task has changed the source, the user has decided then whether the cursors stay."""
+        is_edited = self.before.template != self.now.template and not self._facts.job.is_command
+        return self.before.address != self.now.address and not is_edited
+
+    def _is_same_database(self) -> bool:
+        now = self.now
+        return bool(now.database) and (self.before.database, self.before.reading) == (now.database, now.reading)
+
+    def _name_other_copy(self) -> str:
+        """Find the rows about which a command could not ask before it began. Returns "list", "copy" or ""."""
+        job = self._facts.job
+        identity = self.identity
+        if not (job.is_command and job.past and identity and self.before.stream.published_with_records):
+            return ""
+
+        is_refreshed = bool(job.stream_resets)
+        has_other_source = self._has_other_address() and not self._is_same_database()
+        if self.before.listing != self.now.listing and has_other_source and not is_refreshed:
+            return "list"
+
+        # The earlier copy has kept deleted rows or used another filter, so replacing its rows may lose some.
+        row_filter = hash_filter(narrow_spec(self._facts.spec, self._stream, self._facts.registry))
+        has_more_rows = identity.keeps_rows or identity.row_filter != row_filter
+        drops_rows = has_more_rows and self._stream.mode == "full" and not is_refreshed
+        is_other_request = identity.request != job.past.request and not self._is_same_database()
+        return "copy" if not self.is_listed and (is_other_request or drops_rows) else ""
+
+    # ---- the answer
+
+    def _plan_reload(self, start: TableStart) -> StreamPlan:
+        stream = replace(self._stream, generation=start.generation)
+        if stream.reload <= self.before.stream.plan.reload:  # nobody has asked for it
+            self._warn(f"{_RELOAD_CAUSES[start.reason]}, so all rows are read and updated by key")
+            stream = replace(stream, reload=self.before.stream.plan.reload + 1)
+        if stream.cursor_field:  # the plan has kept the earlier column, but a command may name another one now
+            spec = self._facts.spec
+            stream = replace(stream, cursor_field=choose_cursor_field(spec, merge_stream_rules(spec, stream.name)))
+        return self._read_from(stream, None)
+
+    def _read_from(self, stream: StreamPlan, cursor: object) -> StreamPlan:
+        spec = narrow_spec(self._facts.spec, stream, self._facts.registry)
+        if spec.incremental is not None:
+            return replace(stream, cursor=cursor, since=compute_lower_bound(spec, cursor))
+        # Without a cursor field, the cursor is the position at which the last run ended.
+        has_position = cursor is not None or (stream.name and stream.since)
+        return replace(stream, cursor=cursor, since=(cursor, False) if has_position else None)
+
+    def _warn(self, text: str) -> None:
+        name = self._stream.name
+        self.plugins.notices.warn(f"{name}: {text}" if name else text)
+
+    def _build_refusal(self, reason: StartReason) -> Permanent:
+        refresh = ("to replace its rows, ", self._facts.suggest_rerun())
+        match reason:
+            case StartReason.MOVED:
+                return self._refuse_move(refresh)
+            case StartReason.OTHER_COPY:
+                problem = f"the sink has rows with this id from another {self._name_other_copy()}"
+                remedy = "use other ids, or to say what you mean, add --write-mode replace|append|upsert"
+                return Permanent(problem, remedy=remedy, code="target")
+            case StartReason.SINK_AHEAD:
+                problem = "it was written by a later version of this task, or by another task with the same name"
+                return Permanent(problem, remedy=refresh, code="sink-ahead", fault=Fault(cause=OTHER_WRITER))
+            case _:
+                return Permanent(_RELOAD_CAUSES.get(reason, reason.value), remedy=refresh, code="checkpoint")
+
+    def _refuse_move(self, refresh: tuple[RemedyPart, ...]) -> Permanent:
+        facts = self._facts
+        remedy = refresh
+        if self._upserts:
+            remedy = ("to read all its rows again and update them by key, ", facts.suggest_rerun("reload"))
+        if facts.job.is_command:
+            return Permanent("its cursor belongs to another address or other options", remedy=remedy, code="connection")
+
+        remedy = (*remedy, "; if the same data has only moved, ", facts.suggest_rerun("accept-sink"))
+        return Permanent("its address has changed, so its cursor may not apply", remedy=remedy, code="connection")
