@@ -50,7 +50,9 @@ def render_frame(
         return Group(
             render_header(top, ()), render_help(has_sites=snapshot.has_sites), render_status_line(ui, snapshot)
         )
-    notices = render_notices(top, height=max(1, height // 7))
+    # A new node that is alone has the most hints, and needs the fewest lines for nodes.
+    unused_node_rows = max(0, MIN_NODE_ROWS - len(snapshot.nodes)) if ui.screen == "cluster" else 0
+    notices = render_notices(top, height=max(1, height // 7) + unused_node_rows)
     lines_left = height - 3 - len(notices) - 1
 
     renderers = {
