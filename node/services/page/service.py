@@ -91,7 +91,7 @@ class PageService(Service):
         answer.set_cookie(name, cookie, httponly=True, samesite="Strict", secure=_is_browser_on_https(request))
         return answer
 
-    @delete("/v1/sessions", role="viewer", scope="shared", answers={204: None}, destroys=False)
+    @delete("/v1/sessions", role="viewer", scope="shared", answers={204: None}, problems=(503,), destroys=False)
     async def delete_session(self, request: web.Request) -> web.Response:
         """End the session of this browser, on all nodes."""
         answer = web.Response(status=204)
