@@ -104,7 +104,7 @@ async def test_a_stop_does_not_repeat_what_a_webhook_has_got(task: Replication) 
         await wait_until(has_loaded, "the first load", 180)
         await task.change_source("ALTER TABLE named RENAME email TO mail; INSERT INTO named VALUES (2)")
         stops = await wait_until(lambda: read_stops(task), "the stop", 180)
-        assert f"table named is stopped: {stops['named']}" in (await task.client.explain_task("follow")).reasons
+        assert f"on a: table named is stopped: {stops['named']}" in (await task.client.explain_task("follow")).reasons
         await task.change_source("INSERT INTO healthy VALUES (2)")
         await wait_until(has_last_row, "the other table", 180)
         await task.client.control_task("follow", "cancel")

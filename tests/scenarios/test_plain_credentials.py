@@ -46,8 +46,9 @@ async def test_the_logs_keep_no_parameters_or_headers(tmp_path: Path) -> None:
         await wait_for_end(node, noisy.id)
         await wait_until(lambda: "run failed" in node.log.read_text(), "the failure is logged")
         audit = str(await client.read_audit_log())
+        run_log = str(await client.get_task_log(noisy.id, full=True))
     log = node.log.read_text()
-    assert MARKER not in audit + log
+    assert MARKER not in audit + log + run_log
     assert "/source/headers/Team" in audit
     assert "/v1/tasks?limit=5&a=***" in audit
-    assert "retrying /rates?***" in log
+    assert "retrying /rates?***" in run_log

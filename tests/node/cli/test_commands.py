@@ -422,7 +422,7 @@ def test_why_and_list_call_a_task_failing_and_name_its_connection(capsys: Captur
     listed = run_cli(capsys, "list", "--name", "shut-out")[0].splitlines()
     run_cli(capsys, "task", "delete", "shut-out", "--yes")
     assert why[1].split()[1] == listed[1].split()[1] == "failing"
-    assert why[2].startswith("- last run failed")
+    assert re.match(r"- on \w+: last run failed", why[2])
     assert any("the sink has its URL and login from the connection closed" in line for line in why)
 
 

@@ -80,7 +80,9 @@ def test_pruning_keeps_the_state_of_each_stream() -> None:
     shown = describe_with_streams(pruned.get_reader(task))
     assert (shown.last_run, shown.last_error) == ("partial", "table b failed: no room")
     symptoms = list(find_symptoms(pruned.get_reader(task).live_task, {}, now_ms=pruned.wall, linger=0))
-    assert any(" partly failed: table b" in summarize_alert(group) for group in group_symptoms(symptoms, ()))
+    assert shown.last_fault is not None
+    expected = f" partly failed: on {shown.last_fault.host}: table b"
+    assert any(expected in summarize_alert(group) for group in group_symptoms(symptoms, ()))
     assert ("failed", "table b failed: no room") in [(symptom.rule, symptom.example.text) for symptom in symptoms]
     assert [(row.state, row.cursor) for row in shown.streams] == [("succeeded", 19), ("failed", 3)]
 
