@@ -10,9 +10,20 @@ files         local files: standard input and output, and the single file that a
 folders       recognises the folders that a copy has written
 workers       starts the first workers, while the node is imported
 private_node  a node without any socket, whose only user is this process
-copier        decides whether a copy continues or starts over, and waits for its end
+copier        the five steps of a copy: inspect, decide, confirm, run, report
+call          what these steps share: the job, its node and the inspected streams
+safeguards    refusals and warnings about a whole copy
+reconcile     the known past of each table, from its bookmark and the state folder
+start_facts   describes the tables to `decide_start`
+start_plan    joins its answers into the start of one run, and words their reasons
 destinations  describes the destinations to `decide_write`, and words its questions
-cursors       decides from which cursor each table continues: that of the sink, or of the state folder
+confirmation  asks these questions, and takes over what the run replaces
+starter       writes the commands that start the run
+run_errors    the errors that end a command at once, and those that the next call repairs
+overlaps      gives way to another call of the same job
+outputs       delivers single files and standard output, and removes what a failed run has left
+summary       adds a run to the result
+state_folder  decides whether the state and the staged rows stay
 follower      `--follow` for a source of changes
 target_copier `--targets`
 target_follower  `--targets` with `--follow`

@@ -16,6 +16,7 @@ from collect_node.schema.tasks import ErrorEntry, Task
 from node.cli.copy import files
 from node.cli.copy.copier import Copier
 from node.cli.copy.messages import CopyFailed
+from node.cli.copy.start_plan import CopyStart
 from node.cli.failures import UsageError
 from node.spec.streams import list_all_transforms
 from plugins.caller.sink import POLL_INTERVAL, SENDING, encode_part, read_outbox
@@ -74,7 +75,7 @@ class _CallerCopier(Copier):
     _transfer: asyncio.Task[None] | None = None
 
     async def copy(self) -> None:
-        self._channel = _Channel(self._job.channel)
+        self._channel = _Channel(self._call.job.channel)
         try:
             await super().copy()
             await self._finish_transfer()
@@ -100,18 +101,18 @@ class ReceivingCopier(_CallerCopier):
     the caller's generator has had its chance to fail.
     """
 
-    async def _prepare_run(self) -> None:
-        await super()._prepare_run()
+    async def _request_run(self, start: CopyStart) -> None:
+        await super()._request_run(start)
         sent = SentData(Schema(), [], is_complete=False)
         await self._receive_rows(sent)
-        while not sent.is_complete and self._job.adds_records and self._job.task.spec.transform:
+        while not sent.is_complete and self._call.job.adds_records and self._call.job.task.spec.transform:
             await self._receive_rows(sent)
         self._store_manifest(sent)
         self._transfer = asyncio.create_task(self._answer_requests(sent))
 
     async def _answer_requests(self, sent: SentData) -> None:
         while not sent.is_complete:
-            if locate_request(self._job.scratch, sent).exists():
+            if locate_request(self._call.job.scratch, sent).exists():
                 await self._receive_rows(sent)
                 self._store_manifest(sent)
             await asyncio.sleep(POLL_INTERVAL)
@@ -125,11 +126,11 @@ class ReceivingCopier(_CallerCopier):
                 sent.schema = msgspec.json.decode(payload, type=Schema)
                 sent.is_complete = part.kind is FrameKind.END
                 return
-            (self._job.scratch / str(len(sent.parts))).write_bytes(payload)
+            (self._call.job.scratch / str(len(sent.parts))).write_bytes(payload)
             sent.parts.append(part)
 
     def _store_manifest(self, sent: SentData) -> None:
-        replace_file(self._job.scratch / MANIFEST, msgspec.json.encode(sent))
+        replace_file(self._call.job.scratch / MANIFEST, msgspec.json.encode(sent))
 
 
 class SendingCopier(_CallerCopier):
@@ -139,7 +140,7 @@ class SendingCopier(_CallerCopier):
     _has_succeeded = False
 
     async def copy(self) -> None:
-        if not self._is_replayable or self._is_incremental:
+        if not self._call.is_replayable or self._call.is_incremental:
             raise UsageError(
                 "read() keeps no rows and no cursor, so it cannot take messages from a queue or read incrementally; "
                 "copy() the source into a table, and read that"
@@ -151,15 +152,18 @@ class SendingCopier(_CallerCopier):
         self._has_succeeded = True
         await self._transfer
 
-    async def _prepare_run(self) -> None:
-        if len(self._streams) > 1:
-            names = ", ".join(stream.name for stream in self._streams[:MAX_NAMED_TABLES])
-            more = ", ..." if len(self._streams) > MAX_NAMED_TABLES else ""
+    async def _decide(self) -> CopyStart:
+        if len(self._call.streams) > 1:
+            names = ", ".join(stream.name for stream in self._call.streams[:MAX_NAMED_TABLES])
+            more = ", ..." if len(self._call.streams) > MAX_NAMED_TABLES else ""
             raise UsageError(
-                f"source: it has {len(self._streams)} tables ({names}{more}), but an Arrow stream holds only one; "
-                f"call read() for each, as with table={self._streams[0].name!r}"
+                f"source: it has {len(self._call.streams)} tables ({names}{more}), but an Arrow stream holds only one; "
+                f"call read() for each, as with table={self._call.streams[0].name!r}"
             )
-        await super()._prepare_run()
+        return await super()._decide()
+
+    async def _request_run(self, start: CopyStart) -> None:
+        await super()._request_run(start)
         self._transfer = asyncio.create_task(self._send_parts())
 
     async def _wait_for_run(self) -> tuple[Task, str]:
@@ -171,12 +175,12 @@ class SendingCopier(_CallerCopier):
     def _release_sink(self) -> None:
         """Keep the sink from waiting for the caller, so that the node can stop."""
         self._is_running = False
-        (self._job.scratch / SENDING).unlink(missing_ok=True)
+        (self._call.job.scratch / SENDING).unlink(missing_ok=True)
 
     def _has_one_schema(self) -> bool:
         """Check whether all rows have the columns of the first. Several files, or a function, may give others."""
-        spec = self._job.task.spec
-        source = self._registry.get_source(spec.source["plugin"])
+        spec = self._call.job.task.spec
+        source = self._call.registry.get_source(spec.source["plugin"])
         file = files.to_local_path(spec.source.get("path"))
         is_single = source.reads_tables or bool(file and file.suffix == ".parquet" and file.is_file())
         is_declarative = all(get_traits(table).edits_fields for table in list_all_transforms(spec))
@@ -186,20 +190,20 @@ class SendingCopier(_CallerCopier):
         """Wait until the columns are certain, then send them and each part that the sink has put into the outbox."""
         has_one_schema = self._has_one_schema()
         while True:
-            outbox = read_outbox(self._job.scratch)
+            outbox = read_outbox(self._call.job.scratch)
             has_final_columns = has_one_schema and outbox.parts and not outbox.may_change
             if self._has_succeeded or has_final_columns:
                 break
             await asyncio.sleep(POLL_INTERVAL)
 
         if self._is_running:
-            (self._job.scratch / SENDING).touch()
+            (self._call.job.scratch / SENDING).touch()
         try:
             await self._send_part(None, outbox.columns)
             sent = 0
             while True:
-                if sent < read_outbox(self._job.scratch).parts:
-                    await self._send_part(self._job.scratch / str(sent), outbox.columns)
+                if sent < read_outbox(self._call.job.scratch).parts:
+                    await self._send_part(self._call.job.scratch / str(sent), outbox.columns)
                     sent += 1
                 elif self._has_succeeded:
                     break

@@ -9,7 +9,7 @@ import dataclasses
 import functools
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from collect_node.plugin import TableError
@@ -25,9 +25,12 @@ from node.cli.copy.job import locate_endpoint
 from node.cli.copy.messages import CopyFailed, format_message
 from node.cli.copy.private_node import PrivateNode
 from node.cli.copy.report import ProgressBars, describe_sink
+from node.cli.copy.safeguards import refuse_unknown_columns
+from node.cli.copy.start_plan import CopyStart, plan_copy_start
 from node.cli.failures import INTERRUPTED, UsageError, sanitize_text
 from node.cli.status_line import STATUS_SECONDS, overwrite_status, print_event
 from node.core.change_view import find_change_position
+from node.core.starts.answers import StartAction
 from node.core.stream_view import describe_with_streams
 from node.execution.host.change_rules import publishes_changes
 from node.execution.jobs.restoring import summarize_log
@@ -39,7 +42,7 @@ from plugins.options.decoding import find_nearest_name
 from plugins.traits import get_traits
 from state import merge
 from state.commands import AbandonRun, Command, ReplaceSpec, StartRun
-from state.facts import FIRST_RUN, PrunedRunsSummary
+from state.facts import FIRST_RUN
 
 STALE_SECONDS = 30.0
 """Even an idle log has checkpoints more often. The age of an older one counts as lag."""
@@ -205,6 +208,8 @@ class Follower(Copier):
 
     _display: FollowDisplay | None = None
     _has_compared = False
+    _is_restored = False
+    """The state folder was rebuilt from the position in the sink."""
     _continues = False
     """An earlier call has finished the first load, and this one goes on from its position."""
 
@@ -215,12 +220,12 @@ class Follower(Copier):
             if self._display is None:  # the run has not begun
                 raise
             if self._display.loaded is None:
-                self._save_dead_letters()
+                self._summary.save_dead_letters()
                 outcome = "starts it again" if self._has_temporary_slot else "continues it"
                 moment = "before all tables had caught up" if self._continues else "during the first load"
                 reason = f"interrupted {moment}; the same command {outcome}"
                 raise CopyFailed(reason, "interrupted", INTERRUPTED) from None
-            self._finish_run(describe_with_streams(self._node.open_task()), "")
+            self._finish_run(describe_with_streams(self._call.node.open_task()), "")
         finally:
             # That warning is about a resumed full copy. A change stream catches up with the source by itself.
             self.result.warnings = [text for text in self.result.warnings if text != RESUMED_WARNING]
@@ -233,35 +238,42 @@ class Follower(Copier):
 
     @property
     def _has_temporary_slot(self) -> bool:
-        return bool(self._job.task.spec.source.get("temporary_slot"))
+        return bool(self._call.job.task.spec.source.get("temporary_slot"))
 
     @property
     def _keeps_slot(self) -> bool:
-        source = self._job.task.spec.source
-        has_slot = self._registry.format_release(source)
+        source = self._call.job.task.spec.source
+        has_slot = self._call.registry.format_release(source)
         return bool(has_slot) and not self._has_temporary_slot
 
     @property
     def _loaded_mark(self) -> Path:
         """The file that exists once the first load is done. After a kill, only the sink may have the position."""
-        return self._job.folder / "node/loaded"
+        return self._call.job.folder / "node/loaded"
 
     def _needs_own_name(self) -> bool:
         """Each `topic_prefix` is a copy of its own. One that version 3.0.0 has begun keeps the plain name."""
-        if not self._streams or self._job.is_named or self._node.find_task() is not None or self._is_prefix_unknown:
+        if (
+            not self._call.streams
+            or self._call.job.is_named
+            or self._call.node.find_task() is not None
+            or self._is_prefix_unknown
+        ):
             return False
-        identity = self._streams[0].sinks[0].identity
-        return self._job.topic_prefix != (identity.topic_prefix if identity else "")
+        identity = self._call.streams[0].sinks[0].identity
+        return self._call.job.topic_prefix != (identity.topic_prefix if identity else "")
 
     @property
     def _is_prefix_unknown(self) -> bool:
         """Whether the position in the sink is from version 3.0.0, and may be that of other topics."""
-        identity = self._streams[0].sinks[0].identity
+        identity = self._call.streams[0].sinks[0].identity
         is_old = identity is not None and identity.row_filter is None
-        return is_old and not self._job.is_named and publishes_changes(self._job.task.spec, self._registry)
+        return (
+            is_old and not self._call.job.is_named and publishes_changes(self._call.job.task.spec, self._call.registry)
+        )
 
-    async def _prepare_run(self) -> None:
-        spec = self._job.task.spec
+    def _check_options(self) -> None:
+        spec = self._call.job.task.spec
         is_single = spec.source.get("table") or spec.source.get("collection")
         if not is_single and locate_endpoint(spec.source) == locate_endpoint(spec.sink[0]):
             remedy = "another database"
@@ -269,52 +281,62 @@ class Follower(Copier):
                 option = "--schema public " if reads_all_schemas(spec.source) else ""
                 remedy = f"a schema, as in {option}--sink-table copy.{STREAM_PLACEHOLDER}"
             raise UsageError(f"sink: the copies would be followed too; choose {remedy}")
-        if self._options.reload:
+        if self._call.options.reload:
             raise UsageError("--reload does not apply to a source of changes; --full-refresh loads its tables again")
-        if self._has_temporary_slot and self._options.streams:
+        if self._has_temporary_slot and self._call.options.streams:
             raise UsageError("without --keep-slot, each call loads all tables again; leave out --stream")
 
+    async def _decide(self) -> CopyStart:
+        self._check_options()
         if self._has_temporary_slot:
-            self._refuse_taken_copy()  # only a refresh that the user has asked for lifts this
+            plan_copy_start(self._call)  # for its refusals, which only a refresh that the user has asked for lifts
             self._refuse_shared_tables("without --keep-slot, each call starts over")
-            self._options = dataclasses.replace(self._options, full_refresh=True)
+            self._call.options = dataclasses.replace(self._call.options, full_refresh=True)
 
-        is_restored = await self._restore_state()
-        await super()._prepare_run()
-        if is_restored:
+        self._is_restored = await self._restore_state()
+        start = await super()._decide()
+        if self._call.options.streams:  # the refresh applies only to these tables
+            self._require_followed_tables(self._call.options.streams)
+            return CopyStart(action=StartAction.CONTINUE, refreshed=self._call.options.streams)
+        return start
+
+    async def _confirm(self, start: CopyStart) -> None:
+        if self._call.options.streams:
+            await self._confirmation.confirm_writes(replaces=True, only=start.refreshed)
+            return
+        if start.action is StartAction.START_OVER:
+            self._refuse_shared_tables("this call cannot continue the earlier copy, so it starts over")
+        await super()._confirm(start)
+
+    async def _request_run(self, start: CopyStart) -> None:
+        await super()._request_run(start)
+        if start.action in (StartAction.RELOAD, StartAction.START_OVER):
+            self._loaded_mark.unlink(missing_ok=True)
+        if self._is_restored or self._call.options.streams:
             self.result.resumed = False
         self._continues = self._loaded_mark.exists()
 
-        if not self._job.is_embedded:
+        if not self._call.job.is_embedded:
             for warning in self.result.warnings:
                 print_event(f"warning: {format_message(warning)}")
 
-    async def _confirm_start(self, *, replaces: bool, obstacle: str) -> None:
-        if replaces:
-            self._refuse_shared_tables("this call cannot continue the earlier copy, so it starts over")
-        await super()._confirm_start(replaces=replaces, obstacle=obstacle)
-
     def _refuse_shared_tables(self, reason: str) -> None:
         """Raise UsageError if a start-over would delete rows that the stated mode keeps. `--yes` does not lift this."""
-        job = self._job
-        if not job.states_mode or job.is_embedded or self._options.full_refresh:
+        job = self._call.job
+        if not job.states_mode or job.is_embedded or self._call.options.full_refresh:
             return
-        can_join = all(sink.upserts and not sink.identity for sink in self._list_sinks())
+        can_join = all(sink.upserts and not sink.identity for sink in self._call.list_sinks())
         remedy = "add --keep-slot" if can_join else "choose another table"
-        for sink in self._list_sinks():
+        for sink in self._call.list_sinks():
             if sink.can_replace and not get_traits(sink.table).is_file and has_rows_of_others(job, sink):
                 raise UsageError(
                     f"{describe_sink(sink.table)} has rows from elsewhere; {reason} and would delete them. "
                     f"To keep them, {remedy}; to replace all rows, add --full-refresh"
                 )
 
-    @property
-    def _saved_log(self) -> SavedLog | None:
-        return self._streams[0].sinks[0].log
-
     async def _restore_state(self) -> bool:
         """Replace a state folder that disagrees with the sink. Returns whether the sink's position is continued."""
-        saved = self._saved_log
+        saved = self._call.saved_log
         if saved is None or self._has_temporary_slot:
             return False
 
@@ -322,22 +344,22 @@ class Follower(Copier):
         if not is_current:
             if self._is_prefix_unknown:
                 return False
-            await self._discard_state()
-        self._node.saved_log = saved
+            await self._call.discard_state()
+        self._call.node.saved_log = saved
         if is_current or not (saved.position and saved.can_continue and self._has_copies(saved.position)):
             return False
 
         # Become the task that the sink names. Resume its run, or start the next one if that run was published.
-        self._refuse_unknown_columns()
+        refuse_unknown_columns(self._call)
         identity = saved.identity
-        await self._node.submit_task()
-        commands: list[Command] = [ReplaceSpec(self._job.task.data, added_generations=identity.generation)]
-        run = self._name_run("run") if identity.run == saved.published else identity.run
+        await self._call.node.submit_task()
+        commands: list[Command] = [ReplaceSpec(self._call.job.task.data, added_generations=identity.generation)]
+        run = self._starter.name_run("run") if identity.run == saved.published else identity.run
         if run != FIRST_RUN:
             commands += [AbandonRun(FIRST_RUN), StartRun(run, refreshes=identity.generation or None)]
-        await self._node.write_commands(commands, summarize_log(saved))
+        await self._call.node.write_commands(commands, summarize_log(saved))
 
-        for sink in self._list_sinks():
+        for sink in self._call.list_sinks():
             sink.has_cursor = True
         # A later load of a table has a `reason`.
         is_in_first_load = any(table.load and not table.reason for table in saved.position.tables.values())
@@ -347,8 +369,8 @@ class Follower(Copier):
 
     def _is_state_current(self, saved: SavedLog) -> bool:
         """Check whether the folder has the run that the sink has seen last, or has started over since."""
-        reader = self._node.find_task()
-        if reader is None or not (reader.facts.runs and self._is_own(self._streams[0].sinks[0])):
+        reader = self._call.node.find_task()
+        if reader is None or not (reader.facts.runs and self._call.is_own(self._call.streams[0].sinks[0])):
             return False
         if reader.effective.generation != saved.identity.generation:
             return reader.effective.generation > saved.identity.generation
@@ -359,42 +381,27 @@ class Follower(Copier):
 
     def _has_copies(self, position: ChangePosition) -> bool:
         """Check that the position is that of these tables, and that their mirror was not dropped or emptied."""
-        spec = self._job.task.spec
-        names = {stream.name for stream in self._streams}
+        spec = self._call.job.task.spec
+        names = {stream.name for stream in self._call.streams}
         tables = [table for name, table in position.tables.items() if names & {"", name}]  # "": one destination for all
         # The mirror may rightly be empty: another program removes its rows, or the existing rows were never loaded.
-        if spec.expect.consumed or self._job.skips_existing_rows:
+        if spec.expect.consumed or self._call.job.skips_existing_rows:
             return bool(tables)
 
-        is_empty = all(sink.upserts and not sink.content.has_records for sink in self._list_sinks())
+        is_empty = all(sink.upserts and not sink.content.has_records for sink in self._call.list_sinks())
         has_lost_rows = is_empty and any(table.live and table.records for table in tables)
         return bool(tables) and not has_lost_rows
 
-    def _refuse_unknown_columns(self) -> None:
-        if not (self._saved_log and self._saved_log.names):
-            super()._refuse_unknown_columns()
-
-    async def _submit_task(self, restored: PrunedRunsSummary | None = None, *commands: Command) -> None:
-        """A copy that starts over still holds back what is new."""
-        names = self._saved_log and self._saved_log.names
-        await super()._submit_task(PrunedRunsSummary(names=names) if names else restored, *commands)
-
-    async def _start_over(self) -> None:
-        if self._options.streams:
-            await self._refresh_tables(list(self._options.streams))
-        else:
-            await super()._start_over()
-            self._loaded_mark.unlink(missing_ok=True)
-
-    async def _refresh_tables(self, names: list[str]) -> None:
-        """Load some tables again, and continue the others."""
-        written = [sink for sink in self._list_sinks() if sink.content.has_records or sink.content.history.run]
-        if self._node.find_task() is None or not self._owns_all(written):
+    def _require_followed_tables(self, names: Sequence[str]) -> None:
+        """Raise UsageError unless these tables can be loaded again while the others continue."""
+        if not self._call.owns_destinations():
             raise UsageError("there is no earlier call of this command to continue; leave out --stream")
 
-        tables = {stream.name for stream in self._streams}
-        if publishes_changes(self._job.task.spec, self._registry):  # its topics are inspected as one destination
-            position = find_change_position(self._node.open_task().live_task)
+        tables = {stream.name for stream in self._call.streams}
+        if publishes_changes(
+            self._call.job.task.spec, self._call.registry
+        ):  # its topics are inspected as one destination
+            position = find_change_position(self._call.node.open_task().live_task)
             tables = set(position.tables) if position else set()
         if "" in tables:
             raise UsageError("this copy writes a single table, which --full-refresh loads again; leave out --stream")
@@ -404,15 +411,12 @@ class Follower(Copier):
                 hint = f"; did you mean {near}?" if near else ""
                 raise UsageError(f"--stream: the copy has no table {name!r}{hint}")
 
-        await self._confirm_writes(replaces=True, only=names)
-        await self._start_run(refreshed=names)
-
     async def _wait_for_progress(self, task: Task) -> None:
         """Compare the definitions after the first load, because the node has stopped when a signal ends the copy."""
         if self._display and self._display.loaded is not None and not self._has_compared:
             self._has_compared = True
             self._loaded_mark.touch()
-            await self._note_differences(task)
+            await self._summary.note_differences(task)
             for line in self.result.notes:
                 self._display.print_event(sanitize_text(line))
         await super()._wait_for_progress(task)
@@ -421,18 +425,18 @@ class Follower(Copier):
         if self._display is not None:
             return self._display
 
-        source = self._job.task.spec.source
-        format_drop = functools.partial(self._registry.format_release, source, "")
-        is_terminal = self._options.shows_progress and not (self._job.spool and sys.stdout.isatty())
+        source = self._call.job.task.spec.source
+        format_drop = functools.partial(self._call.registry.format_release, source, "")
+        is_terminal = self._call.options.shows_progress and not (self._call.job.spool and sys.stdout.isatty())
         self._display = FollowDisplay(
-            self._node,
-            self._deliver_files if self._job.spool else lambda: None,
+            self._call.node,
+            self._outputs.deliver_files if self._call.job.spool else lambda: None,
             is_terminal=is_terminal,
             format_drop=format_drop if self._keeps_slot else None,
             continues=self._continues,
             ends_at_once=source.get("idle_timeout") == AT_THE_END,
-            is_quiet=self._options.is_quiet,
-            is_embedded=self._job.is_embedded,
+            is_quiet=self._call.options.is_quiet,
+            is_embedded=self._call.job.is_embedded,
         )
         return self._display
 
@@ -444,13 +448,13 @@ class Follower(Copier):
             self._loaded_mark.touch()
 
         # If only some tables have stopped, the others count as copied.
-        position = find_change_position(self._node.open_task().live_task) or self._display.position
+        position = find_change_position(self._call.node.open_task().live_task) or self._display.position
         statuses = {state.status for state in position.tables.values()}
         is_partial = code == TableError.code and statuses == {"", "stopped"}
         super()._finish_run(task, "" if is_partial else code)
 
         # List the tables as the position in the log has them.
-        sink = self._job.task.spec.sink[0]
+        sink = self._call.job.task.spec.sink[0]
         self.result.tables[known:] = [
             CopiedTable(
                 name=name,

@@ -10,6 +10,7 @@ from node.cli.copy.copier import Copier
 from node.cli.copy.follower import StatusDisplay
 from node.cli.copy.messages import CopyFailed
 from node.cli.copy.report import ProgressBars
+from node.cli.copy.state_folder import decide_cleanup
 from node.core.scheduling.retries import is_outage
 from node.execution.jobs.backlog import BacklogJob
 from node.execution.jobs.inspection import InspectJob
@@ -53,14 +54,14 @@ class Repeater(Copier):
             await super()._copy_streams()
             outcome = f"Caught up: {format_count(self.result.rows, 'row')}. Following; press Ctrl-C to stop."
         except CopyFailed as error:
-            run = self._node.open_task().describe_task().run if self._has_begun else None
+            run = self._call.node.open_task().describe_task().run if self._outcome.has_begun else None
             has_written = run and run.records.written
             if not (has_written and self._should_retry(error)):
                 raise
             outcome = f"retrying: {error}"
 
-        is_terminal = self._options.shows_progress and not (self._job.spool and sys.stdout.isatty())
-        with RepeatDisplay(is_terminal=is_terminal, is_quiet=self._options.is_quiet) as self._display:
+        is_terminal = self._call.options.shows_progress and not (self._call.job.spool and sys.stdout.isatty())
+        with RepeatDisplay(is_terminal=is_terminal, is_quiet=self._call.options.is_quiet) as self._display:
             self._print_problems(self._display)
             self._display.print_event(outcome)
             while True:
@@ -90,12 +91,12 @@ class Repeater(Copier):
 
     def _should_retry(self, error: CopyFailed) -> bool:
         """Retry an outage without end, unless the user has set a limit. A failed run has reached that limit."""
-        attempts = self._job.task.spec.retry.attempts
+        attempts = self._call.job.task.spec.retry.attempts
         has_attempts = attempts is None or 0 < self._failures < attempts
-        return has_attempts and is_outage(error.reason) and not self._is_abandoned
+        return has_attempts and is_outage(error.reason) and decide_cleanup(self._call, self._outcome).keeps_run
 
     async def _measure_backlog(self) -> dict[str, int]:
-        report = await self._node.inspect_task(BacklogJob.from_task(self._node.open_task().live_task))
+        report = await self._call.node.inspect_task(BacklogJob.from_task(self._call.node.open_task().live_task))
         if report.state != "done":
             self._failures += 1
             raise CopyFailed(report.error, report.code, fault=report.fault)
@@ -103,21 +104,20 @@ class Repeater(Copier):
         return BacklogJob.read_result(report)
 
     async def _copy_backlog(self, backlog: dict[str, int]) -> None:
-        if backlog.keys() - {stream.name for stream in self._streams}:  # a new stream may meet somebody else's table
+        if backlog.keys() - {
+            stream.name for stream in self._call.streams
+        }:  # a new stream may meet somebody else's table
             await self._inspect_streams(InspectJob())
-            self._refuse_own_tables()
-            for sink in self._list_sinks():
-                sink.has_cursor = self._is_own(sink)
-            await self._confirm_writes(replaces=False)
-        await self._start_run()
+            await self._confirmation.confirm_writes(replaces=False)
+        await self._starter.start_next_run()
         self._finish_run(*await self._wait_for_run())
 
     def _choose_pause(self) -> float:
         if any(table.error for table in self.result.tables):
             return FAILURE_SECONDS
-        sinks = {sink["plugin"] for sink in self._job.task.spec.sink}
+        sinks = {sink["plugin"] for sink in self._call.job.task.spec.sink}
         writes_files = any(TRAITS[name].is_file or TRAITS[name].is_lake for name in sinks)
-        return FILE_SECONDS if writes_files and not self._job.spool else POLL_SECONDS
+        return FILE_SECONDS if writes_files and not self._call.job.spool else POLL_SECONDS
 
     def _print_problems(self, display: RepeatDisplay) -> None:
         """Print each warning and each error of a stream once. The summary keeps only the latest warnings."""

@@ -30,72 +30,75 @@ class TargetCopier(Copier):
 
     async def _copy_streams(self) -> None:
         self._check_options()
-        self._streams = await self._inspect_task(InspectJob())
-        for sink in self._list_sinks():
-            is_own = bool(sink.identity and sink.identity.request == self._node.request)
-            sink.has_cursor = self._is_incremental and is_own
-        await self._confirm_writes(replaces=self._options.full_refresh)
+        self._call.streams = await self._inspect_task(InspectJob())
+        for sink in self._call.list_sinks():
+            is_own = bool(sink.identity and sink.identity.request == self._call.node.request)
+            sink.has_cursor = self._call.is_incremental and is_own
+        await self._confirmation.confirm_writes(replaces=self._call.options.full_refresh)
 
-        self._streams = self._describe_whole_copy()
+        self._call.streams = self._describe_whole_copy()
         await self._prepare_run()
-        self._keeps_state = True
-        self._mark_name()
-        self._node.start_scheduling()
+        self._start_scheduling()
         task, code = await self._wait_for_run()
 
-        self._run = ""  # a failed target keeps what it has committed
-        self._keeps_state = self._job.adds_records or self._hides_fields
+        self._call.run = ""  # a failed target keeps what it has committed
+        self._outcome.code = ""
         await self._report_targets(task, code)
 
     def _check_options(self) -> None:
-        if self._options.streams:
+        if self._call.options.streams:
             raise UsageError("--stream cannot be used with targets; to refresh one of them, use --target ID")
-        if self._options.reload and self._job.task.spec.sink[0].get("mode") == "append":
+        if self._call.options.reload and self._call.job.task.spec.sink[0].get("mode") == "append":
             raise UsageError("--reload: the sink appends, so its rows would be doubled; use --full-refresh")
 
     async def _inspect_task(self, call: InspectJob) -> list[InspectedStream]:
-        inspection = InspectTargetsJob(targets=self._options.targets, count=call.count)
+        inspection = InspectTargetsJob(targets=self._call.options.targets, count=call.count)
         return InspectTargetsJob.read_result(await self._ask_sink(inspection, "inspect-targets")).streams
 
     async def _ask_sink(self, call: JobCall[object], kind: str) -> JobReport:
-        if (report := await self._node.run_call(call, kind)).state != "done":
+        if (report := await self._call.node.run_call(call, kind)).state != "done":
             raise CopyFailed(report.error, report.code, fault=report.fault)
         return report
 
     async def _prepare_run(self) -> None:
         """Continue an interrupted full copy, which then skips the targets that it has published."""
-        if (reader := self._node.find_task()) is None:
-            await self._node.submit_task()
-        elif reader.effective.raw != self._job.task.data:
-            await self._replace_settings()
+        if (reader := self._call.node.find_task()) is None:
+            await self._call.node.submit_task()
+        elif reader.effective.raw != self._call.job.task.data:
+            await self._starter.replace_settings()
 
-        if self._options.full_refresh:
-            self._node.refresh_targets(self._options.targets)
-        if self._options.reload:
-            self._node.reload_targets()
-        if self._options.accept_new:
-            self._node.accept_all_columns()
-            if reader is None and self._hides_fields and self._is_incremental and not self._options.full_refresh:
+        if self._call.options.full_refresh:
+            self._call.node.refresh_targets(self._call.options.targets)
+        if self._call.options.reload:
+            self._call.node.reload_targets()
+        if self._call.options.accept_new:
+            self._call.node.accept_all_columns()
+            if (
+                reader is None
+                and self._call.hides_fields
+                and self._call.is_incremental
+                and not self._call.options.full_refresh
+            ):
                 self.result.warnings.append(ACCEPTED_WARNING)
 
         is_open = reader is not None and reader.describe_task().state not in TERMINAL
-        request = self._node.open_task().live_task.find_next_request()
-        has_same_targets = request is None or request.targets == self._options.targets
-        reads_anew = self._is_incremental or self._options.full_refresh or self._options.reload
+        request = self._call.node.open_task().live_task.find_next_request()
+        has_same_targets = request is None or request.targets == self._call.options.targets
+        reads_anew = self._call.is_incremental or self._call.options.full_refresh or self._call.options.reload
         self.result.resumed = is_open and has_same_targets and not reads_anew
         if not self.result.resumed:
-            await self._start_run()
+            await self._starter.start_next_run()
         elif request:
             report = await self._ask_sink(InspectTargetsJob(compares_list=True), "inspect-targets")
             if InspectTargetsJob.read_result(report).has_new_list:  # the run holds its list fixed, but a retry reads it
-                retry = RetryRun(self._name_run("retry"), request.run, request.targets)
-                await self._node.write_commands([AbandonRun(request.run), retry])
+                retry = RetryRun(self._starter.name_run("retry"), request.run, request.targets)
+                await self._call.node.write_commands([AbandonRun(request.run), retry])
 
     def _describe_whole_copy(self) -> list[InspectedStream]:
         """Return one stream that stands for all tables, because a run has counts only for all of them together."""
         table = {
             option: value.removesuffix(STREAM_PLACEHOLDER) if option == "path" else value
-            for option, value in self._job.task.spec.sink[0].items()
+            for option, value in self._call.job.task.spec.sink[0].items()
             if value != STREAM_PLACEHOLDER
         }
         sink = InspectedSink(
@@ -107,11 +110,13 @@ class TargetCopier(Copier):
     async def _report_targets(self, task: Task, code: str) -> None:
         """Add the run to the result. Raises CopyFailed unless all targets of the present list were copied."""
         assert task.run is not None
-        fact = merge.pick_run_fact(self._node.open_task().facts.runs[task.run.id].facts)
+        fact = merge.pick_run_fact(self._call.node.open_task().facts.runs[task.run.id].facts)
         totals = (fact and fact.totals.targets) or TargetTotals()
         failed = await self._list_failed_targets() if totals.failed else []
-        if self._options.targets and totals.listed:  # the totals also count the others, as their last run left them
-            chosen = len(self._options.targets)
+        if (
+            self._call.options.targets and totals.listed
+        ):  # the totals also count the others, as their last run left them
+            chosen = len(self._call.options.targets)
             totals = replace(totals, listed=chosen, succeeded=chosen - len(failed), failed=len(failed))
         self.result.targets = totals.succeeded
 
@@ -126,7 +131,7 @@ class TargetCopier(Copier):
     async def _list_failed_targets(self) -> list[TargetItem]:
         call = ListTargetsJob(state="failed", limit=MAX_FAILURES)
         failed = ListTargetsJob.read_result(await self._ask_sink(call, "list-targets")).items
-        chosen = self._options.targets
+        chosen = self._call.options.targets
         return [target for target in failed if not chosen or target.id in chosen]
 
     def _report_failures(self, totals: TargetTotals, failed: list[TargetItem]) -> None:
@@ -135,7 +140,7 @@ class TargetCopier(Copier):
 
         is_refused = any(target.fault and target.fault.code == "credentials" for target in failed)
         if is_refused:
-            sources = describe_password_sources(str(self._job.task.spec.source.get("url")))
+            sources = describe_password_sources(str(self._call.job.task.spec.source.get("url")))
             if sources:
                 text += f"; {sources}"
         raise CopyFailed(text, "targets")

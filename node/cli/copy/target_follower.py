@@ -60,7 +60,7 @@ class TargetFollower(TargetCopier):
     _display: TargetsDisplay | None = None
 
     async def copy(self) -> None:
-        source = self._job.task.spec.source
+        source = self._call.job.task.spec.source
         try:
             await super().copy()
         except asyncio.CancelledError:
@@ -68,21 +68,21 @@ class TargetFollower(TargetCopier):
                 raise
             self._report_end(self._display)
         finally:
-            if self._display and self._registry.format_release(source) and not source.get("temporary_slot"):
+            if self._display and self._call.registry.format_release(source) and not source.get("temporary_slot"):
                 self.result.warnings.append(SLOTS_WARNING)
 
     def _check_options(self) -> None:
-        options = self._options
+        options = self._call.options
         if options.reload:
             raise UsageError("--reload cannot be used with a change stream; use --target ID --full-refresh")
-        is_endless = self._job.task.spec.source.get("idle_timeout") == "never"
+        is_endless = self._call.job.task.spec.source.get("idle_timeout") == "never"
         if is_endless and options.targets and not options.full_refresh:
             raise UsageError("--follow follows all targets, and --target only limits --full-refresh; leave it out")
         super()._check_options()
 
     def _report_end(self, display: TargetsDisplay) -> None:
         totals = display.totals
-        self._finish_run(describe_with_streams(self._node.open_task()), "")
+        self._finish_run(describe_with_streams(self._call.node.open_task()), "")
         self.result.targets = totals.succeeded
         self.result.failed_targets = {name: format_message(error) for name, error, _ in totals.errors}
         if totals.succeeded + totals.failed < max(1, totals.listed):
@@ -92,7 +92,7 @@ class TargetFollower(TargetCopier):
 
     async def _inspect_task(self, call: InspectJob) -> list[InspectedStream]:
         """Only a full refresh can lose rows. The tables of a target have one state, so any of them may have some."""
-        streams = await super()._inspect_task(call) if self._options.full_refresh else []
+        streams = await super()._inspect_task(call) if self._call.options.full_refresh else []
         for sink in (sink for stream in streams for sink in stream.sinks):
             sink.content = replace(sink.content, has_records=sink.identity is not None)
         return streams
@@ -102,5 +102,5 @@ class TargetFollower(TargetCopier):
         return self._display is not None and self._display.has_caught_up
 
     def _create_display(self) -> TargetsDisplay:
-        self._display = TargetsDisplay(self._node, self._options, is_embedded=self._job.is_embedded)
+        self._display = TargetsDisplay(self._call.node, self._call.options, is_embedded=self._call.job.is_embedded)
         return self._display

@@ -32,6 +32,8 @@ def decide_start(facts: StartFacts) -> TableStart:
     if _is_superseded(facts, past):
         return _start_without_cursor(facts)
 
+    if intent.reloads and intent.is_one_off:
+        return _start_over(facts, StartReason.REQUESTED)
     if intent.reloads:
         return _keep_rows(facts, StartAction.RELOAD, StartReason.REQUESTED)
     return _follow_last_run(facts, past)

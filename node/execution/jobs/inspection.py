@@ -79,6 +79,11 @@ class InspectedSink(msgspec.Struct, kw_only=True):
         return max(self.content.history.generation, self.identity.generation if self.identity else 0)
 
     @property
+    def has_pending_refresh(self) -> bool:
+        """Whether a run has begun to replace the published rows, and has not been published itself."""
+        return bool(self.content.history.run) and self.content.history.generation < self.generation
+
+    @property
     def upserts(self) -> bool:
         return self.table.get("mode") == "upsert"
 

@@ -11,7 +11,7 @@ from aiohttp.test_utils import RawTestServer
 from redis import Redis
 from yarl import URL
 
-from node.cli.copy.copier import _has_other_settings
+from node.cli.copy.starter import _has_other_settings
 from node.spec.edits import apply_spec_changes
 from node.spec.effective import decode_spec
 from state.merge import DEFAULT_DESIRED

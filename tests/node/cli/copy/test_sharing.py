@@ -84,8 +84,8 @@ def test_the_job_that_makes_a_mirror_share_its_table_warns(postgresql_logical: s
 
 def test_an_append_that_is_killed_after_its_publication_is_not_repeated() -> None:
     crash = (
-        "import os; from node.cli.copy.copier import Copier; from collect_node.launcher import run_cli; "
-        "Copier._note_differences = lambda *_: os.killpg(0, 9); run_cli()"
+        "import os; from node.cli.copy.summary import CopySummary; from collect_node.launcher import run_cli; "
+        "CopySummary.note_differences = lambda *_: os.killpg(0, 9); run_cli()"
     )
     Path("sales.csv").write_text("id\n1\n")
     arguments = ("sales.csv", "out.db", "--write-mode", "append")

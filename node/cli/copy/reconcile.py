@@ -1,4 +1,4 @@
-"""Decides from which cursor each table of a copy continues.
+"""Finds the known past of each table of a copy, from its bookmark and from the state folder.
 
 The sink is the truth. The state folder is kept while it agrees with the bookmarks there, because it can also continue
 an interrupted run. Otherwise it is discarded, and restored from them.
@@ -10,8 +10,6 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from collect_node.schema.tasks import TERMINAL
-from node.cli.copy.destinations import is_expendable
-from node.cli.copy.job import CopyJob
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.stream_state import collect_stream_states
@@ -22,6 +20,15 @@ from node.execution.jobs.restoring import rename_saved_names
 from node.execution.pipeline.bookmarks import SavedState, select_fields, select_names
 from state import merge
 from state.facts import BoundNames, Fields
+
+
+def reconcile_streams(reader: TaskReader | None, streams: Sequence[InspectedStream]) -> bool:
+    """Complete the `saved` state of each stream. Returns whether there is a folder that agrees with all bookmarks."""
+    if reader is None:
+        return False
+    folder = FolderState(reader)
+    agreements = [folder.complete_stream(stream) for stream in streams]
+    return all(agreements)
 
 
 class FolderState:
@@ -86,34 +93,6 @@ def _adopt_older_cursor(stream: InspectedStream, local: SavedState) -> SavedStat
     history = stream.sinks[0].content.history
     is_current = history.generation == local.generation and history.run >= local.run
     return replace(local, run="") if is_current and not history.bookmarks else None
-
-
-def is_copy_gone(job: CopyJob, stream: InspectedStream) -> bool:
-    """Check whether the destination was dropped or emptied, although the copy has got further. That voids a cursor."""
-    saved = stream.saved
-    if saved is None or stream.sinks[0].content.has_records or job.task.spec.expect.consumed:
-        return False
-    return saved.cursor is not None or (bool(saved.notes) and job.task.spec.incremental is None)
-
-
-def choose_start(job: CopyJob, stream: InspectedStream, *, reloads: bool) -> SavedState:
-    """Return the state to restore. Without a cursor, it begins a new generation only if that loses no row."""
-    sink = stream.sinks[0]
-    history = sink.content.history
-    saved = stream.saved or SavedState(is_lost=True)  # `is_lost`: the cursor is unknown
-    fresh = SavedState(names=saved.names, generation=sink.generation)
-
-    # Each run replaces this table anyway. If it has rows, the next run gets a new generation.
-    if sink.mode == "replace" and (saved.is_lost or saved.generation != sink.generation):
-        return replace(fresh, generation=sink.generation + sink.content.has_records, is_lost=True)
-    # The destination has no rows that must be kept, so the copy starts over above the last published run.
-    if is_copy_gone(job, stream) or (saved.is_lost and sink.can_replace and is_expendable(job, sink)):
-        return replace(fresh, generation=max(sink.generation, history.generation + bool(history.run)))
-    # The cursor is unknown, or from before the sink's last start-over. All rows are read, in the sink's generation.
-    if saved.generation < sink.generation and (saved.run or saved.is_lost):
-        return replace(fresh, is_lost=True)
-
-    return replace(saved.drop_cursor() if reloads else saved, generation=max(saved.generation, sink.generation))
 
 
 def list_accepted_names(streams: Sequence[InspectedStream], *, accepts_all: bool) -> BoundNames:
