@@ -986,8 +986,22 @@ class MysqlReader(DigestingReader[Mysql]):
 
 
 class MysqlEditor(DatabaseEditor[Mysql]):
+    async def execute_exclusive(self, statement: str) -> None:
+        db = self._db
+
+        async def execute_briefly(seconds: float) -> None:
+            await db.execute(f"SET lock_wait_timeout = {max(1, int(seconds))}")
+            try:
+                await db.execute(statement)
+            finally:
+                if db.is_usable:
+                    await db.execute(f"SET lock_wait_timeout = {max(1, int(db.lock_wait))}")
+
+        async with db.transaction():  # it keeps the connection, which has the setting, out of the pool
+            await db.wait_in_turns(execute_briefly)
+
     async def rename_table(self, schema: str | None, name: str, new_name: str) -> None:
-        await self._db.execute(
+        await self.execute_exclusive(
             f"RENAME TABLE {self._db.quote_table(schema, name)} TO {self._db.quote_table(schema, new_name)}"
         )
 
@@ -1038,7 +1052,7 @@ class MysqlEditor(DatabaseEditor[Mysql]):
             actions.insert(0, "DROP PRIMARY KEY")
         if change.key:
             actions.append(f"ADD PRIMARY KEY ({self._db.quote_columns(change.key)})")
-        await self._db.execute(f"ALTER TABLE {self._db.quote_table(schema, name)} {', '.join(actions)}")
+        await self.execute_exclusive(f"ALTER TABLE {self._db.quote_table(schema, name)} {', '.join(actions)}")
 
     @contextlib.asynccontextmanager
     async def lock_definition(self, table: str) -> AsyncIterator[None]:

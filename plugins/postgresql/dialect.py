@@ -82,7 +82,7 @@ from plugins.sql.values import (
     to_base64,
 )
 from plugins.tables.definitions import Definitions
-from plugins.tables.names import ALL_SCHEMAS
+from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -363,6 +363,9 @@ class Postgresql(ServerDatabase):
     def combine_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Share one transaction, because a statement on its own needs two more round trips."""
         return contextlib.nullcontext() if self._in_transaction else self.transaction()
+
+    async def _blocks_readers(self) -> bool:
+        return bool(await self.fetch_rows(_EXCLUSIVE_LOCKS))
 
     def _take_connection(self, other: Self) -> None:
         self.connection = other.connection
@@ -810,12 +813,28 @@ class PostgresqlEditor(DatabaseEditor[Postgresql]):
         if change.key:
             actions.append(f"ADD PRIMARY KEY ({self._db.quote_columns(change.key)})")
 
-        await self._db.execute(f"ALTER TABLE {target} {', '.join(actions)}")
+        await self.execute_exclusive(f"ALTER TABLE {target} {', '.join(actions)}")
+
+    async def execute_exclusive(self, statement: str) -> None:
+        async with self._db.combine_statements():
+            await self._db.wait_in_turns(functools.partial(self._execute_briefly, statement))
+
+    async def _execute_briefly(self, statement: str, seconds: float) -> None:
+        """Execute a statement that waits this long for its locks. If it does not get them, the transaction goes on."""
+        brief, usual = (f"SET LOCAL lock_timeout = {math.ceil(wait * 1000)}" for wait in (seconds, self._db.lock_wait))
+        try:
+            await self._db.execute(f"SAVEPOINT collect_lock; {brief}; {statement}; {usual}; RELEASE collect_lock")
+        except Retryable as error:
+            if error.code == "busy":
+                await self._db.execute("ROLLBACK TO collect_lock; RELEASE collect_lock")
+            raise
 
     @contextlib.asynccontextmanager
     async def lock_definition(self, table: str) -> AsyncIterator[None]:
         async with self._db.transaction():
-            await self._db.execute(f"LOCK TABLE {table}")
+            # Only one shard at a time asks for the table, or their turns would leave no pause for readers.
+            await self._db.execute(f"SELECT pg_advisory_xact_lock({_hash_target(f'definition of {table}')})")
+            await self.execute_exclusive(f"LOCK TABLE {table}")
             yield
 
     async def is_swappable(self, schema: str | None, name: str) -> bool:
@@ -860,11 +879,9 @@ class PostgresqlEditor(DatabaseEditor[Postgresql]):
     async def _try_drop_table(self, schema: str | None, name: str) -> bool:
         """Drop a table if it is still swappable. Waits only briefly for the lock, because new readers would queue."""
         table = self._db.quote_table(schema, name)
-        await self._db.execute(f"SAVEPOINT collect_swap; SET LOCAL lock_timeout = {SWAP_WAIT * 1000:.0f}")
+        await self._db.execute("SAVEPOINT collect_swap")
         try:
-            await self._db.execute(
-                f"LOCK TABLE {table}; SET LOCAL lock_timeout = {math.ceil(self._db.lock_wait * 1000)}"
-            )
+            await self._execute_briefly(f"LOCK TABLE {table}", SWAP_WAIT)
             if await self.is_swappable(schema, name):
                 await self._db.execute(f"DROP TABLE {table}")
                 return True
@@ -1115,6 +1132,10 @@ WHERE t.oid = to_regclass({PLACEHOLDER}::text) AND r.oid = reltype AND pg_get_us
   AND NOT EXISTS (SELECT FROM pg_publication_tables WHERE (schemaname, tablename) = (
                   (SELECT nspname FROM pg_namespace WHERE oid = relnamespace), relname))"""
 """Views, foreign keys, indexes, triggers, defaults, checks, policies and statistics all appear in pg_depend."""
+_EXCLUSIVE_LOCKS = f"""
+SELECT 1 FROM pg_locks JOIN pg_class ON oid = relation
+WHERE pid = pg_backend_pid() AND mode = 'AccessExclusiveLock' AND relkind IN ('r', 'p')
+  AND relname !~ '^{INTERNAL_PREFIX}' LIMIT 1"""
 _TYPE_EXISTS = f"SELECT 1 FROM pg_type WHERE oid = to_regtype({PLACEHOLDER}::text) AND typtype <> 'p'"
 _PRIMARY_KEY_NAME = f"""
 SELECT quote_ident(conname) FROM pg_constraint WHERE conrelid = {PLACEHOLDER}::text::regclass AND contype = 'p'"""

@@ -852,10 +852,17 @@ class DatabaseEditor(DatabaseRole[D_co]):
         async with self._db.transaction():
             yield
 
+    async def execute_exclusive(self, statement: str) -> None:
+        """Execute a statement that needs a table for itself, such as ALTER TABLE. Raises Retryable (code "busy").
+
+        On a server, new readers queue behind a statement that waits for its lock. So it waits in short turns there.
+        """
+        await self._db.execute(statement)
+
     async def rename_table(self, schema: str | None, name: str, new_name: str) -> None:
         """Give a table another name in its schema."""
         quoted = self._db.quote_name(self._db.locate_table(schema, new_name)[1])
-        await self._db.execute(f"ALTER TABLE {self._db.quote_table(schema, name)} RENAME TO {quoted}")
+        await self.execute_exclusive(f"ALTER TABLE {self._db.quote_table(schema, name)} RENAME TO {quoted}")
 
     async def is_swappable(self, schema: str | None, name: str) -> bool:  # noqa: ARG002 -- for others
         """Check that a table is no more than its columns, its primary key and its rows, and nothing depends on it."""

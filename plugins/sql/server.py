@@ -11,7 +11,7 @@ import abc
 import asyncio
 import contextlib
 import re
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Self, cast
 
 from msgspec.structs import replace
@@ -32,6 +32,8 @@ MAX_LOCK_WAIT = 15
 """Seconds that a statement waits for a lock."""
 SHORT_LOCK_WAIT = 0.1
 """Seconds. PostgreSQL ends a transaction of a deadlock only after `deadlock_timeout`, which is 1 s by default."""
+LOCK_TURN = 1.2
+"""Seconds of one wait for an exclusive lock, and of the pause after it. Autovacuum gives way only after 1 s."""
 CONNECT_TIMEOUT = 30.0
 """Seconds to connect and sign in."""
 CLEANUP_TIMEOUT = 5.0
@@ -112,6 +114,25 @@ class ServerDatabase(Database):
             raise Permanent(error.message, code=error.code) from error
         finally:
             self._lock_wait = self._usual_lock_wait
+
+    async def wait_in_turns(self, attempt: Callable[[float], Awaitable[None]]) -> None:
+        """Repeat an attempt at an exclusive lock for `lock_wait`, with pauses in which other readers get through.
+
+        `attempt` gets the seconds that it may wait. Raises its last Retryable (code "busy").
+        """
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + self._lock_wait
+        while True:
+            try:
+                return await attempt(min(LOCK_TURN, self._lock_wait))
+            except Retryable as error:
+                if error.code != "busy" or clock() >= deadline or await self._blocks_readers():
+                    raise
+            await asyncio.sleep(LOCK_TURN)
+
+    async def _blocks_readers(self) -> bool:
+        """Check whether the transaction has an exclusive lock on a table of the user, so that it must not pause."""
+        return False
 
     @contextlib.asynccontextmanager
     async def guard_call(self, seconds: float = 0) -> AsyncIterator[None]:

@@ -63,7 +63,7 @@ class TableEditor(SinkPart):
         table = self.schemas.quote_table(name)
         quoted = self.db.quote_name(column)
         try:
-            await self.db.execute(f"ALTER TABLE {table} DROP COLUMN {quoted}")
+            await self.db.editor.execute_exclusive(f"ALTER TABLE {table} DROP COLUMN {quoted}")
             report(f"column {column} of table {name} was dropped, as in the source")
         except CollectError as error:
             await self.db.execute(f"UPDATE {table} SET {quoted} = NULL WHERE {quoted} IS NOT NULL")
@@ -81,7 +81,7 @@ class TableEditor(SinkPart):
         await self.ownership.claim_types(name, [replace(column.field, name=new)])
         self.schemas.forget_table(name)
         table = self.schemas.quote_table(name)
-        await db.execute(f"ALTER TABLE {table} RENAME COLUMN {column.quoted} TO {db.quote_name(new)}")
+        await db.editor.execute_exclusive(f"ALTER TABLE {table} RENAME COLUMN {column.quoted} TO {db.quote_name(new)}")
         self._report_change(name, old, f"column {old} of table {name} was renamed to {new}, as in the source")
 
     async def _rename_table(self, name: str, new_name: str) -> None:

@@ -231,9 +231,9 @@ class SchemaManager:
                     await self._alter_columns(name, table, changed)
                 for column in columns:
                     if db.fold_case(column.name) not in known:
-                        await db.execute(self._build_add_column(name, column))
+                        await db.editor.execute_exclusive(self._build_add_column(name, column))
                 for statement in self.build_unique_index(name, table, key):
-                    await db.execute(statement)
+                    await db.editor.execute_exclusive(statement)
                 return True
         except Permanent as error:
             # In a table that scopes share, the database's message could show one scope the rows of another.

@@ -94,7 +94,7 @@ async def add_primary_key(ownership: TableOwnership, name: str, key: Sequence[st
         return None
     try:
         async with db.savepoint():
-            await db.execute(
+            await db.editor.execute_exclusive(
                 f"ALTER TABLE {ownership.schemas.quote_table(name)} ADD PRIMARY KEY ({db.quote_columns(key)})"
             )
     except Permanent as error:

@@ -237,7 +237,7 @@ class RowTransfer:
             rows = self._build_staged_from_clause(name, shards)
             await db.execute(f"INSERT INTO {copy} ({listed}) SELECT {listed} {rows}", *shards.values)
 
-            await db.execute(f"RENAME TABLE {target} TO {gone}, {copy} TO {target}")
+            await db.editor.execute_exclusive(f"RENAME TABLE {target} TO {gone}, {copy} TO {target}")
             await schemas.drop_table(old)
             schemas.forget_table(name)
             del self._redefined[name]
