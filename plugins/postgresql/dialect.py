@@ -621,6 +621,9 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
         own, other = ("confrelid", "conrelid") if incoming else ("conrelid", "confrelid")
         return await self._db.fetch_rows(_FOREIGN_KEYS.format(own=own, other=other), self._db.quote_table(schema, name))
 
+    async def find_viewed_columns(self, schema: str | None, name: str) -> set[str]:
+        return {column for (column,) in await self._db.fetch_rows(_VIEWED_COLUMNS, self._db.quote_table(schema, name))}
+
     async def read_triggers(self, schema: str | None, name: str) -> Sequence[Row]:
         return await self._db.fetch_rows(_ALL_TRIGGERS, self._db.quote_table(schema, name))
 
@@ -1136,6 +1139,10 @@ _EXCLUSIVE_LOCKS = f"""
 SELECT 1 FROM pg_locks JOIN pg_class ON oid = relation
 WHERE pid = pg_backend_pid() AND mode = 'AccessExclusiveLock' AND relkind IN ('r', 'p')
   AND relname !~ '^{INTERNAL_PREFIX}' LIMIT 1"""
+_VIEWED_COLUMNS = f"""
+SELECT attname::text FROM pg_depend JOIN pg_attribute ON attrelid = refobjid AND attnum = refobjsubid
+WHERE classid = 'pg_rewrite'::regclass AND refclassid = 'pg_class'::regclass
+  AND refobjid = to_regclass({PLACEHOLDER}::text)"""
 _TYPE_EXISTS = f"SELECT 1 FROM pg_type WHERE oid = to_regtype({PLACEHOLDER}::text) AND typtype <> 'p'"
 _PRIMARY_KEY_NAME = f"""
 SELECT quote_ident(conname) FROM pg_constraint WHERE conrelid = {PLACEHOLDER}::text::regclass AND contype = 'p'"""

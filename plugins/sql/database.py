@@ -661,6 +661,10 @@ class DatabaseCatalog(DatabaseRole[D_co]):
         referenced column. The schema is NULL if both tables are in the same one. `ForeignKey.is_partial` may follow.
         """
 
+    async def find_viewed_columns(self, schema: str | None, name: str) -> set[str]:  # noqa: ARG002 -- for others
+        """Find the columns whose type the database refuses to change, because a view depends on them."""
+        return set()
+
     async def read_triggers(self, schema: str | None, name: str) -> Sequence[Row]:  # noqa: ARG002 -- for others
         """Read the name and the code of each enabled trigger of a table, which may be missing."""
         return ()

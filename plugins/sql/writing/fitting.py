@@ -2,6 +2,9 @@
 
 `SchemaEvolution` decides, and the table is the stored schema. Batches are fitted just before their commit, and the
 commit checks that no other shard has changed the table since. The user learns of a change once it is made.
+
+PostgreSQL cannot change the type of a column that a view reads. Such a column keeps its type while the values fit, as
+if `types` named it. The first value that needs the wider type stops the table, so that it is not lost as a dead letter.
 """
 
 import dataclasses
@@ -74,6 +77,12 @@ def _read_fraction_digits(declaration: str) -> int:
     return int(match[1]) if match else 6
 
 
+def _is_widening(old: Field, new: Field) -> bool:
+    if old.type == new.type:  # `timestamp(4)` and `timestamp(6)` are one type
+        return old.type.kind in types.TIMED_KINDS and old.native != new.native
+    return types.widen_type(old.type, new.type) == new.type
+
+
 class TablePlan(msgspec.Struct, frozen=True, kw_only=True):
     """The required form of the `table` that a run fills for the user's table `name`.
 
@@ -85,6 +94,7 @@ class TablePlan(msgspec.Struct, frozen=True, kw_only=True):
         inherits: A new staging table begins with the columns of the user's table.
         standalone: It also gets their NOT NULL, because it will take the place of that table.
         extra: Columns that no record fills.
+        spares_views: A column that a view depends on is not widened while the values fit.
 
     """
 
@@ -97,6 +107,7 @@ class TablePlan(msgspec.Struct, frozen=True, kw_only=True):
     inherits: bool = True
     standalone: bool = False
     extra: tuple[Field, ...] = ()
+    spares_views: bool = False
 
 
 class FittedBatch(msgspec.Struct):
@@ -128,6 +139,10 @@ class TableFitter(SinkPart):
         self._overrides = {name: parse_type(word) for name, word in self._context.options.types.items()}
         if self.schemas.scope:
             self._overrides[self.schemas.scope.column] = get_scope_type(self.schemas.scope)
+        self._viewed_columns: dict[str, set[str]] = {}
+        """By table. They are only looked up when a column must grow."""
+        self._kept_types: dict[str, Type] = {}
+        """The columns that the current batch does not widen, for the sake of a view."""
         self._compact = False
         """The database has refused a table because its rows were too wide."""
 
@@ -137,6 +152,22 @@ class TableFitter(SinkPart):
         `columnar`: the result may be an Arrow table, or `EncodedRows` may stay as they are. `partial`: the records
         lack some fields, so NOT NULL does not apply. Raises RecordsRefused for the records that do not fit.
         """
+        self._kept_types = {}
+        try:
+            return await self._fit_in_rounds(plan, batch, columnar=columnar, partial=partial)
+        except RecordsRefused:
+            if not self._kept_types:
+                raise
+
+        # Either the wider types refuse these records too, or the database now names the view that is in the way.
+        self._kept_types = {}
+        return await self._fit_in_rounds(replace(plan, spares_views=False), batch, columnar=columnar, partial=partial)
+
+    @property
+    def _pinned_types(self) -> dict[str, Type]:
+        return self._kept_types | self._overrides
+
+    async def _fit_in_rounds(self, plan: TablePlan, batch: Batch, *, columnar: bool, partial: bool) -> FittedBatch:
         declared = batch.schema
         fields = [await self.schemas.resolve_field(field) for field in declared.fields]
 
@@ -170,7 +201,9 @@ class TableFitter(SinkPart):
                     evolution.report_columns()
                 return fitted
 
-            if await self._try_change(plan, table, columns, may_fail=bool(attempts_left)):
+            if kept := await self._find_viewed_types(plan, stored, columns, declared):
+                self._kept_types |= kept
+            elif await self._try_change(plan, table, columns, may_fail=bool(attempts_left)):
                 if self.schemas.scope and table is None:
                     await self.schemas.index_scopes(plan.table)
                 self._report_changes(plan.name, notices)
@@ -180,6 +213,29 @@ class TableFitter(SinkPart):
                 f"table {plan.name}: other {self.schemas.scope.noun}s are changing its columns", code="conflict"
             )
         raise Permanent(f"table {plan.name}: cannot be made to hold the rows", code="column")
+
+    async def _find_viewed_types(
+        self, plan: TablePlan, stored: Sequence[Field], changes: Sequence[Field], declared: Schema
+    ) -> dict[str, Type]:
+        """Return the present types of the columns that the source has widened, and that a view depends on."""
+        existing = await self.schemas.describe_columns(plan.name) if plan.spares_views else {}
+        filled = {column.name: column for column in stored}
+        # An inferred field grows only if a value does not fit.
+        candidates = {field.name for field in declared.fields if not field.inferred} - self._pinned_types.keys()
+
+        narrow = {}
+        for new in changes:
+            old = existing.get(self.db.fold_case(new.name))
+            if old is None or new.name not in candidates or not _is_widening(old.field, new):
+                continue
+            # Values are checked against the table that the run fills. A staging table must therefore be as narrow.
+            checked = filled.get(new.name) or self._choose_column(Field(new.name, old.value_type), ())
+            if checked.native == old.native:
+                narrow[new.name] = old.value_type
+
+        if narrow and plan.name not in self._viewed_columns:
+            self._viewed_columns[plan.name] = await self.db.catalog.find_viewed_columns(self.schemas.schema, plan.name)
+        return {name: kept for name, kept in narrow.items() if name in self._viewed_columns[plan.name]}
 
     def _lacks_unique_index(self, plan: TablePlan, table: TableSchema | None) -> bool:
         return bool(table and plan.unique and self.schemas.build_unique_index(plan.table, table, plan.key))
@@ -350,7 +406,7 @@ class TableFitter(SinkPart):
             ),
             choose_field=lambda field: self._choose_column(field, key),
             on_special=self._require_storable,
-            overrides=self._overrides,
+            overrides=self._pinned_types,
             fixed=fixed,
             key=plan.key,
             fold_case=db.fold_case,
@@ -417,7 +473,7 @@ class TableFitter(SinkPart):
 
     def _follow_declaration(self, column: Field, source: Field | None, *, is_key: bool) -> Field:
         """Follow the changes of a source's declaration that its type does not show, such as more members or digits."""
-        if source is None or source.name in self._overrides or source.type != column.type or column.native is None:
+        if source is None or source.name in self._pinned_types or source.type != column.type or column.native is None:
             return column
         wanted = self.db.editor.choose_column(source)
         old = column.native[1]

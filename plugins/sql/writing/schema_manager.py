@@ -288,7 +288,7 @@ class SchemaManager:
             if error.code != "query":
                 raise
             listed = ", ".join(map(self._db.editor.format_column, change.columns)) or "another primary key"
-            remedy = "drop the view or the constraint that depends on it, run the task, and create that again"
+            remedy = "drop the view or the constraint that depends on it, run the copy, and create that again"
             raise Permanent(f"the source now needs {listed}: {error}; {remedy}", code="schema-changed") from error
         finally:
             self.forget_table(name)

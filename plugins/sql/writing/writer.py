@@ -621,6 +621,7 @@ class ShardWriter(SinkPart):
             constrained=self._is_constrained,
             inherits=self.staged and not gets_new_types,
             extra=tuple(extra),
+            spares_views=not self.context.changes,
         )
 
     async def _check_triggers(self, name: str, fields: Collection[str]) -> None:
