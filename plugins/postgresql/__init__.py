@@ -6,6 +6,7 @@
     definitions  reads the columns, views, indexes and constraints of all tables at once
     values       decodes values; wire: reads type modifiers
     pages, copy  read and write rows through COPY
+    scratch      creates the tables that last for one transaction
     survey       lists the tables of all schemas
     snapshot     shares a snapshot between sessions
 

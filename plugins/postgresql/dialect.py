@@ -29,6 +29,7 @@ from plugins.postgresql import values as postgresql_values
 from plugins.postgresql.copy import CopyPart
 from plugins.postgresql.definitions import read_definitions
 from plugins.postgresql.pages import copy_page
+from plugins.postgresql.scratch import ScratchTables
 from plugins.postgresql.snapshot import ImportedSnapshot, export_snapshot
 from plugins.postgresql.survey import survey_tables
 from plugins.postgresql.wire import parse_type_modifiers, record_messages
@@ -209,6 +210,7 @@ class Postgresql(ServerDatabase):
         target = settings.target or settings.inspected_target
         self._lock_key = _hash_target(target) if target else 0
         """Each transaction of a sink shares this advisory lock. It excludes nobody, and only marks the session."""
+        self.scratch = ScratchTables(self)
         self.catalog: PostgresqlCatalog = PostgresqlCatalog(self)
         self.reader = PostgresqlReader(self)
         self.editor = PostgresqlEditor(self)
@@ -349,8 +351,9 @@ class Postgresql(ServerDatabase):
 
     async def end_transaction(self, *, commit: bool) -> None:
         self._in_transaction = False
+        drops = self.scratch.take_drop_statements()
         async with self.guard_call(CLEANUP_TIMEOUT if self._interrupted else 0):
-            await self.connection.execute("COMMIT" if commit else "ROLLBACK")
+            await self.connection.execute("; ".join([*drops, "COMMIT"]) if commit else "ROLLBACK")
             if self._blocked and self._lock_key:
                 self._blocked = False
                 await self.connection.execute(_END_STALLED.format(key=self._lock_key, seconds=STALL_TIMEOUT))
@@ -1046,16 +1049,12 @@ class PostgresqlWriter(DatabaseWriter[Postgresql]):
     async def _copy_rows(
         self, schema: str | None, table: str, names: Sequence[str], parts: Iterable[CopyPart], on_conflict: str
     ) -> None:
-        """Use COPY, the fastest way in. It cannot upsert, so an upsert goes through a temporary table."""
+        """Use COPY, the fastest way in. It cannot upsert, so an upsert goes through a scratch table."""
         schema, table = self._db.locate_table(schema, table)
         target = self._db.quote_table(schema, table)
         listed = self._db.quote_columns(names)
         if on_conflict:
-            schema = None
-            table = f"_collect_{hashlib.blake2b(f'{target} {listed}'.encode(), digest_size=8).hexdigest()}"
-            await self._db.execute(
-                f"CREATE TEMP TABLE IF NOT EXISTS {table} ON COMMIT DROP AS SELECT {listed} FROM {target} LIMIT 0"
-            )
+            schema, table = await self._db.scratch.ensure_table(schema, f"SELECT {listed} FROM {target}")
 
         for data, options in parts:
             async with self._db.ensure_transaction():
@@ -1065,7 +1064,8 @@ class PostgresqlWriter(DatabaseWriter[Postgresql]):
 
         if on_conflict:
             into = self.build_insert_prefix(target, listed)
-            await self._db.execute(f"{into} SELECT {listed} FROM {table} {on_conflict}; TRUNCATE {table}")
+            scratch = self._db.quote_table(schema, table)
+            await self._db.execute(f"{into} SELECT {listed} FROM {scratch} {on_conflict}; TRUNCATE {scratch}")
 
 
 _SCHEMA_SURVEY = f"""
