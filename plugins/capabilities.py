@@ -132,6 +132,7 @@ class SmallStream(NamedTuple):
     source_state: Mapping[str, Any] = {}
     highest_cursor: Any = None
     planned_columns: Sequence[str] = ()
+    backfilled_columns: Mapping[str, bool] = {}
     unique_keys: Sequence[Sequence[str]] = ()
 
 
@@ -328,13 +329,19 @@ class ReadsOffsets(Capability):
         """
 
 
+COLUMNS_KEY = "\ncolumns"
+"""The key of the source state under which the node keeps the `planned_columns` of the last published run."""
+
+
 class ListsColumns(Capability):
     """The source reads tables, so a new column may have values in the rows below the cursor too.
 
     `planned_columns`: `plan` sets it to the names of the columns.
+    `backfilled_columns`: `plan` may tell for each new one whether it has a value in a row that the run does not read.
     """
 
     planned_columns: Sequence[str] = ()
+    backfilled_columns: Mapping[str, bool] = {}
 
 
 class ServerIdentity(msgspec.Struct, frozen=True):

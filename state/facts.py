@@ -397,6 +397,7 @@ class PlannedShard(Fact, frozen=True, array_like=True):
     pinned: bool = False
     restarts: bool = False
     columns: str = ""
+    has_new_columns: bool = False
 
 
 def make_shard_key(stream: str, shard: str) -> str:

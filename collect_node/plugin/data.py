@@ -285,6 +285,7 @@ class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):
         restarts: The shard may raise `Permanent` with the code "snapshot-lost". The node then discards the run and
             starts it again. Its streams are therefore published as late as possible.
         columns: A digest of the columns that the plan has seen, for a source that checks them in each shard.
+        has_new_columns: Set by the node: a plan has found new columns in the source, and has warned if it had to.
 
     """
 
@@ -298,6 +299,7 @@ class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):
     pinned: bool = False
     restarts: bool = False
     columns: str = ""
+    has_new_columns: bool = False
 
 
 class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,8 +1,9 @@
 """Warns of data that has appeared below the cursor of an incremental task, which no later run would read.
 
 A new column may have values in the rows that were copied before. If the source `ListsColumns`, the plan compares them
-with those of the last published run, and the warning lasts until a reload. The fields of other sources vary from record
-to record, so there only the run warns in which a sink adds the column.
+with those of the last published run. If the source finds such a value, the warning lasts until a reload. If it cannot
+tell, only that run warns. The fields of other sources vary from record to record, so there only the run warns in which
+a sink adds the column.
 
 A new parent of a source that `ReadsParents` may have old records. Parents are not remembered, so every run warns.
 """
@@ -10,20 +11,24 @@ A new parent of a source that `ReadsParents` may have old records. Parents are n
 import textwrap
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
+from collect_node.plugin import ShardPlan
 from collect_node.plugin.notices import ADDED_COLUMN
 from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.tables import DELETED_AT
 from node.core.protocol.empty_fields import EMPTY
+from node.core.protocol.jobs import hash_position
 from node.execution.checks.rewinds import check_gaps, format_gap
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.facts import JobFacts
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
-from plugins.capabilities import ListsColumns, ReadsOffsets
+from plugins.capabilities import COLUMNS_KEY, ListsColumns, ReadsOffsets
 from plugins.traits import get_traits
 
-COLUMNS_KEY = "\ncolumns"
-"""In the source state, beside the keys of the source."""
+ADDED_KEY = "\ncolumns added at"
+"""In the source state: a hash of the cursor at which a plan last found new columns."""
 MAX_NAMES_LENGTH = 80
 """Characters. A longer list of columns would push the remedy out of the warning."""
 
@@ -34,22 +39,44 @@ def check_planned_gaps(run: PlannedRun) -> None:
     if isinstance(source, ReadsOffsets):
         run.state.update(check_gaps(facts, source.gaps, run.notices.warn))
     elif isinstance(source, ListsColumns):
-        gaps = _compare_columns(run, source.planned_columns)
+        gaps = _compare_columns(run, source)
         run.state.update(check_gaps(facts, gaps, run.notices.warn, _suggest_filling(facts)))
 
 
-def _compare_columns(run: PlannedRun, columns: Sequence[str]) -> list[str]:
-    """Return the gaps that new columns leave, and add the columns to the source state."""
-    job = run.plugins.facts.job
+def _compare_columns(run: PlannedRun, source: ListsColumns) -> list[str]:
+    """Return the lasting gaps that new columns leave, and add the columns to the source state."""
+    facts = run.plugins.facts
+    job = facts.job
+    columns = list(source.planned_columns)
     known = job.notes.get(COLUMNS_KEY)
-    if job.since is None or known == list(columns):
+    if job.since is None or known == columns:
         return []
-    run.state[COLUMNS_KEY] = list(columns)
-    return _describe_new_columns(run.plugins, [name for name in columns if known and name not in known])
+    run.state[COLUMNS_KEY] = columns
+    if not known:
+        return []
+
+    new = [name for name in columns if name not in known]
+    if new:
+        run.state[ADDED_KEY] = hash_position(job.cursor)
+    for gap in _describe_new_columns(run.plugins, [name for name in new if name not in source.backfilled_columns]):
+        _warn_of_gap(facts, run.notices, gap, _suggest_filling(facts))
+    return _describe_new_columns(run.plugins, [name for name in new if source.backfilled_columns.get(name)])
+
+
+def mark_new_columns(run: PlannedRun) -> Sequence[ShardPlan]:
+    """Return the shards with `has_new_columns`. It lasts until the cursor moves: a sink may need a row first."""
+    job = run.plugins.facts.job
+    if (job.notes | run.state).get(ADDED_KEY) != hash_position(job.cursor):
+        return run.shards
+    return [replace(shard, has_new_columns=True) for shard in run.shards]
 
 
 def warn_of_added_columns(plugins: JobPlugins) -> None:
     """Warn of the columns that the sinks have added since the last commit. A run shows an equal warning only once."""
+    shard = plugins.facts.job.plan
+    if shard and shard.has_new_columns:
+        return
+
     notices = plugins.notices.pending.notices or {}
     added = [notice.column for notice in notices.values() if notice.kind == ADDED_COLUMN]
     not_new = {DELETED_AT, *_list_empty_fields(plugins.facts)}

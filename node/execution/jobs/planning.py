@@ -28,6 +28,7 @@ from collect_node.plugin.remedies import Phrase
 from node.core.protocol.jobs import FixedPlan
 from node.core.protocol.streams import narrow_job
 from node.execution.checks.checklist import BEFORE_RUN
+from node.execution.checks.cursor_gaps import mark_new_columns
 from node.execution.checks.plan_size import check_plan_size
 from node.execution.checks.shared_names import bind_sampled_names, bind_shared_names
 from node.execution.checks.subjects import PlannedRun
@@ -329,7 +330,9 @@ class RunPlanner:
         for check in BEFORE_RUN:
             check(run)
         schema = msgspec.to_builtins(source.schema) if source.schema.fields else None
-        return FixedPlan(tuple(shards), job.since, run.state, schema, (job.stream,) if job.stream else ())
+        return FixedPlan(
+            tuple(mark_new_columns(run)), job.since, run.state, schema, (job.stream,) if job.stream else ()
+        )
 
     @contextlib.asynccontextmanager
     async def _verify_sink(self, plugins: JobPlugins, index: int) -> AsyncIterator[Sink]:

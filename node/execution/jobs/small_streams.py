@@ -99,6 +99,7 @@ class _ReadStream(Source[Any], ListsColumns):
         self.source_state = {**stream.source_state}
         self.highest_cursor = stream.highest_cursor
         self.planned_columns = stream.planned_columns
+        self.backfilled_columns = stream.backfilled_columns
         self.unique_keys = list(map(tuple, stream.unique_keys))
 
     async def restart(self) -> Source:

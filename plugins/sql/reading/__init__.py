@@ -13,6 +13,7 @@
     incremental      plans an incremental run, with the next two
     cursor_boundary  finds the upper bound of an incremental run, and the rows at that bound
     horizon          keeps the cursor below the values that open transactions may still commit
+    new_columns      looks for the values of a new column below the cursor
     snapshot         takes and holds the snapshot of a full run
     batches          turns pages into batches
     small_tables     reads many tables that have few rows to collect, while their run is planned

@@ -28,6 +28,7 @@ from plugins.sql.reading.batches import BatchReader
 from plugins.sql.reading.cursor_boundary import find_max_value, find_native_maxima
 from plugins.sql.reading.horizon import OpenWriters
 from plugins.sql.reading.incremental import IncrementalPlanner
+from plugins.sql.reading.new_columns import find_backfilled_columns
 from plugins.sql.reading.probing import probe_fields
 from plugins.sql.reading.relation import Relation, build_relation, has_null_key
 from plugins.sql.reading.row_filter import is_natively_ordered
@@ -85,6 +86,7 @@ class _Table:
     changed: Counter[tuple[str, str]] = dataclasses.field(default_factory=Counter)
     shards: Sequence[ShardPlan] = (ShardPlan(key=""),)
     is_irregular: bool = False
+    backfilled_columns: Mapping[str, bool] = dataclasses.field(default_factory=dict)
     highest_cursor: Any = None
 
     def count_changed_values(self, field: str, reason: str, count: int) -> None:
@@ -174,6 +176,7 @@ class SmallTableReader:
             table.count_changed_values,
             typed=context.accepts_columns,
         )
+        table.backfilled_columns = await find_backfilled_columns(self.db, relation, context.request)
         table.is_irregular = since is not None and await has_irregular_key(self.db, relation)
         return table
 
@@ -292,6 +295,7 @@ class SmallTableReader:
             source_state=table.planner.source_state if table.planner else {},
             highest_cursor=table.highest_cursor,
             planned_columns=list(table.relation.columns),
+            backfilled_columns=table.backfilled_columns,
             unique_keys=table.relation.unique_keys,
         )
 

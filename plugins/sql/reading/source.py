@@ -61,6 +61,7 @@ from plugins.sql.reading.cursor_boundary import find_max_value
 from plugins.sql.reading.horizon import OpenWriters
 from plugins.sql.reading.incremental import IncrementalPlanner
 from plugins.sql.reading.key_lookup import count_rows, read_selection, split_integer_key
+from plugins.sql.reading.new_columns import find_backfilled_columns
 from plugins.sql.reading.probing import probe_fields
 from plugins.sql.reading.relation import Relation, has_null_key
 from plugins.sql.reading.row_filter import is_natively_ordered
@@ -346,6 +347,7 @@ class SqlSource(
             for table in relations
             for column in table.columns.values()
         ]
+        self.backfilled_columns = await self._find_backfilled_columns(relations, request)
 
         relations = [await self._choose_values(table, self.schema) for table in relations]
         bound = await self._find_upper_bound(relations, planner) if planner else None
@@ -371,6 +373,15 @@ class SqlSource(
                 key = f"{len(plans):04d}{IRREGULAR if irregular else plan.key}{flags}{label}"
                 plans.append(msgspec.structs.replace(plan, key=key, columns=columns))
         return plans
+
+    async def _find_backfilled_columns(self, relations: list[Relation], request: CollectRequest) -> dict[str, bool]:
+        db = await self._ensure_connected()
+        backfilled = dict[str, bool]()
+        for table in relations:
+            prefix = f"{table.name}." if self._combines_tables(request) else ""
+            with contextlib.suppress(Permanent):  # such as a timeout; without an answer, the run warns
+                backfilled |= await find_backfilled_columns(db, table, request, prefix=prefix)
+        return backfilled
 
     async def _plan_relation(self, table: Relation, request: CollectRequest, tables: int) -> Sequence[ShardPlan]:
         db = await self._ensure_connected()
