@@ -92,6 +92,7 @@ nav:
       - Python client: client.md
       - Writing a plugin: writing-plugins.md
       - Types: types.md
+      - Database privileges: privileges.md
       - Structure in a migration: migration-structure.md
       - Guarantees: guarantees.md
       - node.toml: repository/node.example.toml.md

@@ -31,6 +31,7 @@ BLOCKS = {
     ("orchestration.md", "toml chain"): 2,  # tests/integration/test_orchestration.py
     ("parquet.md", "sql"): 1,  # test_readers.py
     ("postgresql-changes.md", "sql"): 1,  # test_readers.py
+    ("privileges.md", "sql"): 4,  # test_privileges.py
     ("programs.md", "python"): 1,  # test_tasks.py
     ("python.md", "python"): 1,  # test_tasks.py
     ("python-and-notebooks.md", "python"): 8,  # test_notebook.py
