@@ -153,6 +153,7 @@ class StartRun(RunCommand, frozen=True):
     `force`: collect covered ranges again. `accept_sink`: continue with the sinks as they are. `refreshes`: the
     generation that this full refresh begins. `streams`: names or patterns of the streams that start over.
     `accepted`: the tables and columns that are no longer held back, as in `BoundNames.held_back`.
+    `may_take_over`: the user has confirmed this refresh, so it may replace the copy of a deleted task.
     `targets`: the run collects only those with these ids. `refreshes_targets`: they start over.
     `reloads_targets`: they read all rows again, and update them by key.
     """
@@ -166,6 +167,7 @@ class StartRun(RunCommand, frozen=True):
     targets: tuple[str, ...] = ()
     refreshes_targets: bool = False
     reloads_targets: bool = False
+    may_take_over: bool = False
 
 
 class RetryRun(RunCommand, frozen=True):

@@ -85,6 +85,7 @@ class RunRequest(msgspec.Struct, frozen=True):
     targets: tuple[str, ...] = ()
     refreshes_targets: bool = False
     reloads_targets: bool = False
+    may_take_over: bool = False
 
 
 class EditRecord(msgspec.Struct, frozen=True, kw_only=True):

@@ -88,6 +88,7 @@ class TaskPast(msgspec.Struct, frozen=True, array_like=True):
     `last_run`, `last_run_with_records`: the newest published runs of the job's generation, other than the job's own.
     `later_runs`: runs that ended after `last_run`, and got far enough that a sink may have published them.
     `accept_sink`: the user has decided that the run continues with the sinks as they are.
+    `may_take_over`: see `StartRun`.
     """
 
     created_ms: tuple[int, ...]
@@ -96,6 +97,7 @@ class TaskPast(msgspec.Struct, frozen=True, array_like=True):
     last_run_with_records: str = ""
     later_runs: tuple[str, ...] = ()
     accept_sink: bool = False
+    may_take_over: bool = False
 
 
 class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):

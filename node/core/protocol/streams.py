@@ -49,4 +49,5 @@ def _narrow_past(past: TaskPast, stream: StreamPlan, state: StreamState) -> Task
         last_run_with_records=state.published_with_records,
         later_runs=tuple(run for run in state.attempted if run > state.published),
         accept_sink=past.accept_sink or stream.refreshes,
+        may_take_over=past.may_take_over and (past.accept_sink or stream.refreshes),
     )

@@ -54,6 +54,7 @@ def summarize_earlier_runs(task: LiveTask, run: LiveRun, mesh_id: str) -> TaskPa
         last_run_with_records=with_records,
         later_runs=tuple(sorted(name for name in attempted if name > last_run)),
         accept_sink=is_sink_accepted(task, run),
+        may_take_over=run.request.may_take_over,
     )
 
 

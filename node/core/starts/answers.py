@@ -27,6 +27,8 @@ class StartReason(enum.Enum):
     MOVED = "the cursor belongs to another address or other options"
     SINK_AHEAD = "a later version of the job has written the table"
     OTHER_COPY = "the rows belong to another job with the same name"
+    TAKEN = "the table belongs to another task"
+    ABANDONED = "the table belongs to a task that was deleted"
     HANDED_OVER = "a task has taken over the copy"
     KEY_OR_CURSOR_LOST = "the source has changed its key, or dropped its cursor column"
 

@@ -8,7 +8,7 @@ Invariants, which the tests check for every combination of facts:
 """
 
 from node.core.starts.answers import StartAction, StartReason, TableStart
-from node.core.starts.facts import KnownPast, StartFacts
+from node.core.starts.facts import KnownPast, Owner, StartFacts
 
 
 def decide_start(facts: StartFacts) -> TableStart:
@@ -18,6 +18,8 @@ def decide_start(facts: StartFacts) -> TableStart:
 
     if other_writer := _find_other_writer(facts):
         return TableStart(StartAction.REFUSE, other_writer)
+    if facts.table.owner is not Owner.NONE:
+        return _start_in_taken_table(facts)
     if intent.refreshes:
         return _start_over(facts, StartReason.REQUESTED)
     if intent.is_edited:
@@ -46,6 +48,15 @@ def _find_other_writer(facts: StartFacts) -> StartReason | None:
     if facts.table.is_other_copy and not facts.intent.states_mode:
         return StartReason.OTHER_COPY
     return None
+
+
+def _start_in_taken_table(facts: StartFacts) -> TableStart:
+    """Only a refresh takes the table of a deleted task, because its rows may be a history."""
+    if facts.table.owner is Owner.OTHER:
+        return TableStart(StartAction.REFUSE, StartReason.TAKEN)
+    if facts.intent.refreshes:
+        return _start_over(facts, StartReason.ABANDONED)
+    return TableStart(StartAction.REFUSE, StartReason.ABANDONED)
 
 
 def _find_refusal(facts: StartFacts) -> StartReason | None:

@@ -1,5 +1,6 @@
 """What is known about one table before a run. Each default describes the ordinary night of an incremental upsert."""
 
+import enum
 from dataclasses import dataclass
 
 
@@ -69,6 +70,14 @@ class KnownPast:
     has_lost_key_or_cursor: bool = False
 
 
+class Owner(enum.Enum):
+    """Whether another task stands in the way of this job."""
+
+    NONE = "the table is the job's own, or may be shared"
+    OTHER = "it belongs to a task that exists, is unknown, or cannot be reached"
+    DELETED = "all tasks that have written it were of this tenant, and are deleted"
+
+
 @dataclass(frozen=True, kw_only=True)
 class FoundTable:
     """What the sink says about the table. A caller that has not looked leaves the defaults: rows that must be kept.
@@ -82,6 +91,7 @@ class FoundTable:
         knows_job: A job with this name has written there.
         is_ahead: A later version of the job has written there.
         is_other_copy: The rows are those of another job with the same name, and the user was not asked about them.
+        owner: See `Owner`.
         is_handed_over: A task has taken over the copy that this command has begun.
         has_generation_conflict: The tables that start together with this one have no generation in common.
 
@@ -95,6 +105,7 @@ class FoundTable:
     knows_job: bool = True
     is_ahead: bool = False
     is_other_copy: bool = False
+    owner: Owner = Owner.NONE
     is_handed_over: bool = False
     has_generation_conflict: bool = False
 

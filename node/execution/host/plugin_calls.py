@@ -169,6 +169,21 @@ class CheckRunReading(Call[bool], name="run.reading"):
     run: str
 
 
+class SinkOwner(msgspec.Struct, frozen=True):
+    """A task that has written into a sink. `created_ms`: see `TaskPast`."""
+
+    name: str | None
+    is_deleted: bool
+    created_ms: tuple[int, ...]
+
+
+class FindSinkOwner(Call[SinkOwner], name="sink.owner"):
+    """Describe a task of the tenant by its id, even a deleted one. Refused if it is unknown, or no replica answers."""
+
+    tenant: str
+    task: str
+
+
 class ReadPluginSetting(Call[bytes], name="settings-plugin"):
     """Read the setting `plugins.NAME`. Answer: its value as JSON."""
 

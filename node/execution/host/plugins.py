@@ -41,7 +41,7 @@ from node.execution.host.credentials import JobCredentials, UsedCredentials
 from node.execution.host.dead_letters import ReplaySource
 from node.execution.host.facts import BufferFacts, JobFacts, read_job_facts
 from node.execution.host.notices import JobNotices
-from node.execution.host.plugin_calls import CheckRunReading, PluginSettings, TenantCache
+from node.execution.host.plugin_calls import CheckRunReading, FindSinkOwner, PluginSettings, SinkOwner, TenantCache
 from node.execution.host.plugin_context import RateLimiter, TaskLocks, Unlimited
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.records import protect_verbatim_fields
@@ -143,6 +143,15 @@ class JobPlugins:
             if plugins.facts.stream_name == self.facts.stream_name:
                 plugins.buffer_facts = self.buffer_facts
         return plugins
+
+    async def find_sink_owner(self, task: str) -> SinkOwner | None:
+        """Ask the mesh for another task of this tenant. None: the task is unknown, or its nodes do not answer."""
+        if self._host.ask is None or self.facts.job.is_command:
+            return None
+        try:
+            return await self._host.ask(FindSinkOwner(self.facts.job.tenant, task))
+        except Refused:
+            return None
 
     def derive_for_spec(self, spec: TaskSpec) -> "JobPlugins":
         return self.derive_plugins(msgspec.structs.replace(self.facts.job, spec=msgspec.json.encode(spec)))

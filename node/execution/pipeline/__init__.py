@@ -8,6 +8,7 @@
     sinks              writes to the sinks of a shard and tracks the position of each
     sink_check         checks that a sink and the mesh agree about the earlier runs and the finished shards
     highest_value      finds the highest cursor value in a sink
+    other_writers      keeps a job out of another task's table, or lets it take that of a deleted task
     bookmarks          the state that a command leaves in its sink for its next call
     log_identity       what a command that follows a log leaves there instead
     versions           leaves out the records that are older than the row with their key

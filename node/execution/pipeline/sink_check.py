@@ -6,7 +6,7 @@ makes the decision. Sinks only report facts, and only if they are `Verifiable`.
 
     foreign   The sink was written by another task with the same id. Ids derive from names and the first run is always
               "0-submit", so the sink would take the other task's run for this one.
-    taken     The task is new there, and the sink is replaced or mirrored by another task, or is another tenant's.
+    taken     The task is new there, and another task or tenant needs the sink for itself; see `other_writers`.
     behind    The sink lacks published records, and the cursor is already past them.
     ahead     The sink has runs that the mesh does not know, so the old cursor would collect their records again.
 
@@ -31,6 +31,7 @@ from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.faults import FULL_REFRESH, NO_FAULT, OTHER_WRITER, REPLACE_SINK, Fault
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
+from collect_node.plugin.tables import MAX_LISTED_WRITERS
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, TaskPast, hash_position
 from node.execution.host.change_rules import holds_mirror
@@ -48,10 +49,17 @@ from node.execution.pipeline.mask_keys import (
     recover_bindings,
     warn_of_earlier_keys,
 )
+from node.execution.pipeline.other_writers import (
+    OtherWriter,
+    SinkTaken,
+    find_obstacle,
+    is_exclusive,
+    may_take_over,
+    settle_ownership,
+)
 from node.spec.streams import has_several_streams
 from node.spec.write_modes import hash_filter
 from plugins.capabilities import require_capability
-from plugins.tables.scopes import name_main_task
 from state.facts import FIRST_RUN, Millis
 
 RESUBMIT_WINDOW_MS = 86_400_000
@@ -67,6 +75,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     `keeps_rows`: see `JobFacts.keeps_deleted_rows`. `transforms`: see `hash_transforms`.
     `row_filter`: see `hash_filter`. `topic_prefix`: that option of the sink. Version 3.0.0 has stored neither.
     `tenant`: that of the task. `is_exclusive`: it replaces its rows or follows a log. Version 3.0.0 stores neither.
+    `name`: that of the task, for the errors of others. Version 3.1.0 does not store it.
     `mask_keys`: the bindings that the task knows; see the module of that name.
     `has_stale_rows`: this refresh upserts among the rows of a run that was never published; see `_has_stale_rows`.
     `fingerprint`, `fingerprinted`: what `compute_fingerprint` returned after the run with this generation and id.
@@ -88,6 +97,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     fingerprint: str = ""
     fingerprinted: tuple[int, str] | None = None
     tenant: str = ""
+    name: str = ""
     is_exclusive: bool = False
     state_format: int = 0
     is_command: bool = False
@@ -178,37 +188,50 @@ def find_sink_conflict(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     return None if past.accept_sink and conflict.acceptance else conflict
 
 
-def _is_exclusive(facts: JobFacts, index: int) -> bool:
-    """Check whether the task replaces the rows of this sink or follows a log."""
-    if facts.spec.mode == "full":
-        return facts.spec.sink[index].get("mode") not in ("append", "upsert")
-    return facts.follows_log
-
-
-def _explain_taken_sink(facts: JobFacts, index: int, history: SinkHistory) -> str:
-    """Say why the task must not add rows to those of the other tasks; "" if it may.
-
-    A sink refuses an exclusive task by itself. Version 3.0.0 let an upsert join any table, so a doubt does not stop it.
-    """
-    if _is_exclusive(facts, index):
-        return ""
-
-    job = facts.job
-    upserts = facts.spec.sink[index].get("mode") == "upsert"
-    is_accepted = job.past is not None and job.past.accept_sink and not job.is_command
+def _list_other_writers(history: SinkHistory) -> list[OtherWriter]:
+    writers = []
     for task, text in history.others.items():
-        other = decode_identity(text)
-        # An identity without a tenant is from version 3.0.0, and None is a damaged one.
-        if upserts and not (other and other.tenant):
-            continue
-        if other and (other.tenant or "default") != facts.spec.tenant:
-            return "it belongs to another tenant; choose another sink"
-        # An id that differs from that of its main task belongs to one site or target of that task.
-        if other is None or name_main_task(task) != task or other.needs_own_table:
-            remedy = "" if job.is_command else f", or if that task is gone, {facts.suggest_rerun('accept-sink')}"
-            if not is_accepted:
-                return f"it belongs to task {task}, which replaces or mirrors it; choose another sink{remedy}"
-    return ""
+        writer = OtherWriter(task=task)
+        if other := decode_identity(text):
+            writer = OtherWriter(
+                task=task,
+                name=other.name,
+                tenant=other.tenant,
+                created_ms=other.created_ms,
+                generation=other.generation,
+                needs_own_table=other.needs_own_table,
+            )
+        writers.append(writer)
+    return writers
+
+
+async def _read_other_writers(
+    plugins: JobPlugins, index: int, sink: Verifiable, task: str, history: SinkHistory
+) -> list[OtherWriter]:
+    """List the tasks that a new one meets in its sink.
+
+    A run that has failed may have left an identity, to which the sink lists nobody. So a takeover asks as a stranger.
+    """
+    has_only_tried = history.identity and not history.run
+    if has_only_tried and may_take_over(plugins.facts) and (await sink.read_content(task)).is_foreign:
+        async with plugins.open_sink(index) as fresh:
+            history = await require_capability(fresh, Verifiable).read_history(f"{task}-stranger")
+        if len(history.others) >= MAX_LISTED_WRITERS:  # some may be missing
+            return []
+    return [writer for writer in _list_other_writers(history) if writer.task != task]
+
+
+async def _meet_other_writers(
+    plugins: JobPlugins, index: int, sink: Verifiable, task: str, history: SinkHistory
+) -> bool:
+    """Return whether the task has taken the sink over from deleted tasks. Raises SinkConflict if it must stay out."""
+    writers = await _read_other_writers(plugins, index, sink, task, history)
+    try:
+        return bool(writers) and await settle_ownership(plugins, index, sink, task, writers)
+    except SinkTaken as taken:
+        # A folder keeps the runs of its earlier owner, so the refresh that takes it must exceed their generation.
+        generation = max(plugins.facts.job.generation, *(writer.generation for writer in writers))
+        raise SinkConflict(str(taken), code=taken.code, generation=generation, fault=taken.fault) from None
 
 
 def _joins_mirror(history: SinkHistory) -> bool:
@@ -373,8 +396,8 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
         return
 
     state = await _read_sink_facts(facts, plugins.notices, index, sink, task, past)
-    if state.history.others and (reason := _explain_taken_sink(facts, index, state.history)):
-        raise SinkConflict(reason, code="table-taken", generation=job.generation)
+    if await _meet_other_writers(plugins, index, sink, task, state.history):
+        state = await _read_sink_facts(facts, plugins.notices, index, sink, task, past)
     if conflict := find_sink_conflict(job, facts.spec, past, state):
         raise _build_conflict_error(facts, conflict, _find_newest_generation(state))
 
@@ -621,7 +644,8 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
     is_refresh = job.mode != "full" and job.replaces and history.run
     if is_refresh and facts.stream_name and facts.spec.transform:
         return False
-    if history.others and (_explain_taken_sink(facts, 0, history) or _joins_mirror(history)):
+    writers = _list_other_writers(history)
+    if writers and (may_take_over(facts) or find_obstacle(facts, 0, writers) or _joins_mirror(history)):
         return False
 
     identity = decode_identity(history.identity)
@@ -699,7 +723,8 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         row_filter=hash_filter(facts.spec),
         mask_keys=mask_keys,
         tenant=facts.spec.tenant,
-        is_exclusive=_is_exclusive(facts, index),
+        name=facts.spec.name or "",
+        is_exclusive=is_exclusive(facts, index),
         state_format=STATE_FORMAT,
         topic_prefix=facts.spec.sink[index].get("topic_prefix", ""),
         log=log,

@@ -932,6 +932,8 @@ def _start_run(
         start = StartRun(run, accept_sink=True, refreshes=reader.effective.generation + refresh.added_generations)
     else:
         start = StartRun(run, accept_sink=options.accept_sink)
+    if options.full_refresh and options.confirmed:
+        start = msgspec.structs.replace(start, may_take_over=True)
     if options.accept_new:
         start = msgspec.structs.replace(start, accepted=collect_bound_names(reader.live_task).held_back)
 

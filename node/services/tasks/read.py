@@ -41,11 +41,12 @@ from node.api.route import get
 from node.api.signature import Param
 from node.calls import Call, R, handles
 from node.core.change_view import find_change_position
+from node.core.scheduling.past import build_initial_past
 from node.core.scheduling.pruning import find_late_unfinished_runs
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader
 from node.error_summary import describe_dead_letters, list_other_host_failures, summarize_errors
-from node.execution.host.plugin_calls import CheckRunReading
+from node.execution.host.plugin_calls import CheckRunReading, FindSinkOwner, SinkOwner
 from node.problems import build_not_found, build_refusal
 from node.service import ServiceHost
 from node.services.tasks.backfill import describe_coverage
@@ -89,6 +90,10 @@ class ReadRuns(TaskCall[list[Run]], name="runs"):
 
 class ReadRunIsReading(TaskCall[bool], name="run-is-reading"):
     run: str
+
+
+class ReadSinkOwner(TaskCall[SinkOwner], name="sink-owner"):
+    tenant: str
 
 
 class ReadCoverage(TaskCall[Coverage], name="coverage"):
@@ -265,7 +270,20 @@ class TaskReads:
             TaskRef(call.task), lambda task_id: ReadRunIsReading(task_id, call.run), home_only=True
         )
 
+    @handles
+    async def _find_sink_owner(self, call: FindSinkOwner) -> SinkOwner:
+        return await self.replicas.read_about(
+            TaskRef(call.task), lambda task_id: ReadSinkOwner(task_id, call.tenant), home_only=True
+        )
+
     # ---- on a replica of the slot
+
+    @handles
+    async def _describe_sink_owner(self, call: ReadSinkOwner) -> SinkOwner:
+        await self._check_tenant(CheckTenant(call.id, call.tenant))
+        reader = self.store.open_possibly_deleted_task(call.id)
+        past = build_initial_past(reader.group, self.host.core.scheduler.mesh_id, reader.desired.adopted_ms)
+        return SinkOwner(reader.group.name, reader.desired.deleted, past.created_ms)
 
     @handles
     async def _answer_run_is_reading(self, call: ReadRunIsReading) -> bool:

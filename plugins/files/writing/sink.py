@@ -59,7 +59,7 @@ from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsag
 from collect_node.plugin.remedies import Phrase, SetOption
 from collect_node.plugin.runs import is_same_position
 from collect_node.plugin.state_format import require_state_format
-from collect_node.plugin.tables import STREAM_PLACEHOLDER, ReplaceBy, build_shared_expiry_error
+from collect_node.plugin.tables import MAX_LISTED_WRITERS, STREAM_PLACEHOLDER, ReplaceBy, build_shared_expiry_error
 from plugins.capabilities import KeepsScopes, ScopePart
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_store
 from plugins.files.stores.bucket import S3
@@ -607,7 +607,10 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
             return _build_history(log, owner, task)
         self._claim_folder(task)
         identity = read_guest_identity(self._store, task)
-        others = {} if identity else {owner.task: owner.identity}
+        others = {}
+        if not identity:
+            guests = [guest for guest in log.guests if guest != task][: MAX_LISTED_WRITERS - 1]
+            others = {owner.task: owner.identity} | {guest: read_guest_identity(self._store, guest) for guest in guests}
         return msgspec.structs.replace(log.get_history(task), identity=identity, others=others)
 
     def _read_content(self, task: str) -> SinkContent:

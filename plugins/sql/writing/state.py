@@ -149,7 +149,7 @@ class StateTables:
     async def list_other_writers(self) -> dict[str, str]:
         """Return `SinkHistory.others`."""
         statement = (
-            f"SELECT filled.task, known.identity FROM {self.quoted_names[TABLES]} AS filled "
+            f"SELECT DISTINCT filled.task, known.identity FROM {self.quoted_names[TABLES]} AS filled "
             f"LEFT JOIN {self.quoted_names[IDENTITIES]} AS known ON known.task = filled.task "
             f"AND known.target = filled.target WHERE filled.task <> {PLACEHOLDER} AND name = {PLACEHOLDER} "
             f"AND run <> '' LIMIT {MAX_LISTED_WRITERS}"
@@ -182,6 +182,9 @@ class StateTables:
         for name in self.quoted_names.values():
             statement = f"DELETE FROM {name} WHERE task <> {PLACEHOLDER} AND target = {PLACEHOLDER}"
             await self._db.execute(statement, *self._scope.values())
+        # The target of a mirror of several tables is a pattern, so only the name tells that it has filled this one.
+        statement = f"DELETE FROM {self.quoted_names[TABLES]} WHERE task <> {PLACEHOLDER} AND name = {PLACEHOLDER}"
+        await self._db.execute(statement, *self._scope.values())
         if await self.read_last_published_run() is None:
             await self.upsert_row(TARGETS, {"published_generation": 0, "published": "0"})
 

@@ -1,0 +1,137 @@
+"""One real node: a new task takes the table or folder of a deleted task, and of no other."""
+
+import dataclasses
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from collect_node import AsyncClient, Unconfirmed
+from tests.plugins.databases import query_sqlite
+from tests.plugins.sample_data import read_published_jsonl
+from tests.plugins.tables.targets import TARGETS
+from tests.scenarios.mesh import Mesh, submit_task, wait_for_end
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+TABLE = {"plugin": "sql", "url": "sqlite:out.db", "table": "t"}
+FOLDER = {"plugin": "jsonl", "path": "out"}
+INCREMENTAL: dict[str, Any] = {"mode": "incremental", "incremental": {"field": "id"}}
+ALL_TABLES: dict[str, Any] = {"source": {"plugin": "sql", "url": "sqlite:in.db"}}
+
+
+@dataclasses.dataclass
+class Shop:
+    """A source with one row. Methods that run a task return its error; "" if it has succeeded."""
+
+    mesh: Mesh
+    client: AsyncClient
+
+    def set_row(self, key: int) -> None:
+        script = f"CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY); DELETE FROM t; INSERT INTO t VALUES ({key})"
+        query_sqlite(self.mesh.root / "in.db", script)
+
+    def read_keys(self, sink: dict[str, Any]) -> list[int]:
+        if sink["plugin"] == "jsonl":
+            return sorted(row["id"] for row in read_published_jsonl(self.mesh.root / "out"))
+        return [key for (key,) in query_sqlite(self.mesh.root / "out.db", "SELECT id FROM t ORDER BY id")]
+
+    async def submit(self, name: str, sink: dict[str, Any], **fields: Any) -> str:
+        source = ALL_TABLES["source"] | {"table": "t"}
+        task = await submit_task(self.mesh.nodes[0], {"name": name, "source": source, "sink": sink} | fields)
+        return await self._wait(task.id)
+
+    async def run(self, name: str, *, yes: bool = False, **options: Any) -> str:
+        return await self._wait((await self.client.control_task(name, "run", options, yes=yes)).id)
+
+    async def _wait(self, task_id: str) -> str:
+        task = await wait_for_end(self.mesh.nodes[0], task_id)
+        return "" if task.state == "succeeded" else str(task.last_error)
+
+
+@pytest.fixture
+async def shop(tmp_path: Path) -> AsyncIterator[Shop]:
+    mesh = Mesh(tmp_path, ["a"])
+    mesh.config.write_text(f'{mesh.config.read_text()}[network]\nallow = ["127.0.0.1"]\n')
+    async with mesh, mesh.nodes[0].open_client() as client:
+        shop = Shop(mesh, client)
+        shop.set_row(1)
+        yield shop
+
+
+@pytest.mark.parametrize(
+    ("sink", "old", "new", "refresh"),
+    [
+        pytest.param(TABLE, INCREMENTAL, {}, {}, marks=pytest.mark.core),
+        (TABLE, {}, INCREMENTAL, {}),
+        (FOLDER, INCREMENTAL, {}, {}),
+        (FOLDER, {}, INCREMENTAL, {}),
+        (TABLE | {"table": "{stream}"}, ALL_TABLES, ALL_TABLES, {}),
+        (TABLE | {"table": "{stream}"}, ALL_TABLES, ALL_TABLES | INCREMENTAL, {"streams": ["t"]}),
+    ],
+)
+async def test_a_confirmed_refresh_takes_over(shop: Shop, sink: Any, old: Any, new: Any, refresh: Any) -> None:
+    assert await shop.submit("old", sink, **old) == ""
+    for _ in range(3):  # its generation is then above that of the new task
+        assert await shop.run("old", full_refresh=True, yes=True) == ""
+    shop.set_row(2)
+    assert "belongs to task old" in await shop.submit("new", sink, **new)
+
+    await shop.client.delete_task("old", yes=True)
+    assert "belongs to task old, which was deleted" in await shop.run("new")
+    with pytest.raises(Unconfirmed, match="would take over"):
+        await shop.run("new", full_refresh=True, **refresh)
+    assert shop.read_keys(sink) == [1]
+
+    assert await shop.run("new", full_refresh=True, yes=True, **refresh) == ""
+    assert shop.read_keys(sink) == [2]
+    shop.set_row(3)
+    assert await shop.run("new") == ""
+    assert shop.read_keys(sink) == ([2, 3] if "incremental" in new else [3])
+
+
+@pytest.mark.parametrize("sink", [TABLE, FOLDER])
+async def test_one_living_writer_keeps_the_table(shop: Shop, sink: Any) -> None:
+    for name in ("old", "living"):
+        assert await shop.submit(name, sink | {"mode": "append"}) == ""
+    await shop.client.delete_task("old", yes=True)
+
+    await shop.submit("new", sink)
+    assert "belongs to task living" in await shop.run("new", full_refresh=True, yes=True)
+    assert shop.read_keys(sink) == [1, 1]
+
+
+async def test_a_task_of_another_mesh_is_not_deleted(shop: Shop) -> None:
+    await shop.submit("old", TABLE)
+    await shop.client.delete_task("old", yes=True)
+    forge = "UPDATE _collect_identities SET identity = json_set(identity, '$.created_ms', 1)"
+    query_sqlite(shop.mesh.root / "out.db", forge)
+
+    await shop.submit("new", TABLE)
+    assert "not known to be deleted" in await shop.run("new", full_refresh=True, yes=True)
+
+
+async def test_a_task_that_has_left_its_identity_takes_over_too(shop: Shop) -> None:
+    await shop.submit("old", TABLE)
+    shop.set_row(2)
+    await shop.submit("new", TABLE | {"mode": "append"})
+    task = await shop.client.get_task("new")
+    identity = f"SELECT '{task.id}', target, identity FROM _collect_identities"
+    query_sqlite(shop.mesh.root / "out.db", f"INSERT INTO _collect_identities {identity}")
+
+    await shop.client.delete_task("old", yes=True)
+    assert await shop.run("new", full_refresh=True, yes=True) == ""
+    assert shop.read_keys(TABLE) == [2]
+
+
+async def test_a_collection_is_taken_over(shop: Shop, request: pytest.FixtureRequest) -> None:
+    target = TARGETS["mongodb"](request.getfixturevalue)
+    sink = {"plugin": "mongodb", **target.locate_table("t")}
+    assert await shop.submit("old", sink) == ""
+    await shop.client.delete_task("old", yes=True)
+    shop.set_row(2)
+
+    assert "task old, which was deleted" in await shop.submit("new", sink)
+    assert await shop.run("new", full_refresh=True, yes=True) == ""
+    assert [row["id"] for row in target.read_table("t")] == [2]
