@@ -39,14 +39,17 @@ def confirm_losses(losses: Sequence[Loss], *, yes: bool) -> None:
     """Say what would be destroyed, and ask, unless the user gave --yes. Raises CommandError as `ask_confirmation`."""
     if losses and not yes:
         lines = map(sanitize_text, describe_losses(losses).split("\n"))
-        ask_confirmation("\n".join([*lines, "Continue?"]))
+        ask_confirmation("\n".join(lines), prompt="\nContinue?")
 
 
-def ask_confirmation(question: str) -> None:
-    """Ask on the terminal. Raises CommandError unless the answer is yes, and UsageError if there is no terminal."""
+def ask_confirmation(text: str, *, prompt: str = "") -> None:
+    """Ask on the terminal. Raises CommandError unless the answer is yes, and UsageError if there is no terminal.
+
+    `prompt`: the question that follows a `text` which is a statement. It is shown only to somebody who can answer.
+    """
     if sys.stdin is None or not sys.stdin.isatty():
-        raise UsageError(f"{question} There is no terminal to ask on; add --yes to confirm")
-    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+        raise UsageError(f"{text} There is no terminal to ask on; add --yes to confirm".lstrip())
+    print(f"{text}{prompt} [y/N] ", end="", file=sys.stderr, flush=True)
     if _read_answer().strip().lower() not in ("y", "yes"):
         raise CommandError("nothing was changed")
 

@@ -299,7 +299,7 @@ def confirm_unassignment(tasks: Sequence[str], sites: Sequence[str], *, yes: boo
         "a site then drops the replication slot of such a task, unless it has undelivered rows"
     )
     if not yes and sys.stdin.isatty():
-        ask_confirmation("continue?")
+        ask_confirmation("", prompt="continue?")
 
 
 def require_local_runs(task: Task) -> None:

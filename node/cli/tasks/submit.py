@@ -124,7 +124,9 @@ def _confirm_duplicates(specs: Specs, endpoint: Endpoint) -> None:
     """Ask before --force stores rows a second time."""
     if names := call_mesh(endpoint, lambda client: _find_duplicating_tasks(client, specs)):
         listed = sanitize_text(", ".join(names))
-        ask_confirmation(f"{listed}: a sink has no key, so rows that were collected before will be there twice. Go on?")
+        ask_confirmation(
+            f"{listed}: a sink has no key, so rows that were collected before will be there twice.", prompt=" Go on?"
+        )
 
 
 def _print_submitted_tasks(tasks: list[Task], output: Output, endpoint: Endpoint, *, wait: bool) -> None:
@@ -162,7 +164,8 @@ def _submit_bulk_file(
     """Submit the lines in large requests. Refused lines are reported with their number."""
     if force and not yes:
         ask_confirmation(
-            f"{path}: existing tasks collect everything again, and a sink without a key gets duplicates. Go on?"
+            f"{path}: existing tasks collect everything again, and a sink without a key gets duplicates.",
+            prompt=" Go on?",
         )
 
     async def send_chunks(client: AsyncClient) -> BulkSubmitResult:
