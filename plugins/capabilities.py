@@ -363,6 +363,14 @@ class IdentifiesServer(Capability):
     async def identify_server(self) -> ServerIdentity: ...
 
 
+class ReopensGenerations(Capability):
+    """The sink can go on in its published generation after a run of a newer one has opened the destination."""
+
+    @abstractmethod
+    async def reopen_generation(self, task: str) -> None:
+        """Admit again all runs of the task that are newer than its last published one. It changes no visible row."""
+
+
 class ReadsParents(Capability):
     """The source may read a list for each parent record. `shares_cursor`: `collect` has done so with one cursor."""
 
@@ -376,5 +384,5 @@ class HandlesFutureTimes(Capability):
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsGroups, AcceptsStructs, AcceptsEncodedRows,
     ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents, IdentifiesServer, KeepsScopes,
-    HandlesFutureTimes, TracksNewestRows,
+    HandlesFutureTimes, ReopensGenerations, TracksNewestRows,
 )  # fmt: skip

@@ -244,6 +244,12 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
             if any(rows for shard in run.shards.values() for rows in shard.staged.values()):
                 del self.runs[name]
 
+    def reopen_generation(self) -> None:
+        """Forget the runs of generations that were never published, so that the published one can go on."""
+        self.runs = {name: run for name, run in self.runs.items() if not self._is_new_generation(run.generation)}
+        if self.opened and self._is_new_generation(self.opened[0]):
+            self.opened = self.published
+
     def take_over(self) -> None:
         """Let the stored rows count as a run that is older than any other."""
         self.published = self.published or (0, "0")

@@ -9,16 +9,17 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Permanent
+from collect_node.plugin import Permanent, SinkHistory
 from collect_node.plugin.faults import OTHER_WRITER, Fault
 from collect_node.plugin.remedies import RemedyPart
 from node.core.starts.answers import StartAction, StartReason, TableStart
 from node.core.starts.decide import decide_start
-from node.core.starts.facts import StartFacts
+from node.core.starts.facts import FoundTable, Intent, StartFacts
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.stream_starts import gather_stream_facts
-from node.execution.pipeline.sink_check import TaskIdentity
+from node.execution.pipeline.failed_refresh import has_failed_refresh, roll_back_refresh
+from node.execution.pipeline.sink_check import TaskIdentity, read_sink_history
 from node.spec.effective import compute_lower_bound
 from node.spec.streams import choose_cursor_field, merge_stream_rules, narrow_spec
 from node.spec.write_modes import find_stated_mode, hash_filter
@@ -26,6 +27,23 @@ from node.targets.states import TargetTableState
 from state.facts import StreamPlan
 
 _RELOAD_CAUSES = {StartReason.NO_CURSOR: "its cursor was encrypted with another key"}
+
+
+async def read_valid_history(plugins: JobPlugins, *, refreshes: bool) -> SinkHistory:
+    """Read the history of a table, after withdrawing a failed refresh that this run does not repeat.
+
+    The refresh of a task is in its ledger, and stays due until it is published. That of a command ends with its call.
+    """
+    job = plugins.facts.job
+    history = await read_sink_history(plugins, 0)
+    table = FoundTable(has_failed_refresh=job.is_command and has_failed_refresh(plugins.facts, 0, history))
+    start = decide_start(StartFacts(intent=Intent(refreshes=refreshes), past=None, table=table))
+    if start.action is not StartAction.ROLL_BACK:
+        return history
+
+    async with plugins.open_sink(0) as sink:
+        await roll_back_refresh(sink, job.key.task, history)
+    return await read_sink_history(plugins, 0)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -30,13 +30,13 @@ from node.execution.pipeline.bookmarks import (
     hash_parts,
     select_names,
 )
-from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, read_sink_history
+from node.execution.pipeline.sink_check import TaskIdentity, decode_identity
 from node.spec.connections import strip_connection_url
 from node.spec.effective import compute_lower_bound
 from node.spec.schedule import format_run_instant
 from node.spec.streams import REPEATED_ROWS, merge_stream_rules
 from node.targets.origins import hash_reading, hash_source
-from node.targets.starts import KnownTable
+from node.targets.starts import KnownTable, read_valid_history
 from node.targets.states import TargetTableState, decode_table_state, encode_table_state
 from plugins.capabilities import IdentifiesServer, ServerIdentity
 from state.facts import BoundNames, StreamPlan, StreamState
@@ -139,7 +139,7 @@ class TablePlanner(planning.RunPlanner):
                 continue
 
             table = self._plugins.derive_plugins(replace(job, stream=StreamPlan(name, label) if name else None))
-            history = await read_sink_history(table, 0)
+            history = await read_valid_history(table, refreshes=any(_apply_resets(job).stream_resets.values()))
             identity = decode_identity(history.identity)
             state = decode_table_state(table, history)
             self._stored[name] = history, identity, state

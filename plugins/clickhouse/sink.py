@@ -49,7 +49,7 @@ from collect_node.plugin.tables import (
     explain_kept_rows,
     find_unsupported_deletes,
 )
-from plugins.capabilities import ListsCopies
+from plugins.capabilities import ListsCopies, ReopensGenerations
 from plugins.clickhouse.columns import choose_field, describe_tables, merge_columns
 from plugins.clickhouse.connection import ClickHouseOptions, Connection, quote_name
 from plugins.clickhouse.source import describe_rows, match_keys, read_table
@@ -95,7 +95,7 @@ class ClickHouseSinkOptions(ClickHouseOptions, kw_only=True):
         return find_unsupported_deletes(self.on_delete, usage)
 
 
-class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsCopies):
+class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, ReopensGenerations, Repairable, ListsCopies):
     """Tables of ClickHouse."""
 
     modes = frozenset({"upsert", "append", "replace"})
@@ -544,6 +544,13 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable, ListsC
         query = f"SELECT count(), sum(cityHash64(toString(tuple(*)))) FROM {quote_name(stored.name)}"  # noqa: S608 -- quoted
         [[count, total]] = await self._db.fetch_rows(query)
         return f"{count} {total}"
+
+    async def reopen_generation(self, task: str) -> None:
+        store = self._open_store(task)
+        while (state := await store.load_state()).number:
+            state.reopen_generation()
+            if await store.commit_state(state):
+                return
 
     async def take_over(self, task: str) -> None:
         owners = StateStore(self._db, "", self.options.table)

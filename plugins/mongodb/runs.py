@@ -57,6 +57,14 @@ async def fence_older_runs(target: Collection, context: SinkContext) -> None:
         await positions.update_many({"_id": {"$in": older}}, {"$set": {"superseded": True}})
 
 
+async def lower_fence(target: Collection, task: str) -> None:
+    """Undo `fence_older_runs` for a generation that was never published."""
+    history = await read_history(target, task)
+    unpublished = {**_match_task(target, task), "opened.0": {"$gt": history.generation}}
+    change = {"$set": {"opened": [history.generation, history.run]}, "$unset": {"refresh": ""}}
+    await target.database[TASKS].update_one(unpublished, change)
+
+
 async def track_refresh(target: Collection, context: SinkContext) -> bool:
     """Return whether the task is starting over. That is noted, because it lasts until a run is published completely."""
     tasks = target.database[TASKS]

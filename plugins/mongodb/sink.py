@@ -65,7 +65,7 @@ from collect_node.plugin.tables import (
     find_ignored_deletes,
 )
 from collect_node.plugin.types import NULL, Type
-from plugins.capabilities import ListsCopies, TracksNewestRows
+from plugins.capabilities import ListsCopies, ReopensGenerations, TracksNewestRows
 from plugins.mongodb import runs, scopes, validation, verify
 from plugins.mongodb.connection import (
     Collection,
@@ -116,7 +116,9 @@ class MongoSinkOptions(MongoOptions, kw_only=True):
                 raise InvalidOption("types", f"{field}: {error}, {OBJECT_ID}") from None
 
 
-class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsCopies, TracksNewestRows):
+class MongoSink(
+    Sink[MongoSinkOptions], Verifiable, ReopensGenerations, Repairable, Erasable, ListsCopies, TracksNewestRows
+):
     """Documents of a MongoDB collection: upsert by key, append or replace."""
 
     operational_options = LOGIN | {"timeout"}
@@ -412,6 +414,10 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable, ListsC
             async for documents in (await self._mongo.get_collection()).find_raw_batches(sort=[("_id", 1)]):
                 checksum = zlib.crc32(cast("bytes", documents), checksum)
         return str(checksum)
+
+    async def reopen_generation(self, task: str) -> None:
+        with translate_mongo_errors(self.options):
+            await runs.lower_fence(await self._mongo.get_collection(), task)
 
     async def take_over(self, task: str) -> None:
         with translate_mongo_errors(self.options):

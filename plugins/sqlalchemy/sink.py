@@ -32,7 +32,7 @@ from collect_node.plugin.tables import (
     check_table_options,
     find_unsupported_deletes,
 )
-from plugins.capabilities import ListsCopies
+from plugins.capabilities import ListsCopies, ReopensGenerations
 from plugins.sqlalchemy.connection import DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
 from plugins.tables.buffer import MAX_BUFFERED_BYTES, MAX_BUFFERED_RECORDS
 from plugins.tables.names import INTERNAL_PREFIX
@@ -58,7 +58,7 @@ class SqlAlchemySinkOptions(SqlAlchemyOptions, kw_only=True):
         return find_unsupported_deletes(self.on_delete, usage)
 
 
-class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable, ListsCopies):
+class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, ReopensGenerations, Repairable, ListsCopies):
     """Tables of other SQL databases, through SQLAlchemy."""
 
     modes = frozenset({"upsert", "append", "replace"})
@@ -139,6 +139,9 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable, ListsC
 
     async def read_content(self, task: str) -> SinkContent:
         return await self._run(lambda writer: writer.read_content(task))
+
+    async def reopen_generation(self, task: str) -> None:
+        await self._run(lambda writer: writer.reopen_generation(task))
 
     async def take_over(self, task: str) -> None:
         await self._run(lambda writer: writer.take_over(task))

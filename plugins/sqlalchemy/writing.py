@@ -666,6 +666,9 @@ class Writer:
     def write_identity(self, task: str, identity: str) -> None:
         self._store.change_state(lambda state: setattr(state.get_task(task), "identity", identity))
 
+    def reopen_generation(self, task: str) -> None:
+        self._store.change_state(lambda state: state.get_task(task).reopen_generation())
+
     def take_over(self, task: str) -> None:
         def change_owner(state: TargetState) -> None:
             self.open_table(state).own.owner = task

@@ -45,7 +45,15 @@ TRANSFORMS = {
     "mask": (("--set", f"transform={json.dumps([_MASK])}"), "SELECT id, day, version, hmac(email) FROM {}"),
 }
 SINKS = (*TARGETS, "folder")
-EVENTS = ("lose_state", "add_table", "remove_table", "add_other_source", "overlap_calls", "change_nothing")
+EVENTS = (
+    "lose_state",
+    "add_table",
+    "remove_table",
+    "add_other_source",
+    "overlap_calls",
+    "fail_refresh",
+    "change_nothing",
+)
 """The methods of `Days`."""
 
 
@@ -125,6 +133,14 @@ class Days:
         for _ in succeeded:
             self._update_model("east")
         self._compare_with_model()
+        self._play_day()
+
+    def fail_refresh(self) -> None:
+        """A refresh ends before it is published, and the next day is an ordinary one. Only a database can do that."""
+        if self._job.sink in ("folder", "delta", "iceberg"):
+            return
+        result = self._call("east", "--full-refresh", "--yes", "--set=expect.records=1000", state="other-state")
+        assert result["state"] == "failed", result
         self._play_day()
 
     def change_nothing(self) -> None:

@@ -25,6 +25,11 @@ def test_an_incremental_append_stores_each_row_once(request: pytest.FixtureReque
     Days(Job("cursor-append", "mask", "sqlite"), request.getfixturevalue).play(["add_table", "lose_state"])
 
 
+@pytest.mark.parametrize("sink", ["postgresql", "sqlalchemy", "mongodb", "clickhouse"])
+def test_an_upsert_goes_on_after_a_failed_refresh(sink: str, request: pytest.FixtureRequest) -> None:
+    Days(Job("cursor-upsert", "none", sink), request.getfixturevalue).play(["add_table", "fail_refresh"])
+
+
 @pytest.mark.campaign
 @pytest.mark.parametrize("job", JOBS, ids="_".join)
 def test_the_sink_equals_the_model_on_each_day(job: Job, request: pytest.FixtureRequest) -> None:

@@ -39,6 +39,7 @@ from node.cli.copy.starter import RunStarter
 from node.cli.copy.state_folder import CallOutcome, decide_cleanup
 from node.cli.copy.steps import STEP_FAILED
 from node.cli.copy.summary import CopySummary
+from node.core.starts.answers import StartAction
 from node.core.stream_view import describe_with_streams
 from node.execution.jobs.inspection import InspectedStream, InspectJob
 from plugins.concurrency import wait_for_event
@@ -153,7 +154,13 @@ class Copier:
 
     async def _decide(self) -> CopyStart:
         await self._starter.update_settings()
-        return plan_copy_start(self._call)
+        start = plan_copy_start(self._call)
+        while start.action is StartAction.ROLL_BACK:
+            await self._call.discard_state()  # it may be that of the failed refresh
+            await self._inspect_task(InspectJob(roll_back=True))
+            await self._inspect_streams(InspectJob(compare=True))
+            start = plan_copy_start(self._call)
+        return start
 
     async def _confirm(self, start: CopyStart) -> None:
         if self._call.node.find_task() is None:

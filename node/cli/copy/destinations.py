@@ -9,8 +9,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from collect_node.plugin import ordering
 from collect_node.plugin.data import TransformNames
-from collect_node.plugin.remedies import Phrase
+from collect_node.plugin.remedies import Phrase, SetOption
 from collect_node.schema.losses import Loss
 from node.cli.copy import files
 from node.cli.copy.job import CopyJob, CopyOptions
@@ -100,6 +101,13 @@ def _classify_file(job: CopyJob, target: Path) -> Content:
     return Content.COMPLETE_COPY if is_sample else Content.OWN_COPY
 
 
+def _offer_start(stream: InspectedStream, *, is_alone: bool) -> str:
+    """Word the remedy for an append without a cursor. A job has one start for all its tables."""
+    option = SetOption("incremental.start", ordering.unwrap_cursor(stream.highest))
+    separate = "" if is_alone else f"copy {stream.name} by itself and "
+    return f"to append only later rows, {separate}{option} from now on"
+
+
 @dataclass(frozen=True, kw_only=True)
 class Destinations:
     """The destinations of the next run.
@@ -159,6 +167,8 @@ class Destinations:
                     effect = f"the copy would{owners.get(stream.name, '')} {effect}"
                     name = describe_sink(sink.table)
                     remedy = self._offer_remedy(stream.name, sink, write)
+                    if stream.highest is not None and decide_write(write) is Decision.ASK_DUPLICATES:
+                        remedy = f"{_offer_start(stream, is_alone=len(streams) == 1)}; {remedy}"
                     questions.setdefault((effect, remedy), {})[name] = counts.get(name) or 0
 
         return [

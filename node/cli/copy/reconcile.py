@@ -62,7 +62,9 @@ class FolderState:
         is_own = sink.identity is not None and sink.identity.created_ms == self._reader.group.created_ms
 
         stored = stream.saved
-        if stored and not (is_own and stored.generation < local.generation):  # unless the folder has started over since
+        # A refresh that has failed without touching the sink leaves the bookmark in force.
+        is_refresh_open = is_own and bool(self._open_runs or sink.has_pending_refresh)
+        if stored and not (is_refresh_open and stored.generation < local.generation):
             if stored.run == local.run:
                 stream.saved = replace(local, places=stored.places)
             if sink.identity and sink.identity.row_filter is None and sink.content.history.run > stored.run:

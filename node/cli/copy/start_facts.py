@@ -6,6 +6,7 @@ state folder, which is valid for all tables or for none.
 
 from dataclasses import replace
 
+from collect_node.plugin import ordering
 from collect_node.schema.tasks import TERMINAL, Task
 from node.cli.copy.call import CopyCall
 from node.cli.copy.destinations import is_expendable
@@ -139,11 +140,20 @@ def _describe_table(call: CopyCall, stream: InspectedStream) -> FoundTable:
         generation=max(sink.generation for sink in sinks),
         published_generation=max(published, default=None),
         has_rows=any(sink.content.has_records for sink in sinks),
+        ends_at_start=_ends_at_start(call, stream),
+        has_failed_refresh=any(sink.has_failed_refresh for sink in sinks),
         is_consumed=call.job.task.spec.expect.consumed or call.job.spool is not None,  # a spool is printed and deleted
         is_expendable=all(is_expendable(call.job, sink) for sink in sinks),
         knows_job=any(sink.identity for sink in sinks),
         is_handed_over=any(_is_handed_over(call, sink) for sink in sinks),
     )
+
+
+def _ends_at_start(call: CopyCall, stream: InspectedStream) -> bool:
+    section = call.job.task.spec.incremental
+    if section is None or section.start is None or stream.highest is None:
+        return False
+    return ordering.to_sort_key(section.start) == ordering.to_sort_key(ordering.unwrap_cursor(stream.highest))
 
 
 def _is_handed_over(call: CopyCall, sink: InspectedSink) -> bool:

@@ -18,6 +18,10 @@ from node.core.starts.facts import KnownPast, StartFacts
 from node.execution.jobs.inspection import InspectedStream
 from node.execution.pipeline.bookmarks import SavedState
 
+GIVEN_START_WARNING = (
+    "the sink has rows up to incremental.start, so only later ones are appended, and any without a cursor value; "
+    "`collect diff` shows whether rows are missing or stored twice"
+)
 CLONE_WARNING = (
     "the copy continues a cursor that it has got at another address, because the server has the same id; if it is a "
     "clone with rows of its own, give this copy a name with --set name=NAME"
@@ -68,6 +72,9 @@ def _plan_from_bookmarks(call: CopyCall) -> CopyStart:
             return CopyStart(action=_join_actions(starts.values()), warnings=_list_warnings(call, starts))
 
     starts = _decide_tables(call, gather_bookmark_facts(call, uses_folder=False))
+    if _join_actions(starts.values()) is StartAction.ROLL_BACK:
+        return CopyStart(action=StartAction.ROLL_BACK)
+
     warnings = _list_warnings(call, starts)
     obstacle = ""
     for stream in call.streams:
@@ -106,13 +113,15 @@ def _decide_tables(call: CopyCall, facts: dict[str, StartFacts]) -> dict[str, Ta
 def _join_actions(starts: Iterable[TableStart]) -> StartAction:
     """Return the action of tables that begin together. If one of them must keep its rows, none starts over."""
     actions = {start.action for start in starts}
-    precedence = (StartAction.RELOAD, StartAction.START_OVER, StartAction.RESUME)
+    precedence = (StartAction.ROLL_BACK, StartAction.RELOAD, StartAction.START_OVER, StartAction.RESUME)
     return next((action for action in precedence if action in actions), StartAction.CONTINUE)
 
 
 def _build_restored_state(stream: InspectedStream, start: TableStart) -> SavedState:
     """Return the state from which a new task begins as decided. `is_lost` marks rows that no cursor accounts for."""
     saved = stream.saved or SavedState()
+    if start.reason is StartReason.GIVEN_START:  # as a cursor, the value excludes the rows that the table has
+        saved = msgspec.structs.replace(saved, cursor=stream.highest, is_lost=False)
     if start.keeps_cursor:
         return msgspec.structs.replace(saved, generation=start.generation)
     if start.action is StartAction.RELOAD and start.generation == saved.generation:
@@ -149,6 +158,8 @@ def _list_warnings(call: CopyCall, starts: dict[str, TableStart]) -> list[str]:
         if start.reason is StartReason.COPY_GONE and (saved is None or saved.cursor is not None):
             place = describe_sink(stream.sinks[0].table)
             warnings.append(f"the earlier copy in {place} was gone, so all rows were copied again")
+        if start.reason is StartReason.GIVEN_START:
+            warnings.append(GIVEN_START_WARNING)
         if start.keeps_cursor and call.has_cursors_in_sink and _may_be_clone(stream):
             warnings.append(CLONE_WARNING)
 

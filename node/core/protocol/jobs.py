@@ -105,6 +105,7 @@ class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):
 
     `source`, `lost_runs`, `rows`, `transforms`: see `Bookmark`.
     `places`: digests of the address and of the running server, which both differ for a clone.
+    `aliases`: for a named append, digests of the source by its server and by its address. Either finds the bookmark.
     `is_hidden`: the state may hold a masked or dropped value. `cursor`, `notes`: that state after the run.
     `empty_fields`: see `SavedState`.
     `rejected`: the rows that are still missing because the runs up to `rejected_until` have rejected them.
@@ -123,6 +124,7 @@ class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):
     rejected: int = 0
     rejected_until: str | None = None
     run_letters: int = 0
+    aliases: tuple[str, ...] = ()
 
 
 def hash_position(position: Any) -> int:

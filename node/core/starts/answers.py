@@ -11,6 +11,7 @@ class StartAction(enum.Enum):
     CONTINUE = "begin a new run at the cursor"
     RELOAD = "read all rows, and keep those that the table has"
     START_OVER = "read all rows, and replace those that the table has"
+    ROLL_BACK = "withdraw a refresh that was never published, and then decide again"
     REFUSE = "leave the table alone"
 
 
@@ -22,6 +23,9 @@ class StartReason(enum.Enum):
     EDITED = "the job was edited or reset"
     NO_CURSOR = "no cursor is known for the rows of the table"
     COPY_GONE = "the table was dropped or emptied"
+    FAILED_REFRESH = "a refresh or replacement has failed before it was published"
+    OTHER_SERVER = "another server answers for the source"
+    GIVEN_START = "the user has said where the rows of the table end"
     SOURCE_CHANGED = "the input has changed since the last run was interrupted"
     WOULD_DOUBLE = "a reload without a key would store the rows twice"
     MOVED = "the cursor belongs to another address or other options"

@@ -26,6 +26,8 @@ def decide_start(facts: StartFacts) -> TableStart:
         return _start_over(facts, StartReason.EDITED)
     if refusal := _find_refusal(facts):
         return TableStart(StartAction.REFUSE, refusal)
+    if _must_roll_back(facts):
+        return TableStart(StartAction.ROLL_BACK, StartReason.FAILED_REFRESH)
 
     if past is None or past.is_cursor_lost:
         return _start_without_cursor(facts)
@@ -38,6 +40,8 @@ def decide_start(facts: StartFacts) -> TableStart:
         return _start_over(facts, StartReason.REQUESTED)
     if intent.reloads:
         return _keep_rows(facts, StartAction.RELOAD, StartReason.REQUESTED)
+    if intent.appends and past.has_progress and past.has_other_server:
+        return _append_from_other_server(facts, past)
     return _follow_last_run(facts, past)
 
 
@@ -77,6 +81,15 @@ def _may_be_other_database(facts: StartFacts, past: KnownPast) -> bool:
     return past.has_moved and not (past.is_same_database or facts.intent.reloads or facts.intent.accepts_sink)
 
 
+def _must_roll_back(facts: StartFacts) -> bool:
+    """The state from before a failed refresh still counts. A refresh that was only interrupted is finished instead."""
+    if not facts.table.has_failed_refresh or facts.intent.is_one_off or facts.intent.follows_log:
+        return False
+    past = facts.past
+    is_interrupted = past is not None and past.has_unfinished_run and past.generation >= facts.table.generation
+    return facts.intent.reloads or not is_interrupted
+
+
 def _is_copy_gone(facts: StartFacts, past: KnownPast) -> bool:
     return past.has_progress and not (facts.table.has_rows or facts.table.is_consumed)
 
@@ -105,9 +118,18 @@ def _start_without_cursor(facts: StartFacts) -> TableStart:
     # A full append or upsert reads all rows each time, so it normally gains nothing from a new generation.
     if table.is_expendable and (intent.is_incremental or table.has_generation_conflict):
         return _start_without_loss(facts, reason)
+    if intent.appends and table.ends_at_start:
+        return _keep_rows(facts, StartAction.CONTINUE, StartReason.GIVEN_START)
     if intent.appends and not intent.can_ask:
         return TableStart(StartAction.REFUSE, reason)
     return _keep_rows(facts, StartAction.RELOAD, reason)
+
+
+def _append_from_other_server(facts: StartFacts, past: KnownPast) -> TableStart:
+    """An upgraded server has the same rows. One that lies behind the cursor would get new rows below it."""
+    if past.is_source_behind and not facts.intent.accepts_sink:
+        return TableStart(StartAction.REFUSE, StartReason.OTHER_SERVER)
+    return _keep_rows(facts, StartAction.CONTINUE, StartReason.OTHER_SERVER)
 
 
 def _follow_last_run(facts: StartFacts, past: KnownPast) -> TableStart:

@@ -53,6 +53,8 @@ class KnownPast:
         is_cursor_lost: That cursor is unknown, for example because it was encrypted with a key that is gone.
         has_moved: They have read another address, or with other options, and no edit of the job has told of that.
         is_same_database: Only the address differs, and the server's own id shows that it leads to the same database.
+        has_other_server: They have read from a server with another id.
+        is_source_behind: The highest cursor value of the source is below their cursor.
         has_unfinished_run: The last one was interrupted, or has failed in a way that a retry repairs.
         has_source_changed: The input is no longer the one to which the positions of that run refer.
         has_lost_key_or_cursor: The source no longer has the key or the cursor column with which they were published.
@@ -65,6 +67,8 @@ class KnownPast:
     is_cursor_lost: bool = False
     has_moved: bool = False
     is_same_database: bool = False
+    has_other_server: bool = False
+    is_source_behind: bool = False
     has_unfinished_run: bool = False
     has_source_changed: bool = False
     has_lost_key_or_cursor: bool = False
@@ -86,6 +90,8 @@ class FoundTable:
         generation: The newest one in which a run has begun to write.
         published_generation: That of the last published run; None if there is none.
         has_rows: The table exists, and is not empty.
+        ends_at_start: Its highest cursor value is the one that the user has given as `incremental.start`.
+        has_failed_refresh: The newest generation was never published, and the sink can return to the one before.
         is_consumed: Another program removes the rows on purpose.
         is_expendable: Replacing the rows would lose none that the write mode keeps.
         knows_job: A job with this name has written there.
@@ -100,6 +106,8 @@ class FoundTable:
     generation: int = 0
     published_generation: int | None = None
     has_rows: bool = True
+    ends_at_start: bool = False
+    has_failed_refresh: bool = False
     is_consumed: bool = False
     is_expendable: bool = False
     knows_job: bool = True

@@ -8,6 +8,7 @@ from node.execution.checks import (
     missing_cursor,
     partial_partitions,
     plan_size,
+    replaced_server,
     rewinds,
     sample_parts,
     shard_keys,
@@ -19,6 +20,7 @@ BEFORE_RUN: Sequence[Callable[[PlannedRun], None]] = (
     sample_parts.check_sample_parts,
     shard_keys.check_shard_keys,
     lambda run: plan_size.check_plan_size(run.shards),
+    replaced_server.check_planned_server,
     rewinds.check_planned_rewind,
     cursor_gaps.check_planned_gaps,
 )

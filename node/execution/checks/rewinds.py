@@ -54,7 +54,7 @@ def check_rewind(facts: JobFacts, highest: Any, warn: Callable[[str], None]) -> 
     rewind = _find_rewind(facts.job.cursor, highest, last, facts.stream_name)
     if rewind is not None:
         name = _name_warning(rewind, facts.stream_name)
-        if {KIND, name} & {rewind.dismissed, *_list_dismissed(facts)}:
+        if {KIND, name} & {rewind.dismissed, *list_dismissed(facts)}:
             rewind = replace(rewind, dismissed=name)
         else:
             warn(_format_warning(facts, rewind, name))
@@ -71,7 +71,7 @@ def check_gaps(
     last = facts.job.notes.get(GAPS_KEY) or []
     gaps = []
     for gap in list(dict.fromkeys([*last, *new_gaps]))[-MAX_GAPS:]:
-        warning = "" if KIND in _list_dismissed(facts) else format_gap(facts, gap, remedy)
+        warning = "" if KIND in list_dismissed(facts) else format_gap(facts, gap, remedy)
         if warning:
             gaps.append(gap)
             warn(warning)
@@ -85,12 +85,12 @@ def format_gap(facts: JobFacts, gap: str, remedy: str = "") -> str:
 
     The id does not depend on the `remedy`, so it stays when a copy becomes a task.
     """
-    name = _build_dismissal_id(gap)
+    name = build_dismissal_id(gap)
     warning = f"{gap}{remedy}; to dismiss this, {SetOption('expect.dismiss', name)}"
-    return "" if name in _list_dismissed(facts) else warning
+    return "" if name in list_dismissed(facts) else warning
 
 
-def _list_dismissed(facts: JobFacts) -> list[str]:
+def list_dismissed(facts: JobFacts) -> list[str]:
     dismiss = facts.spec.expect.dismiss
     return [dismiss] if isinstance(dismiss, str) else dismiss
 
@@ -99,23 +99,23 @@ def _find_rewind(cursor: Any, highest: Any, last: Rewind | None, stream: str) ->
     """Return how the source went back; None if it has not. `last`: what the previous run has seen."""
     if last is not None and last.has_missed and last.dismissed != _name_warning(last, stream):
         return last  # the missed rows stay missing, whatever the source does now
-    if ordering.to_sort_key(cursor) is None or not _is_below(highest, cursor):
+    if ordering.to_sort_key(cursor) is None or not is_below(highest, cursor):
         return None
     if last is None or last.cursor != cursor:
         return Rewind(cursor, highest)
-    return replace(last, highest=highest, has_missed=last.has_missed or _is_below(last.highest, highest))
+    return replace(last, highest=highest, has_missed=last.has_missed or is_below(last.highest, highest))
 
 
-def _is_below(value: Any, limit: Any) -> bool:
+def is_below(value: Any, limit: Any) -> bool:
     reaches_limit = ordering.build_cursor_filter(limit, inclusive=True)
     return ordering.to_sort_key(value) is not None and not reaches_limit(ordering.unwrap_cursor(value))
 
 
 def _name_warning(rewind: Rewind, stream: str) -> str:
-    return _build_dismissal_id([stream, rewind.cursor, rewind.has_missed])
+    return build_dismissal_id([stream, rewind.cursor, rewind.has_missed])
 
 
-def _build_dismissal_id(subject: Any) -> str:
+def build_dismissal_id(subject: Any) -> str:
     return f"{KIND}-{hashlib.blake2b(msgspec.json.encode(subject), digest_size=3).hexdigest()}"
 
 

@@ -22,6 +22,8 @@ class PlannedRun(msgspec.Struct, frozen=True, kw_only=True):
     """Those of the whole run."""
     state: dict[str, Any]
     """The source state that the next run gets. A check may add to it."""
+    server_id: str = ""
+    """The lasting id of the source's database, if a check needs it and the server has one."""
 
 
 class FinishedRun(msgspec.Struct, frozen=True):

@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import Iterator
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -32,7 +33,9 @@ from node.execution.jobs.planning import RunPlanner, collects_several_streams, n
 from node.execution.jobs.saved_logs import SavedLog, read_saved_log
 from node.execution.jobs.small_runs import find_group_sink
 from node.execution.jobs.source_identity import can_keep_bookmarks, draft_bookmarks
-from node.execution.pipeline.bookmarks import SavedState, read_empty_fields, read_saved_state
+from node.execution.pipeline.bookmarks import SavedState, find_bookmark_key, read_empty_fields, read_saved_state
+from node.execution.pipeline.failed_refresh import has_failed_refresh, roll_back_refresh
+from node.execution.pipeline.highest_value import find_highest_value
 from node.execution.pipeline.sink_check import (
     TaskIdentity,
     decode_identity,
@@ -58,6 +61,7 @@ class InspectedSink(msgspec.Struct, kw_only=True):
     `is_edited`: its rows differ from their fingerprint, or it is a mirror with more than `InspectJob.mirrored_rows`.
     `has_other_filter`, `has_other_transforms`: those of the identity differ from those of this task.
     `has_cursor`: the job can continue there, from a bookmark or from its state folder. The command sets it.
+    `has_failed_refresh`: see the function of that name.
     `log`: for a change stream, with `InspectJob.bookmarks`. Only the first stream has it.
     """
 
@@ -72,6 +76,7 @@ class InspectedSink(msgspec.Struct, kw_only=True):
     has_other_filter: bool = False
     has_other_transforms: bool = False
     has_cursor: bool = False
+    has_failed_refresh: bool = False
     log: SavedLog | None = None
 
     @property
@@ -105,6 +110,7 @@ class InspectedStream(msgspec.Struct, kw_only=True):
 
     The other fields need `InspectJob.bookmarks`. `saved`: the state in the bookmark of `draft`. `plan`: that of a first
     run. `columns`: those of the destination, if the task hides fields and has no bookmark.
+    `highest`: the highest cursor value in the destination of an append without a cursor; None if it is unknown.
     `owners`: for a question, the targets whose rows it concerns, such as "2 targets (acme, birch)".
     """
 
@@ -115,6 +121,7 @@ class InspectedStream(msgspec.Struct, kw_only=True):
     saved: SavedState | None = None
     plan: StreamPlan | None = None
     columns: list[str] = []
+    highest: Any = None
     owners: str = ""
 
 
@@ -134,7 +141,7 @@ class Inspection(msgspec.Struct):
 
 
 class InspectJob(JobCall[Inspection], kw_only=True):
-    """The kind "inspect". Only `take_over` and `discard` change anything.
+    """The kind "inspect". Only `take_over`, `roll_back` and `discard` change anything.
 
     Attributes:
         estimate: Get the sizes of several streams.
@@ -142,6 +149,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
         count: Count the rows of the destinations.
         take_over: Make the task the owner of foreign destinations.
         keeps_rows: With `take_over`, only of the destinations that each run replaces, and of those that were emptied.
+        roll_back: Withdraw the failed refreshes.
         discard: Remove unpublished records.
         streams: Inspect only the destinations of these streams, and do not contact the source.
         copied_rows: For each of these streams, the rows of its last run.
@@ -159,6 +167,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
     count: bool = False
     take_over: bool = False
     keeps_rows: bool = False
+    roll_back: bool = False
     discard: bool = False
     streams: list[StreamPlan] = []
     copied_rows: dict[str, int | None] = {}
@@ -215,7 +224,7 @@ class TaskInspector:
                     await self._inspect_sink(stream, index) for index in range(len(stream.facts.spec.sink))
                 ]
                 described = InspectedStream(name=name, sinks=sinks, records=sizes.get(name))
-                inspected.append(await _add_bookmark(stream, described, drafts[name]) if drafts else described)
+                inspected.append(await _add_bookmark(stream, described, drafts[name], call) if drafts else described)
 
         if self._faults and not inspected:
             raise self._faults[0]
@@ -247,7 +256,8 @@ class TaskInspector:
     async def _inspect_together(self, streams: list[JobPlugins]) -> dict[str, list[InspectedSink]]:
         """Let the only sink describe many destinations at once. Returns those that need no closer look, by stream."""
         sink_class = find_group_sink(self._plugins.facts)
-        if sink_class is None or self._call.count or not all(stream.facts.stream_name for stream in streams):
+        needs_each_sink = self._call.count or self._call.roll_back
+        if sink_class is None or needs_each_sink or not all(stream.facts.stream_name for stream in streams):
             return {}
 
         self.step = f"sink {self._facts.spec.sink[0]['plugin']}"
@@ -384,14 +394,20 @@ class TaskInspector:
             )
             if isinstance(sink, Verifiable) and content.is_foreign and takes_over:
                 await sink.take_over(task)
+            if self._call.roll_back and inspected.has_failed_refresh:
+                await roll_back_refresh(sink, task, content.history)
             if isinstance(sink, Verifiable) and self._call.discard:
                 await sink.discard_unpublished(task)
         return inspected
 
 
-async def _add_bookmark(plugins: JobPlugins, stream: InspectedStream, draft: BookmarkDraft) -> InspectedStream:
+async def _add_bookmark(
+    plugins: JobPlugins, stream: InspectedStream, draft: BookmarkDraft, call: InspectJob
+) -> InspectedStream:
     facts = plugins.facts
     (sink,) = stream.sinks
+    if draft.aliases:
+        draft = replace(draft, source=find_bookmark_key(sink.content.history, draft))
     saved = read_saved_state(plugins, sink.content.history, draft.source)
     if not (sink.content.has_records or facts.spec.expect.consumed):  # new rows would hide the loss from other jobs
         bookmarks = decode_bookmarks(sink.content.history.bookmarks)
@@ -402,7 +418,23 @@ async def _add_bookmark(plugins: JobPlugins, stream: InspectedStream, draft: Boo
     continues_rows = sink.content.has_records and (sink.identity or sink.keeps_rows)
     needs_columns = continues_rows and plugins.binder.hides and not (saved and saved.names.columns)
     columns = await _read_columns(plugins) if needs_columns else []
-    return replace(stream, draft=draft, saved=saved, plan=facts.job.stream, columns=columns)
+
+    highest = None
+    lacks_cursor = facts.spec.incremental is not None and (saved is None or saved.is_lost)
+    if lacks_cursor and sink.mode == "append" and sink.content.has_records and not _is_shared(sink, call.request):
+        with contextlib.suppress(Permanent):  # the table may lack the column, or the user the right to read
+            async with plugins.open_sink(0) as opened:
+                highest = await find_highest_value(plugins, opened)
+    return replace(stream, draft=draft, saved=saved, plan=facts.job.stream, columns=columns, highest=highest)
+
+
+def _is_shared(sink: InspectedSink, request: str) -> bool:
+    """Check whether the destination is known to have rows of another job or source."""
+    history = sink.content.history
+    if sink.identity is None:
+        return bool(history.others)
+    has_other_source = sink.identity.request != request or len(decode_bookmarks(history.bookmarks)) > 1
+    return has_other_source or sink.has_other_filter or sink.content.is_foreign
 
 
 async def _read_columns(plugins: JobPlugins) -> list[str]:
@@ -435,6 +467,7 @@ def describe_sink_content(facts: JobFacts, index: int, content: SinkContent, *, 
         can_upsert="upsert" in traits.modes,
         keeps_rows=facts.keeps_deleted_rows(index),
         is_edited=is_edited,
+        has_failed_refresh=has_failed_refresh(facts, index, content.history),
         is_log=traits.is_log,
     )
 

@@ -30,6 +30,7 @@ from node.core.protocol.streams import narrow_job
 from node.execution.checks.checklist import BEFORE_RUN
 from node.execution.checks.cursor_gaps import mark_new_columns
 from node.execution.checks.plan_size import check_plan_size
+from node.execution.checks.replaced_server import needs_server_id
 from node.execution.checks.shared_names import bind_sampled_names, bind_shared_names
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.binding import MAX_LISTED_NAMES, suggest_name
@@ -45,7 +46,7 @@ from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
-from plugins.capabilities import HasReferences, ReadsOffsets, ReadsSmallStreams, References
+from plugins.capabilities import HasReferences, IdentifiesServer, ReadsOffsets, ReadsSmallStreams, References
 from plugins.files.stores.inputs import NoMatchingFile
 from plugins.options.decoding import suggest_nearest_name
 from plugins.tables.names import matches_name
@@ -84,6 +85,7 @@ class RunPlanner:
         """More fields for the report, if the run was small enough to be published at once."""
         self.profiles: dict[str, StreamProfile] = {}
         """Those of the streams that this job has copied."""
+        self._server_id: str | None = None
         self._warnings: list[str] = []
         self._hints = {**plugins.facts.job.hints, "full_streams": 1}
         self._references: dict[tuple[int, str], References] = {}
@@ -153,6 +155,7 @@ class RunPlanner:
         if not isinstance(source, ReadsSmallStreams):
             return {}
         narrowed = [narrow_to_stream(self._plugins, stream) for stream in chosen]
+        await self._identify_server(source, narrowed)
         copier = SmallStreamCopier(narrowed, self._hints, self._fix_plan)
         await self._control.wait_interruptibly(lambda: copier.copy_streams(source))
         if self._control.stop_reason is not None:
@@ -316,7 +319,14 @@ class RunPlanner:
         shards = await self._control.wait_interruptibly(lambda: source.plan(request))
         if shards is None:
             raise PlanInterrupted
+        await self._identify_server(source, [plugins])
         return self._fix_plan(source, plugins, shards)
+
+    async def _identify_server(self, source: Source, planned: Sequence[JobPlugins]) -> None:
+        """Ask the source for its id once, and only if one of these streams needs it."""
+        is_needed = self._server_id is None and any(needs_server_id(stream.facts) for stream in planned)
+        if is_needed and isinstance(source, IdentifiesServer):
+            self._server_id = (await source.identify_server()).database
 
     def _fix_plan(self, source: Source, plugins: JobPlugins, shards: Sequence[ShardPlan]) -> FixedPlan:
         """Check what the source has just planned."""
@@ -325,7 +335,12 @@ class RunPlanner:
         if any(shard.restarts for shard in shards) and not facts.can_discard_run:
             shards = [replace(shard, restarts=False) for shard in shards]
         run = PlannedRun(
-            plugins=plugins, source=source, shards=shards, notices=self._plugins.notices, state={**source.source_state}
+            plugins=plugins,
+            source=source,
+            shards=shards,
+            notices=self._plugins.notices,
+            state={**source.source_state},
+            server_id=self._server_id or "",
         )
         for check in BEFORE_RUN:
             check(run)

@@ -13,6 +13,7 @@ from typing import Any
 from collect_node.plugin import Source, ordering
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import BookmarkDraft
+from node.execution.checks.replaced_server import needs_server_id
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.bookmarks import hash_parts
 from node.spec.connections import CONNECTION_KEYS
@@ -73,8 +74,12 @@ async def draft_bookmarks(
         place, steps, *reading = _describe_stream(stream, options, server.schema)
         spec = stream.facts.spec
         own_filter = hash_filter(spec) if keeps_rows(spec.sink[0]) else ""  # it leaves the other rows alone
+        by_server = hash_parts(common, [place, steps, *reading])
+        by_address = hash_parts(address, [place, steps, *reading])
+        outlives_server = is_named and server.database and needs_server_id(stream.facts)
         drafts[stream.facts.stream_name] = BookmarkDraft(
-            source=hash_parts(common, [place, steps, *reading]),
+            source=by_server,
+            aliases=(by_server, by_address) if outlives_server else (),
             rows=hash_parts(common, place, own_filter) if spec.sink[0].get("mode") == "upsert" else "",
             transforms=hash_parts(steps),
             places=(address, hash_parts(server.instance)),

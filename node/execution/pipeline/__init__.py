@@ -7,6 +7,7 @@
     mask_keys          stops a table whose hashes would be made with another key
     sinks              writes to the sinks of a shard and tracks the position of each
     sink_check         checks that a sink and the mesh agree about the earlier runs and the finished shards
+    failed_refresh     returns a sink to its state before a refresh that was never published
     highest_value      finds the highest cursor value in a sink
     other_writers      keeps a job out of another task's table, or lets it take that of a deleted task
     bookmarks          the state that a command leaves in its sink for its next call

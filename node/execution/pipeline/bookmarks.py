@@ -42,7 +42,7 @@ class SavedState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         is_lost: They are unknown, because they were left out or their key is gone.
         settings: The mode, the cursor field and the key that the run has used. They bind the next run as long as
             `rules`, a digest of what the user has said about them, stays the same. A replacement binds nothing.
-        places: See `BookmarkDraft`.
+        places, aliases: See `BookmarkDraft`.
         empty_fields: Fields that were null in every row of a run. They have a column, or the user has been told.
 
     """
@@ -58,6 +58,7 @@ class SavedState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     settings: StreamPlan | None = None
     rules: str = ""
     places: tuple[str, ...] = ()
+    aliases: tuple[str, ...] = ()
     empty_fields: tuple[str, ...] = ()
 
     def drop_cursor(self) -> "SavedState":
@@ -107,6 +108,7 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None, *, rejected: int
         settings=StreamPlan("", mode=facts.spec.mode, cursor_field=plan.cursor_field, sinks=plan.sinks),
         rules=_hash_rules(facts),
         places=draft.places,
+        aliases=draft.aliases,
         empty_fields=tuple(sorted({*draft.empty_fields, *fields.get(facts.stream_name + EMPTY, ())})),
     )
 
@@ -165,6 +167,18 @@ def find_cursor(job: Job, end: Checkpoint) -> Any:
     if end.position is None:
         return job.since and job.since.value
     return end.position if job.since or job.key.kind == "solo" else None
+
+
+def find_bookmark_key(history: SinkHistory, draft: BookmarkDraft) -> str:
+    """Return the `source` of the bookmark that the job continues. It stays the same when the server is replaced."""
+    bookmarks = decode_bookmarks(history.bookmarks)
+    if draft.source in bookmarks:
+        return draft.source
+    for bookmark in sorted(bookmarks.values(), key=lambda bookmark: bookmark.run, reverse=True):
+        with contextlib.suppress(msgspec.DecodeError):
+            if set(draft.aliases) & set(msgspec.json.decode(bookmark.state, type=SavedState).aliases):
+                return bookmark.source
+    return draft.source
 
 
 def read_saved_state(plugins: JobPlugins, history: SinkHistory, source: str) -> SavedState | None:

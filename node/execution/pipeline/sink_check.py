@@ -80,6 +80,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     `has_stale_rows`: this refresh upserts among the rows of a run that was never published; see `_has_stale_rows`.
     `fingerprint`, `fingerprinted`: what `compute_fingerprint` returned after the run with this generation and id.
     `is_command`: it is `collect copy`. Version 3.0.0 does not say so. `log`: set if it follows a log.
+    `before_refresh`: the identity of the rows that this run replaces; "" if there were none. See `failed_refresh`.
     `target_log`: set if it is a target that follows a log; see `node.targets.logs`.
     """
 
@@ -96,6 +97,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     mask_keys: tuple[KeyBinding, ...] = ()
     fingerprint: str = ""
     fingerprinted: tuple[int, str] | None = None
+    before_refresh: str | None = None
     tenant: str = ""
     name: str = ""
     is_exclusive: bool = False
@@ -410,11 +412,27 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
     if job.replaces and job.mode == "incremental" and await _has_stale_rows(facts, sink, state):
         identity = msgspec.structs.replace(identity, has_stale_rows=True)
         plugins.notices.warn(describe_stale_rows(facts))
+    if job.is_command and state.history.run and state.history.generation < job.generation:
+        identity = msgspec.structs.replace(identity, before_refresh=await _recall_published_identity(sink, task, state))
 
     if identity == state.identity:
         return
     await sink.write_identity(task, encode_identity(identity))
     await _alert_of_other_rows(plugins, index, past, state, identity)
+
+
+async def _recall_published_identity(sink: Verifiable, task: str, state: SinkFacts) -> str | None:
+    """Return the `before_refresh` of a run that begins a new generation."""
+    known = state.identity
+    if known is None:
+        return None
+    if known.generation > state.history.generation:  # it is that of an earlier attempt
+        return known.before_refresh
+
+    # Some sinks show the rows of a refresh at once. In an emptied table, those must not bring the old cursor back.
+    if known.run and not (await sink.read_content(task)).has_records:
+        return ""
+    return encode_identity(msgspec.structs.replace(known, before_refresh=None))
 
 
 async def _alert_of_other_rows(

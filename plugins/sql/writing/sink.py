@@ -71,6 +71,7 @@ from plugins.capabilities import (
     ListsCopies,
     ReadsDefinitions,
     References,
+    ReopensGenerations,
     RunCommit,
     RunsSql,
     ScopePart,
@@ -172,6 +173,7 @@ class SqlSinkOptions(SqlTableOptions):
 class SqlSink(
     Sink[SqlSinkOptions],
     Verifiable,
+    ReopensGenerations,
     Repairable,
     Erasable,
     Flushable,
@@ -552,6 +554,10 @@ class SqlSink(
             yield TableCopy(
                 db, state, schemas, ownership, copy, name, choose_on_delete(options.on_delete, changes=copy.changes)
             )
+
+    async def reopen_generation(self, task: str) -> None:
+        async with (await self._ensure_connected(task)).transaction():
+            await self._state.lower_fence()
 
     async def take_over(self, task: str) -> None:
         db = await self._ensure_connected(task)

@@ -126,6 +126,11 @@ class StateTables:
             return await self._find_predecessor(context.generation)
         return published_generation, published_run
 
+    async def lower_fence(self) -> None:
+        """Undo `fence_older_runs` for a generation that was never published."""
+        update = "UPDATE {table} SET generation = published_generation, run = published"
+        await self.modify_rows(TARGETS, f"{update} WHERE generation > published_generation")
+
     async def _find_predecessor(self, generation: int) -> tuple[int, str] | None:
         """Return a run older than any other if an earlier generation has filled the table under another target.
 

@@ -1,0 +1,64 @@
+"""Notices that an append reads from another server than in its last run, as after an upgrade by dump and restore.
+
+An append cannot read all rows again, so it keeps its cursor. That skips rows if the new server has lower values.
+"""
+
+from collect_node.plugin import Permanent
+from collect_node.plugin.remedies import SetOption
+from node.core.starts.answers import StartAction, StartReason
+from node.core.starts.decide import decide_start
+from node.core.starts.facts import Intent, KnownPast, StartFacts
+from node.execution.checks import rewinds
+from node.execution.checks.subjects import PlannedRun
+from node.execution.host.facts import JobFacts
+from node.execution.pipeline.bookmarks import hash_parts
+from node.spec.effective import has_keys_in_all_sinks
+
+STATE_KEY = "\nserver"
+"""In the source state: a digest of the server's id."""
+WARNING = (
+    "the source is another server than in the last run; the append continues from its cursor, so it does not copy "
+    "older rows that only the new server has"
+)
+
+
+def needs_server_id(facts: JobFacts) -> bool:
+    """Check whether the stream is a named append with a cursor field."""
+    spec = facts.spec
+    return bool(spec.name) and spec.incremental is not None and not has_keys_in_all_sinks(spec)
+
+
+def check_planned_server(run: PlannedRun) -> None:
+    """Remember the server, and warn once if it is a new one. Raises Permanent if that lies behind the cursor."""
+    facts = run.plugins.facts
+    job = facts.job
+    if not (run.server_id and needs_server_id(facts)):
+        return
+
+    server = hash_parts(run.server_id)
+    highest = run.source.highest_cursor
+    dismissal = rewinds.build_dismissal_id(server)
+    past = KnownPast(
+        has_progress=job.cursor is not None,
+        has_other_server=job.notes.get(STATE_KEY, server) != server,
+        is_source_behind=job.cursor is not None and rewinds.is_below(highest, job.cursor),
+    )
+    intent = Intent(appends=True, accepts_sink=dismissal in rewinds.list_dismissed(facts))
+    start = decide_start(StartFacts(intent=intent, past=past))
+
+    if start.action is StartAction.REFUSE:
+        raise Permanent(
+            "it is another server than in the last run, and its highest value is below the cursor",
+            code="connection",
+            remedy=(
+                "let it catch up, or to skip its rows up to the cursor, ",
+                SetOption("expect.dismiss", dismissal),
+                "; to replace the copy, ",
+                facts.suggest_rerun(stream=facts.stream_name),
+            ),
+        )
+    if start.reason is StartReason.OTHER_SERVER:
+        run.notices.warn(WARNING)
+        if highest is None:  # its rows may still be on their way, so the next run must compare them
+            return
+    run.state[STATE_KEY] = server

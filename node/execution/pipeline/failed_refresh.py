@@ -1,0 +1,39 @@
+"""Returns a destination of `collect copy` to its state before a refresh or replacement that was never published.
+
+Such a run leaves the rows and the bookmarks alone, but it stores its own identity, and shuts out the runs of older
+generations. Its identity therefore holds the earlier one, in `before_refresh`.
+
+A refresh that is still running cannot be told from one that has failed. It is then either published as a whole, with
+its own bookmark, or fails because its staged rows are gone.
+"""
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Sink, SinkHistory, Verifiable
+from node.execution.host.facts import JobFacts
+from node.execution.pipeline.sink_check import decode_identity, encode_identity
+from plugins.capabilities import ReopensGenerations, require_capability
+
+
+def has_failed_refresh(facts: JobFacts, index: int, history: SinkHistory) -> bool:
+    """Check whether a command has begun a refresh of this sink that `roll_back_refresh` can withdraw."""
+    identity = decode_identity(history.identity)
+    if identity is None or not identity.is_command or identity.generation <= history.generation:
+        return False
+    if identity.log or identity.target_log:  # a change stream replaces the rows without publishing
+        return False
+
+    # The run "0" stands for the rows of others, which the refresh has taken over.
+    has_earlier_copy = history.run not in ("", "0") and identity.before_refresh != ""
+    return has_earlier_copy and facts.get_sink_traits(index).has(ReopensGenerations)
+
+
+async def roll_back_refresh(sink: Sink, task: str, history: SinkHistory) -> None:
+    """Let the published generation go on. The identity is written last, so the next call repeats a partial rollback."""
+    failed = decode_identity(history.identity)
+    assert failed is not None
+    # Version 3.1.0 has not kept the earlier identity. Assume that the rows are a history, which protects them.
+    assumed = replace(failed, generation=history.generation, keeps_rows=True)
+
+    await require_capability(sink, ReopensGenerations).reopen_generation(task)
+    await require_capability(sink, Verifiable).write_identity(task, failed.before_refresh or encode_identity(assumed))
