@@ -28,6 +28,9 @@ from collect_node.plugin.changes import Alteration
 from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.data import SinkContent
 from plugins.tables.definitions import Definitions
+from plugins.tables.row_marks import (
+    RowCheck,
+)
 
 BUFFER_SINK = "site:buffer"
 """The name of the sink that `BuffersRecords`; see `plugins.site_buffer`."""
@@ -110,6 +113,10 @@ class HasReferences(Capability):
 
 class TracksNewestRows(Capability):
     """The sink can tell a restored table from one in which rows were erased, and where its rows end."""
+
+    @abstractmethod
+    async def check_rows(self, task: str, generation: int) -> RowCheck:
+        """Do what `verify_published` does, and look up the newest rows. It must be cheap however large the table is."""
 
     @abstractmethod
     async def find_highest_value(self, copy: CopyContext, field: str, now: float) -> Any:

@@ -125,15 +125,19 @@ class EncodedRows(Sequence[Record]):
         rows: The bytes of each record. They hold the fields of the batch's schema, in that order.
         decode: Returns the records of some rows, as a list or as `Columns`.
 
+    Attributes:
+        decode_newest: If set, it returns the named fields of a few rows with the highest cursor values.
+
     """
 
-    __slots__ = ("_decode", "_decoded", "encoding", "rows")
+    __slots__ = ("_decode", "_decoded", "decode_newest", "encoding", "rows")
 
     def __init__(
         self, encoding: str, rows: Sequence[bytes], decode: Callable[[Sequence[bytes]], Sequence[Record]]
     ) -> None:
         self.encoding = encoding
         self.rows = rows
+        self.decode_newest: Callable[[Sequence[str]], Sequence[Record]] | None = None
         self._decode = decode
         self._decoded: Sequence[Record] | None = None
 
@@ -414,6 +418,7 @@ class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
             In mode "upsert", each batch has its own key.
         reports_deletes: The source `compares_runs`, so a record whose `_change` is "delete" stands for a row that is
             gone. From any other source, that field is an ordinary column.
+        cursor_field: Set if the node asks a built-in sink for its newest rows: the field that orders them.
 
     """
 
@@ -432,6 +437,7 @@ class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
     version_field: str = ""
     changes: bool = False
     reports_deletes: bool = False
+    cursor_field: str = ""
 
 
 class Bookmark(msgspec.Struct, frozen=True, kw_only=True):

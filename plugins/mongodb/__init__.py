@@ -20,6 +20,7 @@
     bookmarks    stores the cursors of a command, and completes the run that has moved them
     scopes       a collection that the scopes of a task share
     copies       reads a collection back, and repairs some of its documents
+    newest_rows  remembers the newest documents, to notice that a collection was restored
     verify       reports which runs and records the database still has
 
 May import the shared folders of `plugins`, and `plugins.changes`. The driver is imported when a plugin connects,

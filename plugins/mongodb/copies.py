@@ -111,7 +111,7 @@ class CollectionCopy:
         return [{self.key[0]: limits}, {self.key[0]: {"$not": {"$type": "number"}}}]
 
     def _match_key(self, key: Sequence[Any], *, numbers: bool) -> dict[str, Any]:
-        forms = (_list_forms(value, numbers=numbers) for value in key)
+        forms = (list_bson_forms(value, numbers=numbers) for value in key)
         match: dict[str, Any] = {field: {"$in": values} for field, values in zip(self.key, forms, strict=True)}
         if self.scope and (own := match.pop("_id", None)):
             match["$or"] = [{"_id._id": own}, {SOURCE_ID: own}]
@@ -176,7 +176,7 @@ def _match_whole(document: RawBSONDocument) -> dict[str, Any]:
     return {"_id": {"$eq": document["_id"]}, "$expr": {"$eq": ["$$ROOT", {"$literal": document}]}}
 
 
-def _list_forms(value: Any, *, numbers: bool) -> list[Any]:
+def list_bson_forms(value: Any, *, numbers: bool) -> list[Any]:
     """List the BSON values that have this JSON form. `numbers`: a text may also spell a decimal."""
     is_wide = isinstance(value, Decimal) or (isinstance(value, int) and not -(2**63) <= value < 2**63)
     forms = [str(value) if is_wide else value]

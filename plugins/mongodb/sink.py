@@ -77,11 +77,17 @@ from plugins.mongodb.connection import (
 from plugins.mongodb.copies import CollectionCopy
 from plugins.mongodb.incremental import find_present_maximum
 from plugins.mongodb.mirror import ChangeCollections, build_mark, has_own_ids, move_source_id
+from plugins.mongodb.newest_rows import CollectionMarks
 from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, open_bookmarks, publish_run
 from plugins.mongodb.types import NATIVE, OBJECT_ID, DocumentEncoder, check_type_name, choose_bson_field
 from plugins.mongodb.upserts import Upsert, UpsertTarget, build_upsert, find_existing
 from plugins.options.kinds import LOGIN
 from plugins.tables.buffer import BufferedBatch, WriteBuffer
+from plugins.tables.row_marks import (
+    RowCheck,
+    RowMark,
+    mark_newest_rows,
+)
 
 if TYPE_CHECKING:
     from pymongo.asynchronous.client_session import AsyncClientSession
@@ -139,6 +145,8 @@ class MongoSink(
         self._changes: ChangeCollections | None = None
         self._validator: Mapping[str, Any] = {}
         self._types = self.options.types
+        self._candidates: list[RowMark] = []
+        """The newest documents that this shard has written."""
 
     @property
     def needs_commit(self) -> bool:
@@ -204,6 +212,7 @@ class MongoSink(
                 replaces = self._context.replaces
                 await self._upserts.claim_fields(batch.records, replaces=replaces, appends=not replaces)
                 await self._staging.write(documents)
+            self._candidates = mark_newest_rows(self._context, [batch], self._candidates)
             return
 
         upserts = [build_upsert(data, self._list_key_fields(self._context.key)) for data in documents]
@@ -211,6 +220,7 @@ class MongoSink(
             await self._refuse_outdated(batch, upserts)
             await self._upserts.claim_fields(batch.records)
         self._buffer.add(batch.end, upserts, sum(map(len, documents)))
+        self._candidates = mark_newest_rows(self._context, [batch], self._candidates)
 
     async def _add_removals(self, batch: Batch, documents: Sequence[bytes]) -> None:
         is_soft = self.options.on_delete == "soft_delete"
@@ -273,12 +283,19 @@ class MongoSink(
                     lambda session: self._advance_checkpoint(expected, to.position, changes.count, session=session)
                 )
                 return
+
+            marks = await self._open_marks(self._context.task)
+            if self._candidates:
+                await marks.write_candidates(self._context.shard, self._candidates)
             if self._staging is not None:
                 await self._advance_checkpoint(expected, to.position, *self._staging.seal_commit())
                 return
-            for step in steps:
-                await self._commit_batch(expected, step)
-                expected = step.end
+
+            has_removals = not all(isinstance(write, Upsert) for step in steps for write in step.writes)
+            async with marks.track_marked_rows(may_delete=has_removals):
+                for step in steps:
+                    await self._commit_batch(expected, step)
+                    expected = step.end
             if not is_same_position(expected, to.position):
                 await self._advance_checkpoint(expected, to.position)
 
@@ -288,12 +305,22 @@ class MongoSink(
             bookmarks = open_bookmarks(target, run.task, self.context)
             await publish_run(target, run, self.context, bookmarks)
             await bookmarks.finish_pending_run()
+            marks = await self._open_marks(run.task)
             if run.key:
                 seen_keys = runs.SeenKeys(target, run.task, self._list_key_fields(run.key))
                 on_delete = choose_on_delete(self.options.on_delete, changes=False)
-                await seen_keys.apply_on_delete(run, on_delete, self.context)
+                async with marks.track_marked_rows(may_delete=on_delete != "keep"):
+                    await seen_keys.apply_on_delete(run, on_delete, self.context)
                 await seen_keys.finish_refresh(run, on_delete, self.context)
             await verify.record_published_count(target, run, self.context.scope)
+            await marks.publish_marks(run)
+
+    async def _open_marks(self, task: str) -> CollectionMarks:
+        return CollectionMarks(await self._mongo.get_collection(), task, self.context.scope)
+
+    async def check_rows(self, task: str, generation: int) -> RowCheck:
+        with translate_mongo_errors(self.options):
+            return await (await self._open_marks(task)).check_rows(generation)
 
     @staticmethod
     def is_case_sensitive(options: MongoSinkOptions) -> bool:
@@ -390,10 +417,11 @@ class MongoSink(
                 await seen_keys.adopt_keys([build_upsert(data, key) for data in encoded])
 
             write = functools.partial(collection.repair_documents, repair, encoded, mark)
-            if not await self._has_transactions():
-                return await write(None)
-            async with (await self._mongo.get_client()).start_session() as session:
-                return await session.with_transaction(write)
+            async with CollectionMarks(collection.target, copy.task, self.context.scope).track_marked_rows():
+                if not await self._has_transactions():
+                    return await write(None)
+                async with (await self._mongo.get_client()).start_session() as session:
+                    return await session.with_transaction(write)
 
     async def _open_copy(self, copy: CopyContext) -> CollectionCopy:
         live: dict[str, Any] = {}
@@ -468,7 +496,8 @@ class MongoSink(
                 return count
 
             await verify.record_deletions(target, count)
-            deleted = (await target.delete_many(wanted)).deleted_count
+            async with CollectionMarks(target, erasure.task, self.context.scope).track_marked_rows():
+                deleted = (await target.delete_many(wanted)).deleted_count
             await verify.record_deletions(target, deleted)  # again, because a publish may have counted them meanwhile
             await verify.record_erasure(target, erasure.task, self.context.scope, deleted)
             await runs.erase_keys(target, erasure.field, _build_erase_conditions(erasure), erasure.task)

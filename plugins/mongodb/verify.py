@@ -22,7 +22,7 @@ from plugins.mongodb.staging import POSITIONS, PUBLISHED_STATES, RUNS, get_stagi
 
 
 async def read_history(target: Collection, task: str) -> SinkHistory:
-    state = await _read_state(target, task)
+    state = await read_state(target, task)
     staged = await target.database[RUNS].find_one(
         {"task": task, "collection": target.name, "state": {"$in": PUBLISHED_STATES}},
         sort=[("generation", -1), ("run", -1)],
@@ -49,7 +49,7 @@ async def list_other_writers(target: Collection, task: str) -> dict[str, str]:
 
 async def read_content(target: Collection, task: str) -> SinkContent:
     documents = await _count_documents(target)
-    state = await _read_state(target, task)
+    state = await read_state(target, task)
     known = documents if state.get("shared") is False else state.get("min_documents", 0)
     other = await target.database[RUNS].find_one({"collection": target.name, "task": {"$ne": task}})
     history = await read_history(target, task)
@@ -59,7 +59,7 @@ async def read_content(target: Collection, task: str) -> SinkContent:
 
 async def is_collection_shared(target: Collection, task: str) -> bool:
     """Tell whether the collection may have documents from before this task, or from another task."""
-    state = await _read_state(target, task)
+    state = await read_state(target, task)
     return bool(state.get("joined") or state.get("shared")) or await has_other_writer(target, task)
 
 
@@ -69,7 +69,7 @@ async def has_other_writer(target: Collection, task: str) -> bool:
 
 async def has_joined_collection(target: Collection, task: str) -> bool:
     """Tell whether the collection had documents before the task's first run, and has not been emptied since."""
-    stored = (await _read_state(target, task)).get("joined")
+    stored = (await read_state(target, task)).get("joined")
     has_documents = await target.find_one({}, {"_id": 1}) is not None
     if not has_documents:
         is_joined = False
@@ -78,7 +78,7 @@ async def has_joined_collection(target: Collection, task: str) -> bool:
     else:
         is_joined = stored
     if is_joined != stored:
-        await _update_state(target, task, {"$set": {"joined": is_joined}})
+        await update_state(target, task, {"$set": {"joined": is_joined}})
     return bool(is_joined)
 
 
@@ -103,11 +103,11 @@ async def take_over_collection(target: Collection, task: str) -> None:
         await target.database[name].delete_many({"collection": target.name, "task": {"$ne": task}})
     run = {**match_run(target, task, "0"), "generation": 0, "state": "complete"}
     await target.database[RUNS].replace_one({"_id": f"{task} 0 {target.name}"}, run, upsert=True)
-    await _update_state(target, task, {"$set": {"joined": False}})
+    await update_state(target, task, {"$set": {"joined": False}})
 
 
 async def write_identity(target: Collection, task: str, identity: str) -> None:
-    await _update_state(target, task, {"$set": {"identity": identity}})
+    await update_state(target, task, {"$set": {"identity": identity}})
 
 
 async def record_published_count(target: Collection, run: RunSummary, scope: Scope) -> None:
@@ -115,17 +115,17 @@ async def record_published_count(target: Collection, run: RunSummary, scope: Sco
     change: dict[str, Any] = {"$set": {"min_documents": await _count_documents(target, scope)}}
     if not await target.database[RUNS].find_one(match_run(target, run.task, run.run)):
         change["$max"] = {"upserted": {"generation": run.generation, "run": run.run}}
-    await _update_state(target, run.task, change)
+    await update_state(target, run.task, change)
 
 
 async def record_erasure(target: Collection, task: str, scope: Scope, deleted: int) -> None:
     """Record whether an erasure has deleted most documents; see `Comparable.was_erased`."""
     if deleted and await _count_documents(target, scope) <= deleted:
-        await _update_state(target, task, {"$set": {"erased": True}})
+        await update_state(target, task, {"$set": {"erased": True}})
 
 
 async def was_erased(target: Collection, task: str) -> bool:
-    return bool((await _read_state(target, task)).get("erased"))
+    return bool((await read_state(target, task)).get("erased"))
 
 
 async def record_deletions(target: Collection, documents: int) -> None:
@@ -136,9 +136,9 @@ async def record_deletions(target: Collection, documents: int) -> None:
 async def verify_published(target: Collection, task: str, scope: Scope, *, accept: bool) -> str:
     documents = await _count_documents(target, scope)
     if accept:
-        await _update_state(target, task, {"$set": {"min_documents": documents}})
+        await update_state(target, task, {"$set": {"min_documents": documents}})
         return ""
-    expected = (await _read_state(target, task)).get("min_documents", 0)
+    expected = (await read_state(target, task)).get("min_documents", 0)
     if documents < expected:
         count = format_count(documents, "document")
         if scope:
@@ -189,10 +189,10 @@ async def _count_documents(target: Collection, scope: Scope = NO_SCOPE) -> int:
     return await target.count_documents(match_scope(scope), limit=MAX_VERIFIED_ROWS)
 
 
-async def _read_state(target: Collection, task: str) -> dict[str, Any]:
+async def read_state(target: Collection, task: str) -> dict[str, Any]:
     return await target.database[TASKS].find_one({"_id": f"{task} {target.name}"}) or {}
 
 
-async def _update_state(target: Collection, task: str, change: dict[str, Any]) -> None:
+async def update_state(target: Collection, task: str, change: dict[str, Any]) -> None:
     change = {**change, "$setOnInsert": {"task": task, "collection": target.name}}
     await target.database[TASKS].update_one({"_id": f"{task} {target.name}"}, change, upsert=True)

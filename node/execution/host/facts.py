@@ -29,7 +29,7 @@ from node.spec.streams import (
     trace_cursor_field,
 )
 from node.spec.tenant_grants import UPSTREAM
-from plugins.capabilities import BUFFER_SINK
+from plugins.capabilities import BUFFER_SINK, ReadsOffsets
 from plugins.registry import PluginRegistry
 from plugins.tables.scopes import add_scope_to_key, name_main_task
 from state.facts import split_shard_key
@@ -224,6 +224,19 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """Return the name under which the sinks get the cursor; "" if they do not."""
         return trace_cursor_field(self.spec, self.stream, self.registry)
 
+    def choose_marked_field(self, index: int) -> str:
+        """Return the field by which a sink finds its newest rows; "" if the job cannot go back to an earlier value.
+
+        If a transform may change the cursor field, its original name is the best guess.
+        """
+        section = self.spec.incremental
+        if section is None or self.job.mode != "incremental" or self.job.site or has_placeholder(self.spec.sink[index]):
+            return ""
+        source = self.source_class
+        if source.captures_changes or source.compares_runs or issubclass(source, ReadsOffsets) or not source.replayable:
+            return ""
+        return self.trace_cursor_field() or section.field
+
     def build_sink_context(self, index: int, *, shard: str | None = None) -> SinkContext:
         job = self.job
         table = self.spec.sink[index]
@@ -250,6 +263,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             mixes_streams=self.spec.combine_streams and not has_placeholder(table),
             version_field=self.trace_cursor_field() if job.letters else "",
             changes=self.captures_changes,
+            cursor_field="" if job.letters or self.spec.expect.consumed else self.choose_marked_field(index),
         )
 
     def build_summary(

@@ -21,6 +21,9 @@ from plugins.sql.reading.row_filter import FilterResult, RowFilter
 from plugins.sql.reading.scan import KeysetScan
 from plugins.sql.reading.shards import prepare_scan
 from plugins.sql.text_rows import TextRows, encode_rows, measure_lines
+from plugins.tables.row_marks import (
+    find_newest_indexes,
+)
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -100,6 +103,7 @@ def _fill_encoded_rows(
         return False
     kinds = [column.driver_kind for column in rows.columns.values()]
     text = page.rows if isinstance(page.rows, TextRows) else encode_rows(page.rows, kinds)
+    encoded = EncodedRows(encoding, text.lines, functools.partial(_decode_lines, rows, kinds))
 
     if row_filter is not None:
         if not _is_worth_columns(page, row_filter):
@@ -111,8 +115,9 @@ def _fill_encoded_rows(
         table = arrow_pages.build_table(cursors, [rows.columns[row_filter.field]])
         if table is None or not _accept_all_rows(batch, rows, page, row_filter, table):
             return False
+        encoded.decode_newest = functools.partial(_decode_newest, rows, text, Columns(table))
 
-    batch.records = EncodedRows(encoding, text.lines, functools.partial(_decode_lines, rows, kinds))
+    batch.records = encoded
     batch.bytes = measure_lines(text.lines)
     return True
 
@@ -121,6 +126,19 @@ def _decode_lines(rows: KeysetScan, kinds: Sequence[str], lines: Sequence[bytes]
     page = RowPage(TextRows(lines, kinds))
     table = _build_table(rows, page, None)
     return rows.convert_page(page)[0] if table is None else Columns(table)
+
+
+def _decode_newest(rows: KeysetScan, text: TextRows, cursors: Columns, names: Sequence[str]) -> Sequence[Record]:
+    """See `EncodedRows.decode_newest`. `cursors`: the cursor column of the rows."""
+    lines = [text.lines[index] for index in find_newest_indexes(cursors, *cursors.table.column_names)]
+    return [
+        {
+            column.name: value if value is None or column.to_json is None else column.to_json(value)
+            for column, value in zip(rows.columns.values(), row, strict=False)  # a row may end with its position
+            if column.name in names
+        }
+        for row in TextRows(lines, text.kinds)
+    ]
 
 
 def _fill_columns(batch: Batch, rows: KeysetScan, page: RowPage, row_filter: RowFilter | None) -> bool:

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Checkpoint, CollectError, Field, Permanent, RecordError, RecordsRefused, Retryable
 from collect_node.plugin.bookmarks import advance_bookmarks
 from collect_node.plugin.context import NO_SCOPE, Scope
-from collect_node.plugin.data import list_batch_fields
+from collect_node.plugin.data import MAX_VERIFIED_ROWS, list_batch_fields
 from collect_node.plugin.runs import Publication, decide_publication
 from collect_node.plugin.tables import OnDelete, choose_on_delete
 from plugins.capabilities import RunCommit
@@ -34,6 +34,10 @@ from plugins.sql.connection import name_target
 from plugins.sql.database import Database, TableSchema, WriteRules
 from plugins.sql.state_place import StatePlace
 from plugins.sql.writing.constraints import Deletion, delete_together, find_blocking_key
+from plugins.sql.writing.newest_rows import (
+    MarkedRows,
+    look_up_marks,
+)
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SchemaManager, index_columns
 from plugins.sql.writing.scopes import check_scope_batch, count_scopes
@@ -43,6 +47,14 @@ from plugins.sql.writing.table_states import COMPACT_TASKS, CompactState, Stored
 from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.verify import count_rows
 from plugins.sql.writing.writer import Destination, PendingRecords, ShardWriter, TableWrite, name_key_table
+from plugins.tables.row_marks import (
+    PUBLISHED_MARKS,
+    RowMark,
+    RowState,
+    confirm_marks,
+    list_candidates,
+    mark_newest_rows,
+)
 
 _Part = tuple[str, Scope]
 """The rows that a run counts and replaces: a table, or one scope of it."""
@@ -242,6 +254,11 @@ class _Load:
     def changes_rows(self) -> bool:
         return bool(self.writes) or self.sweeps or self.kind is WriteKind.REPLACE
 
+    def list_mark_candidates(self) -> list[RowMark]:
+        commit = self.commits[0]
+        written = mark_newest_rows(commit.shard, commit.batches)
+        return list_candidates({PUBLISHED_MARKS: self.state.marks, commit.shard.shard: written}, commit.run.generation)
+
     async def may_share_table(self) -> bool:
         """Check that the other tasks of the table admit this one, and need not learn of lost or overwritten rows."""
         commit = self.commits[0]
@@ -297,6 +314,7 @@ class GroupCommit:
             try:
                 async with self.db.transaction():
                     loads, later = await self._plan_loads(commits)
+                    loads = await self._drop_restored(loads)
                     loads = self._drop_orphans([load for load in loads if await self._prepare_load(load)])
                     if not await self._create_tables(loads):
                         continue  # the tables exist now, so the next transaction can fill them
@@ -345,6 +363,21 @@ class GroupCommit:
 
         await self._describe_rules([load for load in loads.values() if load.schemas.table])
         return list(loads.values()), later
+
+    async def _drop_restored(self, loads: Sequence[_Load]) -> list[_Load]:
+        """Decline the runs that add to a table whose newest row is gone or has changed."""
+        marked = {load: load.state.marks[:1] for load in loads if load.commits[0].shard.cursor_field}
+        states = await self._look_up_marks(marked, self._rows)
+        return [load for load in loads if {"missing", "changed"}.isdisjoint(states.get(load, ()))]
+
+    async def _look_up_marks(
+        self, marked: Mapping[_Load, Sequence[RowMark]], rows: Mapping[_Part, int]
+    ) -> dict[_Load, list[RowState]]:
+        tables = [
+            MarkedRows(load.schemas, load.name, marks, rows.get(load.part, 0) < MAX_VERIFIED_ROWS)
+            for load, marks in marked.items()
+        ]
+        return dict(zip(marked, await look_up_marks(self.db, tables), strict=True))
 
     async def _read_targets(
         self, targets: Mapping[Target, RunCommit], *, has_scopes: bool
@@ -524,6 +557,12 @@ class GroupCommit:
         own = [load for load in loads if load.kind is not WriteKind.JOIN and load.schemas.table]  # JOIN stores no count
         changed = {load.part for load in own if load.changes_rows}
         rows = {**self._rows, **await self._count_parts(changed)}
+
+        candidates = {load: load.list_mark_candidates() for load in own if load.changes_rows}
+        for load, states in (await self._look_up_marks(candidates, rows)).items():
+            marks = confirm_marks(candidates[load], states)
+            if marks != list(load.state.marks):
+                targets.add_marks(_get_target(load.commits[0]), marks)
 
         digested = {}
         for load in own:

@@ -9,6 +9,7 @@ import dataclasses
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from collect_node.plugin import Retryable, RunSummary
+from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.runs import (
     Publication,
@@ -21,6 +22,9 @@ from collect_node.plugin.tables import (
 )
 from plugins.sql.database import PLACEHOLDER, Row, SqlCondition
 from plugins.sql.writing.moves import TableMove
+from plugins.sql.writing.newest_rows import (
+    publish_marks,
+)
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SinkPart
 from plugins.sql.writing.sequences import advance_sequences
@@ -101,7 +105,8 @@ class SqlPublisher(SinkPart):
         for name in names:
             await self.ownership.add_claim(name, TableClaim.PUBLISHED)
             await advance_sequences(self.db, self.schemas, name)
-        await self.verifier.record_counts()
+        counts = await self.verifier.record_counts()
+        await publish_marks(self, self.run.generation, is_small=counts.get(self.state.target, 0) < MAX_VERIFIED_ROWS)
         await self.state.upsert_row(TARGETS, {"published_generation": self.run.generation, "published": self.run.run})
         return await self.state.select_rows(TABLES, "run, name, staging")
 

@@ -7,6 +7,7 @@ commit and each publish locks too. So the task cannot write between the repair's
 
 import contextlib
 import dataclasses
+import functools
 from collections.abc import AsyncGenerator, Sequence
 from typing import Any
 
@@ -24,12 +25,15 @@ from collect_node.plugin.copies import (
     digest_rows,
 )
 from collect_node.plugin.tables import DELETED_AT, OnDelete
-from collect_node.plugin.values import convert_value
-from plugins.sql.database import PLACEHOLDER, Column, SqlCondition, join_and, join_or, match_keys
+from plugins.sql.database import PLACEHOLDER, Column, SqlCondition, join_and, join_or
 from plugins.sql.reading import relation
 from plugins.sql.reading.keyless_scan import SnapshotScan
 from plugins.sql.reading.scan import FIRST_ROWS, KeysetScan
 from plugins.sql.writing.constraints import delete_rows
+from plugins.sql.writing.newest_rows import (
+    match_stored_value,
+    track_marked_rows,
+)
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SinkPart
 from plugins.sql.writing.state import CLAIMS_TABLE, TABLES, TARGETS
@@ -185,22 +189,10 @@ class TableCopy(SinkPart):
         matches = []
         for key in {repr(key): key for key in keys}.values():
             with contextlib.suppress(ValueError, TypeError, OverflowError):  # no row can have such a key
-                matches.append(join_and(map(self._match_value, columns, key)))
+                matches.append(join_and(map(functools.partial(match_stored_value, self.db), columns, key)))
         return [
             join_or(matches[start : start + ROWS_PER_STATEMENT]) for start in range(0, len(matches), ROWS_PER_STATEMENT)
         ]
-
-    def _match_value(self, column: Column, value: Any) -> SqlCondition:
-        if value is None:
-            return SqlCondition(f"{column.quoted} IS NULL")
-        try:
-            value = convert_value(value, column.value_type)
-        except ValueError:
-            if self.db.typed and not (type(value) is int and self.db.writer.is_verbatim(column.field, column.field)):
-                raise
-        return match_keys(
-            self.db, [column], [self.db.writer.encode_column(column, [value])], self.db.writer.bind_encoded
-        )
 
     # ---- repairing
 
@@ -225,10 +217,11 @@ class TableCopy(SinkPart):
                 return False
 
             await db.writer.make_constraints_immediate()
-            await self._remove_rows(key, repair.deleted, self.on_delete)
-            await self._remove_rows(key, written, "delete")
-            for refusal in await writer.write(writes, search=False):
-                raise self._build_refusal(str(refusal.error))
+            async with track_marked_rows(self, self.name):
+                await self._remove_rows(key, repair.deleted, self.on_delete)
+                await self._remove_rows(key, written, "delete")
+                for refusal in await writer.write(writes, search=False):
+                    raise self._build_refusal(str(refusal.error))
         return True
 
     async def _find_targets(self) -> tuple[SqlCondition, str]:

@@ -117,6 +117,11 @@ from plugins.sql.writing.verify import SqlVerifier
 from plugins.sql.writing.writer import PendingRecords, RefusedWrite, ShardWriter, TableWrite, list_other_key_tables
 from plugins.tables.definitions import Definitions
 from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
+from plugins.tables.row_marks import (
+    RowCheck,
+    RowMark,
+    mark_newest_rows,
+)
 
 MAX_ROWS_PER_COMMIT = 20_000
 """The sink asks for a commit at this many records: about 30 MB, and a transaction of less than a second."""
@@ -203,6 +208,8 @@ class SqlSink(
         self._mirror: Mirror | None = None
         self._pending: dict[str, PendingRecords] = {}
         self._names = DestinationNames()
+        self._candidates: list[RowMark] = []
+        """The newest rows that this shard has committed."""
         self._admitted: set[str] = set()
         self._count = self._bulk_count = self._size = 0
         self._expects_new_keys = False
@@ -601,6 +608,14 @@ class SqlSink(
     async def verify_published(self, task: str, *, accept: bool) -> str:
         return await (await self._get_verifier(task)).verify_published(accept=accept)
 
+    async def check_rows(self, task: str, generation: int) -> RowCheck:
+        name = self.options.table
+        check = await (await self._get_verifier(task)).check_rows(generation)
+        if not await self._ownership.is_table_shared(name):
+            return check
+        has_other_writer = bool(await self._state.find_other_writer(name))
+        return msgspec.structs.replace(check, is_shared=True, has_other_writer=has_other_writer)
+
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
@@ -739,13 +754,18 @@ class SqlSink(
                     prepared = await self._writer.expect_new_keys(name, prepared)
             writes.setdefault(name if context.changes else "", []).extend(prepared)
 
-        async with db.transaction():
+        batches = [batch for pending in self._pending.values() for batch in pending.batches]
+        candidates = mark_newest_rows(context, batches, self._candidates)
+
+        async with db.transaction(), contextlib.AsyncExitStack() as stack:
             if search:
                 await state.select_rows(TARGETS, "run", db.for_update)
             await state.check_fence(context)
             stored = await state.read_checkpoint(context.run, context.shard) or NEW_CHECKPOINT
             require_position(stored.position, expected)
 
+            if any(batch.removes for batch in batches):
+                await stack.enter_async_context(newest_rows.track_marked_rows(self._verifier, self.options.table))
             await db.writer.make_constraints_immediate()
             for name, part in writes.items():
                 with self._names.blame(name):
@@ -757,6 +777,9 @@ class SqlSink(
 
             stored = Checkpoint(to.position, (stored.committed_records or 0) + self._count, to.max_cursor)
             await state.write_checkpoint(context.run, context.shard, stored, self._status)
+            if candidates != self._candidates:
+                await newest_rows.write_marks(state, context.shard, candidates)
+        self._candidates = candidates
 
     def _discard_refused_records(self, refusals: Sequence[RecordError]) -> RecordsRefused:
         """Remove the refused records from those that wait for the commit."""

@@ -28,10 +28,17 @@ from plugins.sql.writing.state import (
     CLAIMS_TABLE,
     COUNTS,
     IDENTITIES,
+    MARKS_RUN,
     POSITIONS,
     PUBLISHED,
     TABLES,
     TARGETS,
+)
+from plugins.tables.row_marks import (
+    PUBLISHED_MARKS,
+    RowMark,
+    decode_marks,
+    encode_marks,
 )
 from plugins.tables.scopes import name_shared_owner
 
@@ -66,7 +73,7 @@ class StoredTarget:
     """A settled target.
 
     `staging`: the staging tables that its runs have named. `min_rows`: see `COUNTS`. `has_other_writer`: another task
-    fills the table too.
+    fills the table too. `marks`: those of its last publish; see `newest_rows`.
     """
 
     history: SinkHistory = dataclasses.field(default_factory=SinkHistory)
@@ -74,6 +81,7 @@ class StoredTarget:
     staging: Sequence[str] = ()
     min_rows: int | None = None
     has_other_writer: bool = False
+    marks: Sequence[RowMark] = ()
 
     @property
     def published(self) -> tuple[int, str] | None:
@@ -112,7 +120,7 @@ class StoredTargets:
         targets = await self._select_rows(TARGETS, columns, keys, lock)
         known = list(targets)
         # The row without a run holds the bookmarks.
-        is_needed = " AND (position IS NOT NULL AND records > 0 OR run = '')"
+        is_needed = f" AND (position IS NOT NULL AND records > 0 OR run = '' OR run = '{MARKS_RUN}' AND shard = '')"
         positions = await self._select_rows(POSITIONS, "run, published, high", known, is_needed)
         counts = await self._select_rows(COUNTS, "min_rows", known, lock)
         staging = await self._select_rows(TABLES, "staging", known, " AND staging <> ''")
@@ -134,6 +142,7 @@ class StoredTargets:
                 staging=[table for (table,) in staging[key]],
                 min_rows=counts[key][0][0] if counts[key] else None,
                 has_other_writer=any(set(tasks) != {task} for _, *tasks in writers[name]),
+                marks=decode_marks(next((high for run, _, high in positions[key] if run == MARKS_RUN), "")),
             )
         return states
 
@@ -196,6 +205,9 @@ class StoredTargets:
     def add_bookmarks(self, key: Target, text: str) -> None:
         self.add_row(POSITIONS, *key, *BOOKMARKS_KEY.values(), None, 0, text, PUBLISHED)
 
+    def add_marks(self, key: Target, marks: Sequence[RowMark]) -> None:
+        self.add_row(POSITIONS, *key, MARKS_RUN, PUBLISHED_MARKS, None, 0, encode_marks(marks), PUBLISHED)
+
     def add_claims(self, task: str, claims: Claims, stored: Claims) -> None:
         for (name, claim), fields in claims.items():
             for field in fields - stored.get((name, claim), set()):
@@ -224,7 +236,7 @@ def _build_settled_history(
     [(*opened, generation, run, state_format)] = targets or [(None, None, 0, "", STATE_FORMAT)]
     [(identity,)] = identities or [("",)]
     # The row without a run holds the bookmarks.
-    shards = {(shard_run, status) for shard_run, status, _ in positions if shard_run}
+    shards = {(shard_run, status) for shard_run, status, _ in positions if shard_run not in ("", MARKS_RUN)}
     bookmarks = next((high for shard_run, _, high in positions if not shard_run), "")
 
     # No run has opened the target since the last publish, and no shard has unpublished records.

@@ -32,6 +32,9 @@ from plugins.sql.database import (
 from plugins.sql.writing import swap
 from plugins.sql.writing.constraints import delete_rows, find_incoming_foreign_keys
 from plugins.sql.writing.moves import TableMove
+from plugins.sql.writing.newest_rows import (
+    track_marked_rows,
+)
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import MAX_ALTER_ATTEMPTS, SchemaManager
 from plugins.sql.writing.state import POSITIONS, SHARD_COLUMN, STAGED, TABLES, StateTables
@@ -483,11 +486,12 @@ async def _erase_table_rows(ownership: TableOwnership, name: str, column: Column
         [[count]] = await db.fetch_rows(f"SELECT COUNT(*) {rows}", *where.values)
         if count and not erasure.plan:
             await _subtract_erased_rows(db, ownership.state, name, SqlCondition(rows, where.values), int(count))
-            if erasure.before:  # retention must not cascade into other tables
-                references = await schemas.find_foreign_keys(name, incoming=True)
-                await delete_rows(db, schemas.quote_table(name), references, where)
-            else:
-                await db.execute(f"DELETE {rows}", *where.values)
+            async with track_marked_rows(ownership, name):
+                if erasure.before:  # retention must not cascade into other tables
+                    references = await schemas.find_foreign_keys(name, incoming=True)
+                    await delete_rows(db, schemas.quote_table(name), references, where)
+                else:
+                    await db.execute(f"DELETE {rows}", *where.values)
 
             keeps_most = await db.fetch_rows(f"SELECT 1 FROM {schemas.quote_table(name)} LIMIT 1 OFFSET {count:d}")
             if not keeps_most:

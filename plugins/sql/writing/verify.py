@@ -3,11 +3,13 @@
 A restore or a failover takes the state tables back together with the records, so the state tables reveal it. A table
 that was dropped, truncated or restored alone leaves them as they are. To notice that, each publish records how many
 rows each table has, and the sink lowers that number whenever it deletes rows. Counting stops at `MAX_VERIFIED_ROWS`,
-so that it costs the same for any larger table. A scope counts its own rows only.
+so that it costs the same for any larger table. A scope counts its own rows only. `newest_rows` notices
+that a larger table was restored.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 import contextlib
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping, Sequence
 
@@ -18,6 +20,14 @@ from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from collect_node.plugin.state_format import STATE_FORMAT
 from collect_node.plurals import format_count
 from plugins.sql.database import PLACEHOLDER, Database
+from plugins.sql.writing.newest_rows import (
+    MarkedRows,
+    find_highest_value,
+    look_up_marks,
+    match_fields,
+    read_marks,
+    track_marked_rows,
+)
 from plugins.sql.writing.schema_manager import SinkPart
 from plugins.sql.writing.state import (
     BOOKMARKS_KEY,
@@ -28,6 +38,10 @@ from plugins.sql.writing.state import (
     STAGED,
     TABLES,
     TARGETS,
+)
+from plugins.tables.row_marks import (
+    PUBLISHED_MARKS,
+    RowCheck,
 )
 
 
@@ -46,12 +60,13 @@ class SqlVerifier(SinkPart):
         identity = identities[0][0] if identities else ""
         return SinkHistory(identity=identity, generation=generation or 0, run=run or "", bookmarks=bookmarks or "")
 
-    async def record_counts(self) -> None:
-        """Record the present size of the task's tables. Needs a transaction."""
+    async def record_counts(self) -> dict[str, int]:
+        """Record and return the present size of the task's tables. Needs a transaction."""
         await self.state.select_rows(COUNTS, "name", self.db.for_update)  # wait for an erasure that is deleting rows
-        for name in await self.state.list_tables():
-            row = {"name": name, "min_rows": await self._count_rows(name)}
-            await self.state.upsert_row(COUNTS, row, "name")
+        counts = {name: await self._count_rows(name) for name in await self.state.list_tables()}
+        for name, rows in counts.items():
+            await self.state.upsert_row(COUNTS, {"name": name, "min_rows": rows}, "name")
+        return counts
 
     async def raise_count(self, name: str, limit: int) -> None:
         """Record that a table has grown, counting up to `limit` rows. A loss stays visible. Needs a transaction."""
@@ -64,7 +79,8 @@ class SqlVerifier(SinkPart):
     async def track_deletions(self, names: Sequence[str]) -> AsyncIterator[None]:
         """Note the rows that the block deletes from these tables, which other tasks may share. Needs a transaction."""
         before = {name: await self._count_rows(name) for name in names}
-        yield
+        async with track_marked_rows(self, self.state.target):
+            yield
         for name, rows in before.items():
             await self.state.record_deletions(name, max(0, rows - await self._count_rows(name)))
 
@@ -76,11 +92,32 @@ class SqlVerifier(SinkPart):
             # The lock keeps the sink from deleting rows between the two reads.
             counts = await self.state.select_rows(COUNTS, "name, min_rows", self.db.for_update)
             for name, expected in counts:
-                if (rows := await self._count_rows(name)) < expected:
-                    return await self._describe_problem(
-                        name, f"has {format_count(rows, 'row')}, but had at least {expected:,}"
-                    )
+                if loss := await self._describe_loss(name, await self._count_rows(name), expected):
+                    return loss
             return ""
+
+    async def check_rows(self, generation: int) -> RowCheck:
+        """See `TracksNewestRows.check_rows`. It leaves out who else writes the table."""
+        name = self.state.target
+        async with self.db.transaction():
+            counts = await self.state.select_rows(COUNTS, "min_rows", self.db.for_update, name=name)
+            rows = await self._count_rows(name)
+            stored = (await read_marks(self.state)).get(PUBLISHED_MARKS, [])
+            marks = [mark for mark in stored if mark.generation == generation]
+            [states] = await look_up_marks(self.db, [MarkedRows(self.schemas, name, marks, rows < MAX_VERIFIED_ROWS)])
+
+        stored_value = None
+        if states[:1] == ["changed"]:
+            key = match_fields(self.db, await self.schemas.describe_table(name), marks[0].key)
+            assert key is not None
+            stored_value = await find_highest_value(self, marks[0].field, time.time(), key)
+        return RowCheck(
+            loss=await self._describe_loss(name, rows, counts[0][0] if counts else 0),
+            has_rows=rows > 0,
+            marks=tuple(states),
+            marked_value=marks[0].value if marks else None,
+            stored_value=stored_value,
+        )
 
     async def has_other_count(self, name: str) -> bool:
         """Check whether the table has more or fewer rows than at the last publish."""
@@ -88,7 +125,10 @@ class SqlVerifier(SinkPart):
             [await self._count_rows(name) != rows for (rows,) in await self.state.select_rows(COUNTS, "min_rows")]
         )
 
-    async def _describe_problem(self, name: str, problem: str) -> str:
+    async def _describe_loss(self, name: str, rows: int, expected: int) -> str:
+        if rows >= expected:
+            return ""
+        problem = f"has {format_count(rows, 'row')}, but had at least {expected:,}"
         if not await self.schemas.describe_table(name):
             problem = "does not exist"
         return f"table {name!r} of {self.db.label} {problem}"

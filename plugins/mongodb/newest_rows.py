@@ -1,0 +1,120 @@
+"""Stores and looks up the marks of a collection; see `plugins.tables.row_marks`.
+
+They are in the task's document of `_collect_tasks`: in `marks`, and by shard in `candidates`.
+"""
+
+import contextlib
+import dataclasses
+import itertools
+import time
+from collections.abc import AsyncIterator, Sequence
+from typing import Any
+
+from collect_node.plugin import RunSummary
+from collect_node.plugin.context import Scope
+from collect_node.plugin.data import MAX_VERIFIED_ROWS
+from plugins.mongodb import verify
+from plugins.mongodb.connection import Collection
+from plugins.mongodb.copies import list_bson_forms
+from plugins.mongodb.incremental import find_present_maximum
+from plugins.mongodb.scopes import TASKS, match_scope
+from plugins.tables.row_marks import (
+    PUBLISHED_MARKS,
+    RowCheck,
+    RowMark,
+    RowState,
+    confirm_marks,
+    decode_marks,
+    drop_touched_marks,
+    encode_marks,
+    list_candidates,
+)
+
+
+@dataclasses.dataclass
+class CollectionMarks:
+    """The marks of one task in one collection."""
+
+    target: Collection
+    task: str
+    scope: Scope
+
+    async def write_candidates(self, shard: str, marks: Sequence[RowMark]) -> None:
+        field = f"candidates.{shard.encode().hex()}"  # the key of a shard may have a dot
+        await verify.update_state(self.target, self.task, {"$set": {field: encode_marks(marks)}})
+
+    async def publish_marks(self, run: RunSummary) -> None:
+        """Replace the candidates of the shards by the marks of the collection. Its count must be recorded already."""
+        state = await verify.read_state(self.target, self.task)
+        texts = {**state.get("candidates", {}), PUBLISHED_MARKS: state.get("marks", "")}
+        if not any(texts.values()):
+            return
+
+        candidates = list_candidates({shard: decode_marks(text) for shard, text in texts.items()}, run.generation)
+        if not run.key and state["min_documents"] >= MAX_VERIFIED_ROWS:  # an upsert always has an index
+            indexed = await self._list_indexed_fields()
+            candidates = [mark for mark in candidates if not indexed.isdisjoint(mark.key)]
+        marks = encode_marks(confirm_marks(candidates, await self._look_up(candidates)))
+        await verify.update_state(self.target, self.task, {"$set": {"marks": marks}, "$unset": {"candidates": ""}})
+
+    async def check_rows(self, generation: int) -> RowCheck:
+        target = self.target
+        state = await verify.read_state(target, self.task)
+        marks = [mark for mark in decode_marks(state.get("marks", "")) if mark.generation == generation]
+        states = await self._look_up(marks)
+        stored_value = None
+        if states[:1] == ["changed"]:
+            stored_value = await find_present_maximum(target, self._match_key(marks[0]), marks[0].field, time.time())
+
+        has_other_writer = not self.scope and await verify.has_other_writer(target, self.task)
+        return RowCheck(
+            loss=await verify.verify_published(target, self.task, self.scope, accept=False),
+            has_rows=await target.find_one(match_scope(self.scope), {"_id": 1}) is not None,
+            marks=tuple(states),
+            marked_value=marks[0].value if marks else None,
+            stored_value=stored_value,
+            is_shared=not self.scope and await verify.is_collection_shared(target, self.task),
+            has_other_writer=has_other_writer,
+        )
+
+    @contextlib.asynccontextmanager
+    async def track_marked_rows(self, *, may_delete: bool = True) -> AsyncIterator[None]:
+        """Drop the marks of the documents that the block deletes or changes, also those of other tasks."""
+        tasks = self.target.database[TASKS]
+        query: dict[str, Any] = {"collection": self.target.name, "marks": {"$exists": True}}
+        if self.scope:
+            query["_id"] = f"{self.task} {self.target.name}"
+        states = await tasks.find(query, {"marks": 1}).to_list() if may_delete else []
+        before = [await self._look_up(decode_marks(state["marks"])) for state in states]
+        yield
+        for state, old in zip(states, before, strict=True):
+            marks = decode_marks(state["marks"])
+            kept = drop_touched_marks(marks, old, await self._look_up(marks))
+            if kept != marks:
+                await tasks.update_one(state, {"$set": {"marks": encode_marks(kept)}})
+
+    async def _look_up(self, marks: Sequence[RowMark]) -> list[RowState]:
+        return [await self._look_up_mark(mark) for mark in marks]
+
+    async def _look_up_mark(self, mark: RowMark) -> RowState:
+        key = self._match_key(mark)
+        is_in_key = mark.value is None or mark.field in mark.key
+        has_value = {} if is_in_key else {mark.field: {"$in": list_bson_forms(mark.value, numbers=True)}}
+        if await self.target.find_one(key | has_value, {"_id": 1}):
+            return "present"
+        return "changed" if await self.target.find_one(key, {"_id": 1}) else "missing"
+
+    def _match_key(self, mark: RowMark) -> dict[str, Any]:
+        forms = {field: list_bson_forms(value, numbers=True) for field, value in mark.key.items()}
+        scope = match_scope(self.scope)
+        # In a scope, the key of an upsert or the `_id` of the source is part of `_id`; see `qualify_id`.
+        if self.scope and (self.scope.column in forms or "_id" in forms):
+            names = [name for name in forms if name != self.scope.column] if self.scope.column in forms else ["_id"]
+            combinations = itertools.product(*(forms[name] for name in names))
+            return {"_id": {"$in": [scope | dict(zip(names, values, strict=True)) for values in combinations]}}
+        return scope | {field: {"$in": values} for field, values in forms.items()}
+
+    async def _list_indexed_fields(self) -> set[str]:
+        """List the fields with which an index begins, apart from that of the scope."""
+        indexes = (await self.target.index_information()).values()
+        return {next((field for field, _ in index["key"] if field != self.scope.column), "") for index in indexes}
