@@ -30,6 +30,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import JobRun, build_failure_fields, build_report
 from node.execution.jobs.planning import agree_on_plan
 from node.execution.jobs.small_runs import DeferredSinks, may_commit_at_once, queue_commit
+from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
 from node.execution.pipeline.mask_keys import bind_run_keys
 from node.execution.pipeline.sink_check import verify_sink
 from node.spec.masks import hides_cursor
@@ -52,7 +53,11 @@ async def _agree_on_plan(table: PlannedTable) -> bool:
     own = table.plan
     assert own is not None
     async with table.plugins.open_sink(0) as sink:
-        await verify_sink(table.plugins, 0, require_capability(sink, Verifiable))
+        try:
+            await verify_sink(table.plugins, 0, require_capability(sink, Verifiable), may_rewind=True)
+        except RewindNeeded as needed:
+            table.plugins = rewind_job(table.plugins, needed)
+            raise
         table.plan = await agree_on_plan(table.plugins.facts, 0, sink, own)
     bind_run_keys(table.plugins)
     return table.plan is own
@@ -196,7 +201,7 @@ class TargetRun:
             stream = table.state.stream.plan
             self.status = replace(self.status, tables=self.status.tables | {stream.name: stream.label})
             try:
-                self._record_table(plugins, table.advance_state(await self._copy_table(table)))
+                self._record_table(plugins, table.advance_state(await self._copy_or_rewind(planner, table)))
             except _JobEnded as ended:
                 self._record_failure(stream.name, ended.report)
 
@@ -219,6 +224,16 @@ class TargetRun:
             cursors[stream.name] = cursor
         tables = status.tables | {stream.name: stream.label}
         self.status = replace(status, rows=status.rows + state.rows, cursors=cursors, tables=tables)
+
+    async def _copy_or_rewind(self, planner: TablePlanner, table: PlannedTable) -> Checkpoint:
+        """Copy a table. If its sink turns out to lack rows, plan it again from there. Raises _JobEnded."""
+        try:
+            return await self._copy_table(table)
+        except _JobEnded as ended:
+            if ended.report.code != RewindNeeded.code:
+                raise
+        await self._run_call(table.plugins, functools.partial(planner.plan_again, table), lambda: planner.step)
+        return await self._copy_table(table)
 
     async def _copy_table(self, table: PlannedTable) -> Checkpoint:
         """Read and publish a table, and return where it has ended. Raises _JobEnded."""

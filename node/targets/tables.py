@@ -129,6 +129,11 @@ class TablePlanner(planning.RunPlanner):
                 except Exception as error:  # noqa: BLE001 -- the other tables continue
                     self.failed.append(self._mark_stream_failed(stream, error))
 
+    async def plan_again(self, table: PlannedTable) -> None:
+        """Replace the plan of a table whose job now begins at another value."""
+        async with self._plugins.open_source() as source:
+            table.plan = await self._ask_source(source, table.plugins)
+
     async def _read_states(self, labels: dict[str, str]) -> None:
         """Give the job what the sink knows about these tables."""
         job = self._facts.job

@@ -3,7 +3,7 @@
 import contextlib
 import functools
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -20,9 +20,10 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
     Verifiable,
+    ordering,
 )
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
-from collect_node.plugin.data import SinkContent
+from collect_node.plugin.data import SinkContent, list_batch_fields
 from collect_node.plugin.options import OptionProblem, PluginUsage
 from collect_node.plugin.outdated import refuse_outdated_records
 from collect_node.plugin.tables import (
@@ -32,10 +33,12 @@ from collect_node.plugin.tables import (
     check_table_options,
     find_unsupported_deletes,
 )
-from plugins.capabilities import ListsCopies, ReopensGenerations
+from plugins.capabilities import ListsCopies, ReopensGenerations, TracksNewestRows
+from plugins.reading.future import is_ahead
 from plugins.sqlalchemy.connection import DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
 from plugins.tables.buffer import MAX_BUFFERED_BYTES, MAX_BUFFERED_RECORDS
 from plugins.tables.names import INTERNAL_PREFIX
+from plugins.tables.row_marks import RowCheck
 
 if TYPE_CHECKING:
     import sqlalchemy as sa
@@ -58,7 +61,9 @@ class SqlAlchemySinkOptions(SqlAlchemyOptions, kw_only=True):
         return find_unsupported_deletes(self.on_delete, usage)
 
 
-class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, ReopensGenerations, Repairable, ListsCopies):
+class SqlAlchemySink(
+    Sink[SqlAlchemySinkOptions], Verifiable, ReopensGenerations, Repairable, ListsCopies, TracksNewestRows
+):
     """Tables of other SQL databases, through SQLAlchemy."""
 
     modes = frozenset({"upsert", "append", "replace"})
@@ -174,6 +179,22 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, ReopensGenerations
     async def count_copy(self, copy: CopyContext) -> int:
         limit = copy.count_limit
         return await self._run(lambda writer: writer.open_table(name=writer.name_table(copy.stream)).count_rows(limit))
+
+    async def check_rows(self, task: str, generation: int) -> RowCheck:  # noqa: ARG002 -- the contract's
+        """This sink keeps no marks, so it notices a restore only by the number of rows."""
+        copy = CopyContext(task=task, count_limit=1)
+        loss = await self.verify_published(task, accept=False)
+        has_rows = not loss or await self.count_copy(copy) > 0
+        return RowCheck(loss=loss, has_rows=has_rows, is_shared=(await self.describe_copy(copy)).is_shared)
+
+    async def find_highest_value(self, copy: CopyContext, field: str, now: float) -> Any:
+        highest = ordering.MaxValue()
+        async with contextlib.aclosing(self.read_copy(copy, RowSelection())) as batches:
+            async for batch in batches:
+                name = next((name for name in list_batch_fields(batch) if name.casefold() == field.casefold()), field)
+                values = ordering.get_column(batch.records, name)
+                highest = highest.include_values(value for value in values if not is_ahead(value, now))
+        return highest.to_cursor(text=False)
 
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         return await self._run(lambda writer: writer.repair_copy(copy, repair))

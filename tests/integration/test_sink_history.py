@@ -18,7 +18,7 @@ from collect_node import AsyncClient
 from collect_node.schema.backup import ImportRequest, TaskHistory
 from collect_node.schema.tasks import Task
 from node.cli.app import run_command as collect
-from node.cli.failures import OK
+from node.cli.failures import OK, PARTLY
 from tests.integration.destinations import (
     BucketDestination,
     DatabaseServerDestination,
@@ -147,7 +147,10 @@ async def test_a_restored_sink_stops_the_task_until_the_user_decides(copy: CopyT
     copy.destination.restore(backup)
     third = copy.add_rows()
     for _ in range(2):
-        copy.assert_stopped(await copy.run(), "restored from a backup", *BOTH_REMEDIES)
+        if isinstance(copy.destination, SqliteDestination | DatabaseServerDestination | MongoDestination):
+            copy.assert_stopped(await copy.run(), f"`collect state set {copy.name} 10`", "--accept-sink")
+        else:
+            copy.assert_stopped(await copy.run(), "restored from a backup", *BOTH_REMEDIES)
     assert copy.destination.read_ids() == first
     assert (await copy.run("--accept-sink")).state == "succeeded"
     fourth = copy.add_rows()
@@ -157,6 +160,29 @@ async def test_a_restored_sink_stops_the_task_until_the_user_decides(copy: CopyT
     copy.destination.restore({})
     copy.assert_stopped(await copy.run(), "no trace of the earlier runs", *BOTH_REMEDIES)
     copy.assert_complete(await copy.run("--full-refresh"))
+
+
+@for_sinks("sqlite", "mongodb")
+@pytest.mark.campaign("mongodb")
+@pytest.mark.parametrize("options", [{"key": ["id"]}, {"mode": "append"}], ids=["upsert", "append"])
+async def test_a_restored_database_gets_its_rows_back(copy: CopyTask, options: dict[str, Any]) -> None:
+    copy.add_rows()
+    await copy.submit(**INCREMENTAL, sink={**copy.destination.sink, **options})
+    backup = copy.destination.take_backup()
+    copy.add_rows()
+    await copy.run()
+    copy.destination.restore(backup)
+    copy.add_rows()
+    if "key" not in options:
+        await copy.run_cli("state", "set", copy.name, "10", "--yes")
+    copy.assert_complete(await copy.run())
+
+    erase_newest_row = ["task", "erase", "id", "30", "--task", copy.name, "--yes", "--url", copy.node.url]
+    assert await asyncio.to_thread(collect, erase_newest_row) == PARTLY  # the cursor still has that value
+    task = await copy.run()
+    assert task.state == "succeeded"
+    assert task.run is not None
+    assert not task.run.warnings
 
 
 @for_sinks(*SINKS_THAT_CHECK_RECORDS)

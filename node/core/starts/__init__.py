@@ -12,6 +12,7 @@ do not know who is asking. To handle a new situation, add a fact and a rule here
     what only a target has             node.targets.starts, and node.targets.logs for a change stream
     a task with a single table         node.core.scheduling.run_start
     any of them, with the source open  node.execution.checks.replaced_server
+    any of them, with the sink open    node.execution.pipeline.lost_rows
 
 Whether the user must confirm a start is a separate question, which `node.spec.write_modes` answers.
 """

@@ -9,6 +9,7 @@ class StartAction(enum.Enum):
 
     RESUME = "finish the last run, from its checkpoints"
     CONTINUE = "begin a new run at the cursor"
+    REWIND = "begin a new run at the highest cursor value of the table"
     RELOAD = "read all rows, and keep those that the table has"
     START_OVER = "read all rows, and replace those that the table has"
     ROLL_BACK = "withdraw a refresh that was never published, and then decide again"
@@ -26,6 +27,8 @@ class StartReason(enum.Enum):
     FAILED_REFRESH = "a refresh or replacement has failed before it was published"
     OTHER_SERVER = "another server answers for the source"
     GIVEN_START = "the user has said where the rows of the table end"
+    ROWS_ERASED = "the table has fewer rows, but still its newest ones"
+    RESTORED = "the newest rows of the table are missing or older"
     SOURCE_CHANGED = "the input has changed since the last run was interrupted"
     WOULD_DOUBLE = "a reload without a key would store the rows twice"
     MOVED = "the cursor belongs to another address or other options"

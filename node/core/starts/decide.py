@@ -42,6 +42,8 @@ def decide_start(facts: StartFacts) -> TableStart:
         return _keep_rows(facts, StartAction.RELOAD, StartReason.REQUESTED)
     if intent.appends and past.has_progress and past.has_other_server:
         return _append_from_other_server(facts, past)
+    if _has_lost_rows(facts, past):
+        return _recover_lost_rows(facts)
     return _follow_last_run(facts, past)
 
 
@@ -92,6 +94,23 @@ def _must_roll_back(facts: StartFacts) -> bool:
 
 def _is_copy_gone(facts: StartFacts, past: KnownPast) -> bool:
     return past.has_progress and not (facts.table.has_rows or facts.table.is_consumed)
+
+
+def _has_lost_rows(facts: StartFacts, past: KnownPast) -> bool:
+    table = facts.table
+    return past.has_progress and not table.is_consumed and (table.has_fewer_rows or table.lacks_newest_rows)
+
+
+def _recover_lost_rows(facts: StartFacts) -> TableStart:
+    """Old rows were erased on purpose, and must not come back. The newest ones are lost by a restore."""
+    if not facts.table.lacks_newest_rows:
+        return _keep_rows(facts, StartAction.CONTINUE, StartReason.ROWS_ERASED)
+    if facts.intent.appends and not facts.intent.accepts_restore:
+        return TableStart(StartAction.REFUSE, StartReason.RESTORED)
+    if facts.table.knows_highest_value:
+        return _keep_rows(facts, StartAction.REWIND, StartReason.RESTORED)
+    action = StartAction.CONTINUE if facts.intent.appends else StartAction.RELOAD
+    return _keep_rows(facts, action, StartReason.RESTORED)
 
 
 def _is_superseded(facts: StartFacts, past: KnownPast) -> bool:

@@ -14,6 +14,7 @@ class Intent:
         accepts_new: The run is to copy tables or columns that a mask has held back so far.
         accepts_sink: The cursor is to apply, whatever has happened to the sink or to the address of the source.
         can_ask: The caller can have a start confirmed. A target starts in the middle of a run, so it cannot.
+        accepts_restore: An append may go on although its table was restored.
         is_edited: The job was reset or edited since its last run, in a way that makes the earlier rows invalid.
         is_incremental: A run reads only what is new.
         follows_log: The source is a change stream.
@@ -31,6 +32,7 @@ class Intent:
     accepts_new: bool = False
     accepts_sink: bool = False
     can_ask: bool = True
+    accepts_restore: bool = False
     is_edited: bool = False
     is_incremental: bool = True
     follows_log: bool = False
@@ -92,6 +94,9 @@ class FoundTable:
         has_rows: The table exists, and is not empty.
         ends_at_start: Its highest cursor value is the one that the user has given as `incremental.start`.
         has_failed_refresh: The newest generation was never published, and the sink can return to the one before.
+        has_fewer_rows: Somebody else has deleted rows since the last run.
+        lacks_newest_rows: The newest rows that the job has published are missing or older.
+        knows_highest_value: The highest cursor value of the job's own rows is known.
         is_consumed: Another program removes the rows on purpose.
         is_expendable: Replacing the rows would lose none that the write mode keeps.
         knows_job: A job with this name has written there.
@@ -108,6 +113,9 @@ class FoundTable:
     has_rows: bool = True
     ends_at_start: bool = False
     has_failed_refresh: bool = False
+    has_fewer_rows: bool = False
+    lacks_newest_rows: bool = False
+    knows_highest_value: bool = False
     is_consumed: bool = False
     is_expendable: bool = False
     knows_job: bool = True

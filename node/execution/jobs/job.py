@@ -64,6 +64,7 @@ from node.execution.jobs.small_runs import DeferredSinks, may_commit_at_once, qu
 from node.execution.jobs.steps import StepRunner
 from node.execution.jobs.trial import read_short_sample
 from node.execution.pipeline.bookmarks import build_bookmark
+from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
 from node.execution.pipeline.pipeline import Pipeline
 from node.execution.pipeline.sink_check import (
     ShardsLost,
@@ -358,7 +359,15 @@ class JobRun:
 
         sinks = self._defer_sinks() if publish else None
         self._pipeline = pipeline = build_pipeline(self.plugins, self.control, self._emit, sinks)
-        await pipeline.run()
+        try:
+            await pipeline.run()
+        except RewindNeeded as needed:
+            if self.job.plan is not None and self.job.target:  # its `TargetRun` must plan again
+                raise
+            await pipeline.close()
+            self.plugins = rewind_job(self.plugins, needed)
+            self.job = self.plugins.facts.job
+            return await self._run_shard(publish=publish)
         if not pipeline.done:
             return self._describe_early_stop()
 

@@ -42,6 +42,7 @@ from node.execution.jobs.small_runs import is_small_source, publish_plan
 from node.execution.jobs.small_streams import SmallStreamCopier, adopt_copied_stream
 from node.execution.jobs.stream_order import order_by_references
 from node.execution.jobs.stream_starts import continue_only_stream, plan_stream_start
+from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
 from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
@@ -276,6 +277,12 @@ class RunPlanner:
 
     async def _plan_shards(self, source: Source, plugins: JobPlugins) -> FixedPlan:
         """Plan the shards of one stream, check its sinks, and return the plan that counts."""
+        try:
+            return await self._plan_with_sinks(source, plugins)
+        except RewindNeeded as needed:
+            return await self._plan_shards(source, rewind_job(plugins, needed))
+
+    async def _plan_with_sinks(self, source: Source, plugins: JobPlugins) -> FixedPlan:
         facts = plugins.facts
         plan = await self._ask_source(source, plugins)
         if not source.declares_fields:
@@ -356,7 +363,8 @@ class RunPlanner:
         sink = await plugins.create_sink(index)
         try:
             if isinstance(sink, Verifiable):
-                await verify_sink(plugins, index, sink)
+                await verify_sink(plugins, index, sink, may_rewind=True)
+                self._plugins.notices.pending.add_notices(plugins.notices.pending.select_warnings())
             if plugins.facts.stream_name and isinstance(sink, HasReferences):
                 self._references[index, plugins.facts.stream_name] = await sink.find_references(
                     plugins.facts.job.key.task

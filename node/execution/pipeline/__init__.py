@@ -8,6 +8,7 @@
     sinks              writes to the sinks of a shard and tracks the position of each
     sink_check         checks that a sink and the mesh agree about the earlier runs and the finished shards
     failed_refresh     returns a sink to its state before a refresh that was never published
+    lost_rows          goes on after rows of the sink were erased, or its table was restored
     highest_value      finds the highest cursor value in a sink
     other_writers      keeps a job out of another task's table, or lets it take that of a deleted task
     bookmarks          the state that a command leaves in its sink for its next call

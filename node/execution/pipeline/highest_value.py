@@ -8,7 +8,7 @@ from node.execution.host.plugins import JobPlugins
 from plugins.capabilities import TracksNewestRows
 
 
-async def find_highest_value(plugins: JobPlugins, sink: Sink) -> Any:
+async def find_highest_value(plugins: JobPlugins, sink: Sink | TracksNewestRows) -> Any:
     """Return the highest value of the job's cursor field in the sink, in JSON form. It may scan the table.
 
     Times in the future are ignored. Returns None if there is no value, if a transform changes the field, or if the

@@ -7,7 +7,7 @@ makes the decision. Sinks only report facts, and only if they are `Verifiable`.
     foreign   The sink was written by another task with the same id. Ids derive from names and the first run is always
               "0-submit", so the sink would take the other task's run for this one.
     taken     The task is new there, and another task or tenant needs the sink for itself; see `other_writers`.
-    behind    The sink lacks published records, and the cursor is already past them.
+    behind    The sink lacks published records, and the cursor is already past them. `lost_rows` may find a way on.
     ahead     The sink has runs that the mesh does not know, so the old cursor would collect their records again.
 
 Because every run checks before it publishes, it is enough to compare the last published run. The cost does not grow
@@ -40,6 +40,7 @@ from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.bookmarks import get_draft
 from node.execution.pipeline.log_identity import LogIdentity, build_log_identity
+from node.execution.pipeline.lost_rows import Reread, TableReview, require_rewound
 from node.execution.pipeline.mask_keys import (
     KeyBinding,
     bind_run_keys,
@@ -59,7 +60,8 @@ from node.execution.pipeline.other_writers import (
 )
 from node.spec.streams import has_several_streams
 from node.spec.write_modes import hash_filter
-from plugins.capabilities import require_capability
+from plugins.capabilities import TracksNewestRows, require_capability
+from plugins.tables.row_marks import RowCheck
 from state.facts import FIRST_RUN, Millis
 
 RESUBMIT_WINDOW_MS = 86_400_000
@@ -82,6 +84,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     `is_command`: it is `collect copy`. Version 3.0.0 does not say so. `log`: set if it follows a log.
     `before_refresh`: the identity of the rows that this run replaces; "" if there were none. See `failed_refresh`.
     `target_log`: set if it is a target that follows a log; see `node.targets.logs`.
+    `keeps_marks`, `reread`: see `TableReview` and `Reread`. Version 3.1.0 stores neither.
     """
 
     created_ms: Millis
@@ -105,6 +108,8 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     is_command: bool = False
     log: LogIdentity | None = None
     target_log: Any = None
+    keeps_marks: bool = False
+    reread: Reread | None = None
 
     @property
     def needs_own_table(self) -> bool:
@@ -123,7 +128,7 @@ class SinkFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     `missing`: describes published records that are gone. `has_leftovers`: the sink has no identity, but has commits
     under the id of a first run that has not begun. `deduplicates`: a repeated run stores nothing twice.
-    `replayable`: the source can deliver the sink's records again.
+    `replayable`: the source can deliver the sink's records again. `rows`: set if the sink has checked its newest rows.
     """
 
     history: SinkHistory
@@ -132,6 +137,7 @@ class SinkFacts(msgspec.Struct, frozen=True, kw_only=True):
     has_leftovers: bool = False
     deduplicates: bool = False
     replayable: bool = True
+    rows: RowCheck | None = None
 
 
 class ConflictReason(msgspec.Struct, frozen=True):
@@ -139,6 +145,7 @@ class ConflictReason(msgspec.Struct, frozen=True):
 
     `acceptance`: what the user accepts by continuing; "" if the task cannot continue.
     `deletes_rows`: continuing deletes rows of the sink. `takes_over`: it replaces all of them, as a full refresh does.
+    `repair`: how to get the missing rows without a full refresh, if there is a way.
     """
 
     code: str
@@ -147,6 +154,7 @@ class ConflictReason(msgspec.Struct, frozen=True):
     cause: str = ""
     deletes_rows: bool = False
     takes_over: bool = False
+    repair: str = ""
 
 
 class SinkConflict(Permanent):
@@ -363,11 +371,16 @@ def _has_job_begun(job: Job) -> bool:
     return job.key.kind == "publish" or job.resume is not None
 
 
+def _lacks_last_run(job: Job, past: TaskPast, history: SinkHistory) -> bool:
+    expected = past.last_run_with_records
+    return bool(expected) and (history.generation, history.run) < (job.generation, expected)
+
+
 def _describe_sink_loss(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> str:
     """Describe the published records that the sink lacks; "" if there are none."""
     history = sink.history
     expected = past.last_run_with_records
-    if not expected or (history.generation, history.run) >= (job.generation, expected):
+    if not _lacks_last_run(job, past, history):
         hint = "If another program removes them on purpose, set expect.consumed = true"
         return sink.missing and f"published rows are missing: {sink.missing}. {hint}"
 
@@ -384,10 +397,13 @@ def _describe_sink_loss(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFact
     )
 
 
-async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task: str = "") -> None:
+async def verify_sink(
+    plugins: JobPlugins, index: int, sink: Verifiable, *, task: str = "", may_rewind: bool = False
+) -> None:
     """Check the sink against the task's past, and store the task's identity there. Raises SinkConflict.
 
-    `task`: the id of a member of a bundle.
+    `task`: the id of a member of a bundle. `may_rewind`: the run is about to begin, and the caller handles
+    RewindNeeded.
     """
     facts = plugins.facts
     job = facts.job
@@ -400,12 +416,11 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
     state = await _read_sink_facts(facts, plugins.notices, index, sink, task, past)
     if await _meet_other_writers(plugins, index, sink, task, state.history):
         state = await _read_sink_facts(facts, plugins.notices, index, sink, task, past)
-    if conflict := find_sink_conflict(job, facts.spec, past, state):
-        raise _build_conflict_error(facts, conflict, _find_newest_generation(state))
+    reread = await _resolve_conflict(plugins, index, sink, state, may_rewind=may_rewind)
 
     if has_mask_keys(facts):
         await _bind_mask_keys(plugins, index, sink, state, past)
-    identity = build_identity(plugins, index, past)
+    identity = msgspec.structs.replace(build_identity(plugins, index, past), reread=reread)
     if state.identity and facts.spec.sink[index].get("mode") != "upsert":  # the rows stay until the run is published
         known = state.identity
         identity = msgspec.structs.replace(identity, fingerprint=known.fingerprint, fingerprinted=known.fingerprinted)
@@ -415,10 +430,52 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
     if job.is_command and state.history.run and state.history.generation < job.generation:
         identity = msgspec.structs.replace(identity, before_refresh=await _recall_published_identity(sink, task, state))
 
-    if identity == state.identity:
-        return
-    await sink.write_identity(task, encode_identity(identity))
-    await _alert_of_other_rows(plugins, index, past, state, identity)
+    if identity != state.identity:
+        await sink.write_identity(task, encode_identity(identity))
+        await _alert_of_other_rows(plugins, index, past, state, identity)
+    if may_rewind:
+        require_rewound(job, index, reread)
+
+
+async def _resolve_conflict(
+    plugins: JobPlugins, index: int, sink: Verifiable, state: SinkFacts, *, may_rewind: bool
+) -> Reread | None:
+    """Raise SinkConflict unless the run may write to the sink. Returns the rows that must be read again."""
+    facts = plugins.facts
+    job = facts.job
+    assert job.past is not None
+    identity = state.identity
+    pending = _find_pending_reread(job, state.history, identity)
+    conflict = find_sink_conflict(job, facts.spec, job.past, state)
+
+    recovery = None
+    if state.rows and (conflict is None or conflict.code == "sink-behind"):
+        begun_run = identity.run if identity else ""
+        recovery = await TableReview(
+            plugins=plugins,
+            index=index,
+            sink=require_capability(sink, TracksNewestRows),
+            check=state.rows,
+            pending=pending,
+            went_back=_lacks_last_run(job, job.past, state.history),
+            has_begun=not may_rewind or bool(job.letters) or begun_run == job.sink_run,
+            keeps_marks=bool(identity and identity.keeps_marks),
+            is_settled=begun_run == state.history.run,
+        ).choose_recovery()
+
+    if recovery and not recovery.refusal:
+        return recovery.reread
+    if recovery:
+        conflict = ConflictReason("sink-behind", recovery.refusal, "accept the gap", repair=recovery.remedy)
+    if conflict:
+        raise _build_conflict_error(facts, conflict, _find_newest_generation(state))
+    # This run has not looked at the rows, so it leaves them to one that does.
+    return msgspec.structs.replace(pending, run="") if pending and not job.past.accept_sink else None
+
+
+def _find_pending_reread(job: Job, history: SinkHistory, identity: TaskIdentity | None) -> Reread | None:
+    reread = identity.reread if identity and history.generation == job.generation else None
+    return reread if reread and reread.run != history.run else None
 
 
 async def _recall_published_identity(sink: Verifiable, task: str, state: SinkFacts) -> str | None:
@@ -523,11 +580,18 @@ async def _read_sink_facts(
         identity = None
 
     missing = ""
+    rows = None
     if _continues_published_rows(job, past, history, identity):
         # Missing rows are no conflict if the user has accepted the sink, if another program removes them on purpose
         # (`consumed`), or if `collect copy` (which has `bookmarks`) continues no earlier run.
         accepts = past.accept_sink or spec.expect.consumed or bool(job.bookmarks and not past.last_run)
-        missing = await _find_missing_records(facts, notices, sink, task, accept=accepts)
+        if not accepts and isinstance(sink, TracksNewestRows) and facts.choose_marked_field(index):
+            rows = await sink.check_rows(task, job.generation)
+            if len(decode_bookmarks(history.bookmarks)) > 1:  # jobs with one name share their id
+                rows = msgspec.structs.replace(rows, is_shared=True)
+            missing = rows.loss
+        else:
+            missing = await _find_missing_records(facts, notices, sink, task, accept=accepts)
 
     has_leftovers = False
     is_new = job.sink_run == FIRST_RUN and not (_has_job_begun(job) or past.later_runs)
@@ -541,6 +605,7 @@ async def _read_sink_facts(
         history=history,
         identity=identity,
         missing=missing,
+        rows=rows,
         has_leftovers=has_leftovers,
         deduplicates=merges_keys or not facts.replayable,
         replayable=facts.replayable,
@@ -671,6 +736,10 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
         is_loss = has_lost_rows and not facts.spec.expect.consumed
         if is_loss or _has_later_run(job, job.past, history):
             return False
+        if identity and not identity.keeps_marks and facts.choose_marked_field(0):
+            return False
+    if _find_pending_reread(job, history, identity):
+        return False
 
     stored = identity.mask_keys if identity and identity.generation == job.generation else ()
     knows_keys = not stored or set(stored) <= set(list_bindings(plugins, facts.stream_name))
@@ -746,6 +815,7 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         state_format=STATE_FORMAT,
         topic_prefix=facts.spec.sink[index].get("topic_prefix", ""),
         log=log,
+        keeps_marks=facts.get_sink_traits(index).has(TracksNewestRows) and bool(facts.choose_marked_field(index)),
         target_log=job.arguments if job.target and facts.follows_log else None,
         is_command=job.is_command or bool(job.bookmarks),
     )
@@ -813,7 +883,7 @@ def explain_lost_commits(facts: JobFacts) -> SinkConflict:
 def _build_conflict_error(facts: JobFacts, conflict: ConflictReason, generation: int) -> SinkConflict:
     spec = facts.spec
     remedies = []
-    if facts.replayable:
+    if facts.replayable and not conflict.repair:
         remedies.append(FULL_REFRESH)
     if conflict.acceptance:
         remedies.append("accept-sink")
@@ -823,7 +893,9 @@ def _build_conflict_error(facts: JobFacts, conflict: ConflictReason, generation:
     sentences = [conflict.reason]
     # For a full task, accepting the sink and a full refresh both replace all rows, so only one is suggested.
     is_same_remedy = conflict.takes_over and facts.replayable and spec.mode == "full" and not spec.sites
-    if facts.replayable:
+    if conflict.repair:
+        sentences.append(f"To append the rows after that, {conflict.repair}")
+    elif facts.replayable:
         refresh = _TAKE_OVER if is_same_remedy else "delete its rows and collect everything again"
         if spec.mode == "range":
             refresh = "collect the task's current range again and delete the rows of all other ranges"

@@ -248,7 +248,7 @@ class ShardSinks:
         sink = self._sinks[index]
         self.step = sink.step
         if isinstance(sink.plugin, Verifiable):
-            await verify_sink(self._plugins, index, sink.plugin)
+            await verify_sink(self._plugins, index, sink.plugin, may_rewind=True)
         context = self._facts.build_sink_context(index)
         if self.resume is not None:
             context = msgspec.structs.replace(context, resume=sink.cipher.encrypt(self.resume))

@@ -84,12 +84,12 @@ async def _build_lookup(db: Database, table: MarkedRows, mark: RowMark) -> SqlCo
     if key is None:
         return None
 
-    has_value = None if mark.value is None else match_fields(db, described, {mark.field: mark.value})
-    has_value = has_value or EVERY_ROW
+    same_value = None if mark.value is None else match_fields(db, described, {mark.field: mark.value})
+    same_value = same_value or EVERY_ROW
     where = join_and([schemas.own_rows, key])
     rows = f"FROM {schemas.quote_table(table.name)} WHERE {where.text} LIMIT 1"
     return SqlCondition(
-        f"(SELECT CASE WHEN {has_value.text} THEN 1 ELSE 0 END {rows})", (*has_value.values, *where.values)
+        f"(SELECT CASE WHEN {same_value.text} THEN 1 ELSE 0 END {rows})", (*same_value.values, *where.values)
     )
 
 
@@ -101,7 +101,7 @@ def _has_index(db: Database, table: TableSchema, mark: RowMark, scope_column: st
 
 
 def match_fields(db: Database, table: TableSchema | None, values: Mapping[str, Any]) -> SqlCondition | None:
-    """Select the rows with these values in JSON form. None: a column is missing, or cannot be compared with its value."""
+    """Select the rows with these values in JSON form. None: a column is missing, or its type does not fit."""
     columns = index_columns(db, table)
     matches = []
     for field, value in values.items():

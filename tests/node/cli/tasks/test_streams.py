@@ -187,9 +187,9 @@ def test_changes_and_their_remedies_name_the_stream(shop: Shop) -> None:
     assert "table 'orders' have changed" in warning
 
 
-def test_a_stream_whose_sink_lost_rows_stops_until_it_is_refreshed(shop: Shop) -> None:
+def test_a_stream_whose_table_was_emptied_stops_until_it_is_refreshed(shop: Shop) -> None:
     shop.submit(INCREMENTAL + TO_TABLES + 'streams.items.mode = "append"')
-    shop.execute("DELETE FROM items WHERE line = 1", "copy.db")
+    shop.execute("DELETE FROM items", "copy.db")
     shop.execute("INSERT INTO orders VALUES (3, 1.5, 300)")
     assert "--full-refresh --stream items" in shop.run(code=PARTLY)["items"]["error"]
     assert "no table 'item'" in shop.collect("run NAME --full-refresh --stream item", FAILED)

@@ -1,0 +1,294 @@
+"""Lets an incremental run go on if somebody has erased rows of its table, or has restored it from a backup.
+
+This module gathers the facts from a sink that `TracksNewestRows`, and carries out what `decide_start` answers.
+
+The sink is checked after the source was planned, so that small tables can share their statements. If the run must
+begin at a lower value, `RewindNeeded` therefore makes its job plan again. The cursor itself never moves back.
+
+A run that fails half-way may already have brought back the newest rows, which would hide the rest of the gap. So the
+`Reread` is first stored in the sink's identity, and stays there until a run that has begun at its value is published.
+"""
+
+import dataclasses
+import shlex
+from typing import Any, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Permanent, ordering
+from collect_node.plugin.remedies import SetOption
+from collect_node.plugin.spelling import spell_like
+from node.core.protocol.jobs import Job
+from node.core.starts.answers import StartAction, StartReason
+from node.core.starts.decide import decide_start
+from node.core.starts.facts import FoundTable, Intent, KnownPast, StartFacts
+from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.highest_value import find_highest_value
+from node.spec.effective import compute_lower_bound, deletes_rows, has_keys_in_all_sinks
+from plugins.capabilities import TracksNewestRows
+from plugins.tables.row_marks import RowCheck
+
+DISMISS_RESTORED = "rewind-000000"
+"""In `expect.dismiss`, it lets an append go on in a restored table. Version 3.1.0 decodes only ids of this form."""
+REWOUND_HINT = "rewound"
+"""In `Job.hints`: the indexes of the sinks for which the job has gone back."""
+_NODE_KEY_PREFIX = "\n"
+"""Begins the keys that the node itself keeps in a source state."""
+
+
+class Reread(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Rows below the cursor that must be read again.
+
+    Attributes:
+        value: The cursor value at which they begin. None: all rows.
+        run: The run that reads them; "" if that is left to the next one.
+        cause: "unsure": the table ends below the cursor, which the job's own filter or deletes may explain.
+
+    """
+
+    value: Any = None
+    run: str = ""
+    cause: Literal["restored", "emptied", "unsure"] = "restored"
+
+
+class RewindNeeded(Permanent):
+    """The job must plan again with `rewind_job`. It has not stored a row yet. `index`: that of the sink."""
+
+    code = "sink-rewound"
+
+    def __init__(self, index: int, reread: Reread) -> None:
+        super().__init__("it lacks its newest rows, which the next run reads again")
+        self.index = index
+        self.reread = reread
+
+
+class Recovery(msgspec.Struct, frozen=True, kw_only=True):
+    """What a run does about lost rows. `refusal`: why it stops instead. `remedy`: how to close the gap."""
+
+    reread: Reread | None = None
+    refusal: str = ""
+    remedy: str = ""
+
+
+@dataclasses.dataclass(kw_only=True)
+class TableReview:
+    """Compares the table of the sink `index` with the cursor of a run.
+
+    Attributes:
+        check: What the sink has found.
+        pending: What an earlier check has stored, if no published run has read it yet.
+        went_back: The sink's own state is older than the last run, so the whole database was restored.
+        has_begun: The run may have stored its plan or its rows, so it can no longer begin elsewhere.
+        keeps_marks: The last run has marked its newest rows. Version 3.1.0 has not.
+        is_settled: No run has written since the last publish.
+
+    """
+
+    plugins: JobPlugins
+    index: int
+    sink: TracksNewestRows
+    check: RowCheck
+    pending: Reread | None
+    went_back: bool
+    has_begun: bool
+    keeps_marks: bool
+    is_settled: bool
+
+    def __post_init__(self) -> None:
+        self._facts = self.plugins.facts
+        self._appends = not has_keys_in_all_sinks(self._facts.spec)
+        self._run = "" if self.has_begun else self._facts.job.sink_run
+
+    async def choose_recovery(self) -> Recovery | None:
+        """Decide, and warn. Returns None if `find_sink_conflict` has the last word."""
+        if self.pending:
+            return self._announce(await self._renew_reread(self.pending))
+
+        table, highest = await self._inspect_table()
+        job = self._facts.job
+        # A run that has begun would append rows which the next one, going back, would append again.
+        accepts_restore = self._dismisses_restore and (highest is None or not self.has_begun)
+        reloads = job.cursor is None and not self._appends
+        intent = Intent(appends=self._appends, reloads=reloads, accepts_restore=accepts_restore)
+        start = decide_start(StartFacts(intent=intent, past=KnownPast(), table=table))
+
+        if start.reason is StartReason.COPY_GONE:
+            # A task stops. A command copies all rows again, which for a target can only be arranged here.
+            refills = job.is_command and job.target and not self.has_begun
+            return self._announce(Reread(run=self._run, cause="emptied")) if refills else None
+        if start.action is StartAction.REFUSE:
+            return self._refuse(highest)
+        if start.reason is StartReason.RESTORED and not start.keeps_cursor:
+            value = highest if start.action is StartAction.REWIND else None
+            return self._announce(Reread(value=value, run=self._run, cause="unsure" if self._is_unsure else "restored"))
+        if start.reason in (StartReason.ROWS_ERASED, StartReason.RESTORED):
+            self._warn_of_erased_rows()
+        return Recovery()
+
+    # ---- the facts
+
+    async def _inspect_table(self) -> tuple[FoundTable, Any]:
+        """Also returns the highest value of the job's own rows, or None. Only a suspicion leads to a scan."""
+        check = self.check
+        cursor = self._facts.job.cursor
+        if check.loss and not check.has_rows:
+            return FoundTable(has_rows=False), None
+
+        lacks_newest = self.went_back or self._has_lost_marked_row()
+        is_first_check = not (self.keeps_marks or self.has_begun or self._appends)
+        compares_cursor = not self._has_marks and bool(check.loss or is_first_check)
+        if cursor is None or not (lacks_newest or compares_cursor):
+            return FoundTable(has_fewer_rows=bool(check.loss)), None
+
+        highest = await self._find_highest_value()
+        if compares_cursor and not lacks_newest:
+            # In doubt, an append stops: once it has added newer rows, nothing shows where the gap begins.
+            lacks_newest = self._appends if highest is None else not _reaches_cursor(highest, cursor)
+        if not self._is_end_of_own_rows(highest):
+            highest = None
+
+        if self._appends and highest is not None and not _is_below(highest, cursor):
+            # Other rows have the newest value too, or the user has moved the cursor back.
+            return FoundTable(has_fewer_rows=not _is_below(highest, check.marked_value) and not self.went_back), None
+        table = FoundTable(
+            has_fewer_rows=bool(check.loss), lacks_newest_rows=lacks_newest, knows_highest_value=highest is not None
+        )
+        return table, highest
+
+    @property
+    def _dismisses_restore(self) -> bool:
+        """With several sinks, the others would get the rows twice."""
+        spec = self._facts.spec
+        dismiss = spec.expect.dismiss
+        return len(spec.sink) == 1 and DISMISS_RESTORED in ([dismiss] if isinstance(dismiss, str) else dismiss)
+
+    @property
+    def _has_marks(self) -> bool:
+        return bool(self.check.marks) and self.check.marks[0] != "unknown"
+
+    @property
+    def _is_unsure(self) -> bool:
+        spec = self._facts.spec
+        has_evidence = self.went_back or self._has_marks or self.check.loss
+        return not has_evidence and bool(spec.transform or deletes_rows(spec.sink[self.index]))
+
+    def _has_lost_marked_row(self) -> bool:
+        check = self.check
+        newest = check.marks[0] if check.marks else "unknown"
+        if newest != "changed":
+            return newest == "missing"
+
+        is_older = _is_below(check.stored_value, check.marked_value)
+        if check.has_other_writer:  # its upsert may have brought the older version, so that alone proves nothing
+            return is_older and (bool(check.loss) or "missing" in check.marks)
+        # Transformed values may have no order. Then any change counts, unless a run of this job has made it.
+        return is_older if self._facts.trace_cursor_field() else self.is_settled
+
+    async def _find_highest_value(self) -> Any:
+        """Return it in the spelling of the cursor; None if the two cannot be compared."""
+        cursor = self._facts.job.cursor
+        highest = await find_highest_value(self.plugins, self.sink)
+        return spell_like(highest, cursor) if ordering.get_domain(highest) == ordering.get_domain(cursor) else None
+
+    def _is_end_of_own_rows(self, highest: Any) -> bool:
+        """Check that the table has all rows of the job up to its highest value."""
+        has_later_rows = _is_below(self.check.marked_value, highest)  # written after the loss, or by somebody else
+        is_unordered = self._facts.source_class.tracks_changes  # a late file may have brought any value
+        return not (self.check.is_shared or has_later_rows or is_unordered)
+
+    async def _renew_reread(self, pending: Reread) -> Reread:
+        """Let a new run take over. The table may have been restored from a still older backup meanwhile."""
+        if self.has_begun:
+            return pending
+        value = pending.value
+        if value is not None:
+            highest = await self._find_highest_value()
+            if highest is None or _is_below(highest, value):
+                value = highest
+        return replace(pending, value=value, run=self._run)
+
+    # ---- the messages
+
+    @property
+    def _table(self) -> str:
+        options = self._facts.spec.sink[self.index]
+        return f"table {options['table']!r}" if "table" in options else f"collection {options.get('collection')!r}"
+
+    def _announce(self, reread: Reread) -> Recovery:
+        if reread.cause == "emptied":
+            self.plugins.notices.warn(f"the earlier copy in {self._table} was gone, so all rows were copied again")
+        elif reread.cause == "restored":
+            run = "this run" if reread.run == self._facts.job.sink_run else "the next run"
+            rows = "all rows again" if reread.value is None else f"again from {self._format_value(reread.value)}"
+            self.plugins.notices.warn(f"{self._table} lacked its newest rows, as after a restore; {run} reads {rows}")
+        return Recovery(reread=reread)
+
+    def _warn_of_erased_rows(self) -> None:
+        """The text has no count, so that the checks before and after a run give one warning."""
+        remedy = "" if self._appends else f"; to bring them back, {self._facts.suggest_rerun('reload')}"
+        self.plugins.notices.warn(f"rows were deleted from {self._table} since the last run, and stay deleted{remedy}")
+
+    def _refuse(self, highest: Any) -> Recovery:
+        facts = self._facts
+        problem = f"published rows are missing: {self._table} lacks its newest rows, as after a restore"
+        dismiss = f"{SetOption('expect.dismiss', DISMISS_RESTORED)} once"
+        if highest is None:  # a task is offered --accept-sink
+            return Recovery(refusal=f"{problem}. To accept the gap, {dismiss}" if facts.job.is_command else problem)
+
+        problem += f", and ends at {self._format_value(highest)}"
+        value = ordering.unwrap_cursor(highest)
+        if len(facts.spec.sink) > 1:  # the other sinks would get the rows twice
+            return Recovery(refusal=problem)
+        if facts.job.is_command or facts.job.target:
+            return Recovery(refusal=problem, remedy=dismiss)
+        stream = f" --stream {shlex.quote(facts.stream_name)}" if facts.stream_name else ""
+        command = f"collect state set {facts.suggest_rerun().task} {shlex.quote(str(value))}{stream}"
+        return Recovery(refusal=problem, remedy=f"run `{command}`")
+
+    def _format_value(self, value: Any) -> str:
+        return f"{self._facts.trace_cursor_field()} = {ordering.unwrap_cursor(value)}"
+
+
+def require_rewound(job: Job, index: int, reread: Reread | None) -> None:
+    """Raise RewindNeeded if the job's run is to read rows again, but the job still begins at the cursor."""
+    if reread and reread.run == job.sink_run and index not in job.hints.get(REWOUND_HINT, ()):
+        raise RewindNeeded(index, reread)
+
+
+def rewind_job(plugins: JobPlugins, needed: RewindNeeded) -> JobPlugins:
+    """Return the plugins of the same job, which now begins at the lost rows."""
+    facts = plugins.facts
+    job = facts.job
+    since = job.since
+    assert since is not None
+
+    value, inclusive = compute_lower_bound(facts.spec, needed.reread.value)
+    if value is None or not (since.value is None or _is_below(since.value, value)):
+        since = replace(since, value=value, inclusive=inclusive)
+    stream = job.stream
+    if stream and stream.since is not None:
+        stream = replace(stream, since=(since.value, since.inclusive))
+
+    hints = job.hints | {REWOUND_HINT: [*job.hints.get(REWOUND_HINT, ()), needed.index]}
+    job = replace(job, since=since, stream=stream, hints=hints)
+    if needed.reread.cause == "emptied":
+        job = replace(job, cursor=None, notes={})
+    elif facts.source_class.tracks_changes:  # it would skip the files that it has read
+        job = replace(job, notes={key: note for key, note in job.notes.items() if key.startswith(_NODE_KEY_PREFIX)})
+
+    rewound = plugins.derive_plugins(job)
+    rewound.build_bookmark = plugins.build_bookmark
+    return rewound
+
+
+def _is_below(value: Any, limit: Any) -> bool:
+    low = ordering.to_sort_key(value)
+    high = ordering.to_sort_key(limit)
+    return low is not None and high is not None and low < high
+
+
+def _reaches_cursor(highest: Any, cursor: Any) -> bool:
+    """Check that a stored value is not below the cursor. MongoDB cuts times to milliseconds."""
+    tolerance = 0.001 if ordering.get_domain(cursor) == ordering.INSTANT else 0
+    return not _is_below(highest, ordering.move_back(cursor, tolerance))
