@@ -21,7 +21,7 @@ from collect_node.plugin import Record
 from tests.combinations.cases import GROUP_SINKS
 from tests.combinations.transforms import MASK_KEY, MASK_SECRET
 from tests.node.cli.copy.conftest import COMMAND
-from tests.plugins.tables.targets import TARGETS
+from tests.plugins.tables.targets import TARGETS, MongoTarget, SqlTarget
 from tests.support.waiting import HANG_TIMEOUT
 
 _CURSOR = ("--incremental", "version")
@@ -53,6 +53,8 @@ EVENTS = (
     "overlap_calls",
     "fail_refresh",
     "change_nothing",
+    "erase_sink_row",
+    "restore_table",
 )
 """The methods of `Days`."""
 
@@ -68,6 +70,10 @@ class Job(NamedTuple):
         if self.sink == "folder":
             return self.write.endswith("upsert")
         return self.write == "replace-by" and self.sink not in GROUP_SINKS
+
+    @property
+    def survives_lost_rows(self) -> bool:
+        return self.write.startswith("cursor") and self.sink in (*GROUP_SINKS, "mongodb")
 
 
 class Days:
@@ -144,6 +150,35 @@ class Days:
         self._play_day()
 
     def change_nothing(self) -> None:
+        self._copy("east")
+
+    def erase_sink_row(self) -> None:
+        """Somebody deletes a row of the first day. It does not come back."""
+        if self._job.survives_lost_rows:
+            self._play_day()
+            self._delete_stored_rows("id", 10)
+            self._db.execute("DELETE FROM main.items WHERE id = 10")
+            self._copy_with_one_warning()
+
+    def restore_table(self) -> None:
+        """The table loses the rows of the last day. An upsert brings them back."""
+        if self._job.survives_lost_rows and self._job.write != "cursor-append":
+            self._play_day()
+            [[newest]] = self._db.execute("SELECT max(version) FROM east.items")
+            self._delete_stored_rows("version", newest)
+            self._copy_with_one_warning()
+
+    def _delete_stored_rows(self, column: str, value: int) -> None:
+        if isinstance(self._target, MongoTarget):
+            with self._target.open_collection("items") as items:
+                items.delete_many({column: value})
+        else:
+            assert isinstance(self._target, SqlTarget)
+            self._target.fetch_rows(f"DELETE FROM items WHERE {column} = {value}")
+
+    def _copy_with_one_warning(self) -> None:
+        result = self._call("east")
+        assert (result["state"], len(result["warnings"])) == ("succeeded", 1), result
         self._copy("east")
 
     def _play_day(self, source: str = "east") -> None:
