@@ -5,19 +5,18 @@ They are in the task's document of `_collect_tasks`: in `marks`, and by shard in
 
 import contextlib
 import dataclasses
-import itertools
 import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 from collect_node.plugin import RunSummary
-from collect_node.plugin.context import Scope
+from collect_node.plugin.context import NO_SCOPE
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from plugins.mongodb import verify
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.copies import list_bson_forms
 from plugins.mongodb.incremental import find_present_maximum
-from plugins.mongodb.scopes import TASKS, match_scope
+from plugins.mongodb.scopes import TASKS
 from plugins.tables.row_marks import (
     PUBLISHED_MARKS,
     RowCheck,
@@ -33,11 +32,10 @@ from plugins.tables.row_marks import (
 
 @dataclasses.dataclass
 class CollectionMarks:
-    """The marks of one task in one collection."""
+    """The marks of one task in one collection. The rows of sites have none."""
 
     target: Collection
     task: str
-    scope: Scope
 
     async def write_candidates(self, shard: str, marks: Sequence[RowMark]) -> None:
         field = f"candidates.{shard.encode().hex()}"  # the key of a shard may have a dot
@@ -66,14 +64,14 @@ class CollectionMarks:
         if states[:1] == ["changed"]:
             stored_value = await find_present_maximum(target, self._match_key(marks[0]), marks[0].field, time.time())
 
-        has_other_writer = not self.scope and await verify.has_other_writer(target, self.task)
+        has_other_writer = await verify.has_other_writer(target, self.task)
         return RowCheck(
-            loss=await verify.verify_published(target, self.task, self.scope, accept=False),
-            has_rows=await target.find_one(match_scope(self.scope), {"_id": 1}) is not None,
+            loss=await verify.verify_published(target, self.task, NO_SCOPE, accept=False),
+            has_rows=await target.find_one({}, {"_id": 1}) is not None,
             marks=tuple(states),
             marked_value=marks[0].value if marks else None,
             stored_value=stored_value,
-            is_shared=not self.scope and await verify.is_collection_shared(target, self.task),
+            is_shared=await verify.is_collection_shared(target, self.task),
             has_other_writer=has_other_writer,
         )
 
@@ -82,8 +80,6 @@ class CollectionMarks:
         """Drop the marks of the documents that the block deletes or changes, also those of other tasks."""
         tasks = self.target.database[TASKS]
         query: dict[str, Any] = {"collection": self.target.name, "marks": {"$exists": True}}
-        if self.scope:
-            query["_id"] = f"{self.task} {self.target.name}"
         states = await tasks.find(query, {"marks": 1}).to_list() if may_delete else []
         before = [await self._look_up(decode_marks(state["marks"])) for state in states]
         yield
@@ -105,16 +101,8 @@ class CollectionMarks:
         return "changed" if await self.target.find_one(key, {"_id": 1}) else "missing"
 
     def _match_key(self, mark: RowMark) -> dict[str, Any]:
-        forms = {field: list_bson_forms(value, numbers=True) for field, value in mark.key.items()}
-        scope = match_scope(self.scope)
-        # In a scope, the key of an upsert or the `_id` of the source is part of `_id`; see `qualify_id`.
-        if self.scope and (self.scope.column in forms or "_id" in forms):
-            names = [name for name in forms if name != self.scope.column] if self.scope.column in forms else ["_id"]
-            combinations = itertools.product(*(forms[name] for name in names))
-            return {"_id": {"$in": [scope | dict(zip(names, values, strict=True)) for values in combinations]}}
-        return scope | {field: {"$in": values} for field, values in forms.items()}
+        return {field: {"$in": list_bson_forms(value, numbers=True)} for field, value in mark.key.items()}
 
     async def _list_indexed_fields(self) -> set[str]:
-        """List the fields with which an index begins, apart from that of the scope."""
-        indexes = (await self.target.index_information()).values()
-        return {next((field for field, _ in index["key"] if field != self.scope.column), "") for index in indexes}
+        """List the fields with which an index begins."""
+        return {index["key"][0][0] for index in (await self.target.index_information()).values()}

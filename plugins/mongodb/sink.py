@@ -316,7 +316,7 @@ class MongoSink(
             await marks.publish_marks(run)
 
     async def _open_marks(self, task: str) -> CollectionMarks:
-        return CollectionMarks(await self._mongo.get_collection(), task, self.context.scope)
+        return CollectionMarks(await self._mongo.get_collection(), task)
 
     async def check_rows(self, task: str, generation: int) -> RowCheck:
         with translate_mongo_errors(self.options):
@@ -417,7 +417,7 @@ class MongoSink(
                 await seen_keys.adopt_keys([build_upsert(data, key) for data in encoded])
 
             write = functools.partial(collection.repair_documents, repair, encoded, mark)
-            async with CollectionMarks(collection.target, copy.task, self.context.scope).track_marked_rows():
+            async with CollectionMarks(collection.target, copy.task).track_marked_rows():
                 if not await self._has_transactions():
                     return await write(None)
                 async with (await self._mongo.get_client()).start_session() as session:
@@ -496,7 +496,7 @@ class MongoSink(
                 return count
 
             await verify.record_deletions(target, count)
-            async with CollectionMarks(target, erasure.task, self.context.scope).track_marked_rows():
+            async with CollectionMarks(target, erasure.task).track_marked_rows():
                 deleted = (await target.delete_many(wanted)).deleted_count
             await verify.record_deletions(target, deleted)  # again, because a publish may have counted them meanwhile
             await verify.record_erasure(target, erasure.task, self.context.scope, deleted)

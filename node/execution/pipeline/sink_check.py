@@ -435,6 +435,8 @@ async def verify_sink(
         await _alert_of_other_rows(plugins, index, past, state, identity)
     if may_rewind:
         require_rewound(job, index, reread)
+    elif state.rows and state.missing:  # the user has been told, and not every sink counts again when it publishes
+        await sink.verify_published(task, accept=True)
 
 
 async def _resolve_conflict(

@@ -77,7 +77,6 @@ class Nights:
         ("mysql", "table"),
         ("duckdb", "table"),
         ("mongodb", "tables"),
-        ("mongodb", "targets"),
     ],
 )
 def test_an_upsert_closes_a_gap_and_leaves_erased_rows(request: pytest.FixtureRequest, sink: str, source: str) -> None:
