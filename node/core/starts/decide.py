@@ -40,7 +40,12 @@ def decide_start(facts: StartFacts) -> TableStart:
         return _start_over(facts, StartReason.REQUESTED)
     if intent.reloads:
         return _keep_rows(facts, StartAction.RELOAD, StartReason.REQUESTED)
-    if intent.appends and past.has_progress and past.has_other_server:
+    return _start_at_cursor(facts, past)
+
+
+def _start_at_cursor(facts: StartFacts, past: KnownPast) -> TableStart:
+    """A cursor is known. Decide whether it still fits the source and the table."""
+    if facts.intent.appends and past.has_progress and past.has_other_server:
         return _append_from_other_server(facts, past)
     if _has_lost_rows(facts, past):
         return _recover_lost_rows(facts)
