@@ -8,6 +8,8 @@ from pathlib import Path
 import asyncpg
 import psutil
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from yarl import URL
 
 from collect_node import AsyncClient
@@ -162,3 +164,29 @@ async def test_a_blocked_host_has_one_alert_until_it_is_repaired(tmp_path: Path,
 
         firewall.blocked = []
         await wait_until(lambda: list_alerts(client, "host", "resolved"), "the alert has ended without another run")
+
+
+async def test_a_host_is_blamed_only_while_it_cannot_reach_a_web_server(tmp_path: Path) -> None:
+    requests = set()
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        requests.add((request.method, request.path_qs, request.headers.get("X-Team")))
+        return web.json_response([{"id": 1}], status=200 if request.path == "/items" else 403)
+
+    async with RawTestServer(answer) as server, build_mesh(tmp_path) as mesh, mesh.nodes[0].open_client() as client:
+        good, odd = mesh.nodes
+        await client.change_settings({"alerts.wait": 0, "alerts.resolve_after": 0})
+        firewall = Firewall(str(server.make_url("/items")))
+        firewall.blocked = [odd]
+        async with firewall.serve() as url:
+            spec = {"source": {"plugin": "http", "url": url, "headers": {"X-Team": "a"}}, "sink": DISCARD}
+            names = [f"t{number}" for number in range(20)]  # so that some begin on each node
+            await asyncio.gather(*(submit_task(good, spec | {"name": name}) for name in names))
+            assert {(await wait_for_end(good, name)).state for name in names} == {"succeeded"}
+            await wait_until(lambda: list_alerts(client, "host"), "the host has an alert")
+
+            requests.clear()
+            firewall.blocked = []
+            await wait_until(lambda: list_alerts(client, "host", "resolved"), "the alert has ended without a run")
+            assert requests == {("HEAD", "/", None)}
+            await server.close()  # the firewall waits for the idle connections

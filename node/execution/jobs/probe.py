@@ -82,6 +82,9 @@ async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
     async with limit_probe():
         if facts.spec.sink:
             return ConnectionTest(note=await _probe_sink(plugins))
+        if traits.is_api and "connection" not in facts.spec.source:  # there is no login to test
+            await _reach_web_server(plugins.prepare_source()[1])
+            return ConnectionTest()
         if traits.is_api:
             return ConnectionTest(note=await _request_base_url(plugins.prepare_source()[1]))
         if traits.is_file:
@@ -189,6 +192,21 @@ async def _add_sql_details(listing: ConnectionTest, source: "SqlSource") -> None
                     stream.records = stream.records or count
                 except CollectError as error:
                     stream.skipped = _UNREADABLE.get(error.code, "")
+
+
+async def _reach_web_server(context: PluginContext) -> None:
+    """Send a HEAD request. Raises Permanent unless the server answers, with whatever status."""
+    import aiohttp
+    from yarl import URL
+
+    from plugins.http.connector import open_response
+    from plugins.http.session import require_session
+
+    try:
+        async with open_response(require_session(context), "HEAD", URL(context.options.url), seconds=PROBE_TIMEOUT):
+            return
+    except (aiohttp.ClientError, OSError) as error:
+        raise Permanent(f"{context.options.url} does not answer", code="connection") from error
 
 
 async def _request_base_url(context: PluginContext) -> str:

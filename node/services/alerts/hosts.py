@@ -4,11 +4,13 @@ Each such host has one alert, whatever the tasks and the errors. It belongs to t
 an admin of the mesh can repair a host. A tenant sees the `avoided_hosts` of its own tasks.
 
 A task notices a repair only when it tries the host again, which may take days. So a host that could not connect repeats
-a connection test until that succeeds. The test also keeps a short outage of a server from being blamed on a host.
+a connection test until that succeeds. The alert waits for a failed test, so that a short outage of a server is not
+blamed on a host. Where no test is possible, the failure of the task is enough.
 """
 
 import asyncio
 import contextlib
+import re
 import uuid
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
@@ -37,7 +39,8 @@ from state.facts import HostFailure
 MIN_TEST_INTERVAL = 2.0
 """Seconds between two rounds of connection tests, if `alerts.wait` is shorter."""
 MAX_CONCURRENT_TESTS = 4
-_NO_CONNECTION_CODES = frozenset({"connection", "network", NOT_ADMITTED, "unreachable"})
+_NO_CONNECTION_CODES = frozenset({"connection", "network", NOT_ADMITTED, "timeout", "unreachable"})
+_WEB_SERVER = re.compile(r"(https?://)(?:[^/?#]*@)?([^/?#{}@]+)(?:[/?#]|$)")
 
 
 class RetestConnection(Call[bool], name="connection-retest"):
@@ -64,6 +67,8 @@ class HostWatcher:
         self._due_tests: dict[_Route, Job] = {}
         self._connected_ms: dict[_Route, int] = {}
         """When the last successful test began."""
+        self._failing_routes: set[_Route] = set()
+        """Their last test has failed."""
         self._test_places = asyncio.Semaphore(MAX_CONCURRENT_TESTS)
 
     def watch_task(self, task: LiveTask) -> None:
@@ -84,6 +89,7 @@ class HostWatcher:
                 self._watched.discard(task_id)
             elif not (task.desired.deleted or task.desired.paused or is_cancelled(task)):
                 yield self._check_task(task, failures)
+        self._failing_routes.intersection_update(self._due_tests)
         if not self._watched:
             self._connected_ms.clear()
 
@@ -94,31 +100,41 @@ class HostWatcher:
 
         symptoms = {}
         for failure in failures:
-            if failure.succeeded_on and failure.node in usable and not self._check_repair(task, failure):
+            if failure.succeeded_on and failure.node in usable and self._confirm_failure(task, failure):
                 symptoms[failure.node] = _build_symptom(task, failure)
         return list(symptoms.values())
 
-    def _check_repair(self, task: LiveTask, failure: HostFailure) -> bool:
-        """Check whether the host has connected since it failed. If it has not, request a test."""
+    def _confirm_failure(self, task: LiveTask, failure: HostFailure) -> bool:
+        """Check whether the host still fails, as far as a test can tell. Requests tests until it has connected."""
         spec = task.effective.spec
         tables = _list_unreached_tables(spec, failure.fault)
-        is_repaired = bool(tables)
+        is_confirmed = not tables
         for table in tables:
-            route = _Route(NodeId(failure.node), task.tenant, str(table.get("connection") or table.get("url")))
-            if self._connected_ms.get(route, 0) <= failure.at_ms:
-                is_repaired = False
-                if job := self._build_test(spec, failure.fault.side, table):
-                    self._due_tests[route] = job
-        return is_repaired
+            server = table.get("connection") or _find_web_server(table) or table.get("url")
+            route = _Route(NodeId(failure.node), task.tenant, str(server))
+            if self._connected_ms.get(route, 0) > failure.at_ms:
+                continue
 
-    def _build_test(self, spec: TaskSpec, side: str, table: PluginTable) -> Job | None:
-        """Build a job that only connects. None if that is impossible: requesting a task's URL may have an effect."""
+            job = self._build_test(spec, failure.fault, table)
+            if job is not None:
+                self._due_tests[route] = job
+            if job is None or route in self._failing_routes:
+                is_confirmed = True
+        return is_confirmed
+
+    def _build_test(self, spec: TaskSpec, fault: Fault, table: PluginTable) -> Job | None:
+        """Build a job that only connects. None if the plugin has no such test."""
         run = uuid.uuid4().hex
         if name := table.get("connection"):
             info = self._host.health.list_connections().get(make_connection_key(spec.tenant, name))
             return build_probe_job(info, run, isolated=spec.isolated, streams=False) if info else None
         if get_traits(table).is_sql:
-            return build_table_probe_job(table, side, run=run, tenant=spec.tenant, isolated=spec.isolated)
+            return build_table_probe_job(table, fault.side, run=run, tenant=spec.tenant, isolated=spec.isolated)
+
+        server = _find_web_server(table)  # requesting the task's own URL may have an effect
+        if server and fault.code != NOT_ADMITTED:  # a server also answers a host that it does not admit
+            source = {"plugin": "http", "url": server}
+            return build_table_probe_job(source, "source", run=run, tenant=spec.tenant, isolated=spec.isolated)
         return None
 
     async def test_routes(self) -> float:
@@ -131,9 +147,12 @@ class HostWatcher:
     async def _test_route(self, route: _Route, job: Job) -> None:
         async with self._test_places:
             began_ms = read_wall_ms()
-            with contextlib.suppress(NoAnswer, Refused):  # the alert stays
+            with contextlib.suppress(NoAnswer, Refused):
                 if await self._host.rpc.call_node(route.node, RetestConnection(job), timeout=3 * PROBE_TIMEOUT):
                     self._connected_ms[route] = began_ms
+                    self._failing_routes.discard(route)
+                    return
+            self._failing_routes.add(route)
 
     @handles
     async def _retest_here(self, call: RetestConnection) -> bool:
@@ -142,11 +161,19 @@ class HostWatcher:
 
 
 def _list_unreached_tables(spec: TaskSpec, fault: Fault) -> list[PluginTable]:
-    """List the source or the sinks to which a job could not connect. With targets, the server is not known."""
-    if fault.code not in _NO_CONNECTION_CODES or spec.targets is not None:
+    """List the source or the sinks to which a job could not connect. It is empty if the server is not known."""
+    if fault.code not in _NO_CONNECTION_CODES:
         return []
     tables = {"source": [spec.source], "sink": spec.sink}.get(fault.side, [])
+    if spec.targets is not None:  # any option may depend on the target
+        tables = list(filter(_find_web_server, tables))
     return [table for table in tables if table["plugin"] == fault.plugin]
+
+
+def _find_web_server(table: PluginTable) -> str | None:
+    """Return the root URL of the plugin's HTTP server, without a login. None if it has none, or has a placeholder."""
+    match = _WEB_SERVER.match(str(table.get("url") or table.get("path")))
+    return f"{match[1]}{match[2]}/" if match else None
 
 
 def _build_symptom(task: LiveTask, failure: HostFailure) -> Symptom:
