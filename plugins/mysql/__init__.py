@@ -2,6 +2,7 @@
 
     system         describes its URLs to commands, connections and the web page
     dialect        implements `plugins.sql.database` with asyncmy
+    driver         creates the connections of asyncmy
     types          maps their types to ours, and back
     definitions    reads the columns, views, indexes and constraints of all tables at once
 

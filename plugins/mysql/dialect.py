@@ -1222,8 +1222,10 @@ class MysqlWriter(DatabaseWriter[Mysql]):
 async def _open_connection(arguments: dict[str, Any], settings: ConnectionSettings) -> Any:
     import asyncmy
 
+    from plugins.mysql.driver import create_connection
+
     async def connect(context: ssl.SSLContext | None) -> Any:
-        connection: Any = asyncmy.Connection(**arguments, ssl=context)  # type: ignore[no-untyped-call]  # Cython
+        connection = create_connection(**arguments, ssl=context)
         if tunnel is not None:
             connection._loop = TunnelLoop(tunnel)  # noqa: SLF001 -- its option `sock` cannot start TLS as MySQL does
         await connection.connect()
