@@ -7,7 +7,7 @@ from functools import partial
 
 import msgspec
 
-from collect_node.plugin.faults import Fault
+from collect_node.plugin.faults import Fault, name_host
 from collect_node.plugin.notices import merge_notices
 from collect_node.plugin.ordering import advance_cursor, merge_reported
 from collect_node.plugin.remedies import Phrase
@@ -552,7 +552,7 @@ class ResultRecorder:
         """End a run in which targets or their list have failed. A run of some targets answers only for these."""
         chosen = run.request.targets
         parts = [shard.totals.targets for shard in run.shards.values() if shard.totals.targets]
-        errors = sorted(error[:2] for part in parts for error in part.errors)  # (target, message)
+        errors = sorted((target, name_host(text, fault)) for part in parts for target, text, fault in part.errors)
         if chosen:
             errors = [error for error in errors if error[0] in chosen]
         # Only the list has failed, or only targets that the user has not chosen for this run.

@@ -29,7 +29,7 @@ def test_a_run_is_partial_and_its_retry_skips_what_is_published(node: RunningNod
             (node.root / f"{name}.jsonl").write_text('{"n": 1}\n{broken\n')
         result = client.run("meters", check=False)
         assert (result.state, result.records, result.dead_letters) == ("partial", 2, 2)
-        assert "1 of 3 targets failed; c: " in str(result.error)
+        assert f"1 of 3 targets failed; c: on {node.app.config.node.name}: " in str(result.error)
         assert sorted(letter.shard for letter in client.list_dead_letters("meters").items) == ["a", "b"]
         (node.root / "c.jsonl").write_text('{"n": 1}\n')
         assert client.wait(client.control_task("meters", "retry")).state == "succeeded"
