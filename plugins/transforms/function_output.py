@@ -4,10 +4,14 @@ A worker runs the functions of several tasks at once, in threads and on its even
 current capture, and `sys.stdout` and `sys.stderr` look it up for each write. Python does not pass context variables to
 threads, so starting a thread and submitting to a thread pool are patched to pass this one, as tracing libraries do.
 
+A thread or an asyncio task that one function has started may also serve others, as a `logging.QueueListener` does. So
+such *background* output is not kept once a function that sees hidden values has run at the same time.
+
 A process is patched when it first runs a function. Child processes and native code write to the file descriptors, which
 all tasks share, so their output is not captured.
 """
 
+import asyncio
 import contextlib
 import functools
 import logging
@@ -19,30 +23,53 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from typing import Any
+from weakref import WeakSet
 
 from collect_node.plugin import PluginContext
 from plugins.output_lines import FUNCTION_OUTPUT, MAX_LINE_LENGTH, OutputLines
 
 MAX_WAIT_SECONDS = 0.25
 """How long a function waits for the delivery of its lines, in all."""
+BACKGROUND_NOT_KEPT = (
+    "(the output of its threads and asyncio tasks is not kept from here on, "
+    "because they may also serve a task that masks or drops a field)"
+)
 
 is_enabled = threading.Event()
 """Set in the workers of a node. In a command, a function prints to the terminal."""
+
+_open_captures: WeakSet["Capture"] = WeakSet()
+_open_captures_lock = threading.Lock()
 
 
 class Capture:
     """Joins the writes of each thread to whole lines, because a secret can be masked only as a whole."""
 
-    def __init__(self, lines: OutputLines) -> None:
+    def __init__(self, lines: "FunctionOutput") -> None:
         self._lines = lines
         self._unfinished: dict[int, str] = {}
         self._pid = os.getpid()
         self._is_closed = False
+        self._has_withheld_output = False
+        self.hides_values = lines.hides_values
+        self.keeps_background = True
+
+        with _open_captures_lock:
+            _open_captures.add(self)
+            if any(capture.hides_values for capture in _open_captures):
+                for capture in _open_captures:
+                    capture.keeps_background = False
 
     def write(self, text: str) -> None:
         # A thread that outlives the call may work for another task by now. A fork has no event loop.
         if self._is_closed or os.getpid() != self._pid:
             return
+        if not self.keeps_background and _is_in_background():
+            if not self._has_withheld_output:
+                self._has_withheld_output = True
+                self._lines.add_line(BACKGROUND_NOT_KEPT)
+            return
+
         thread = threading.get_ident()
         *lines, rest = (self._unfinished.pop(thread, "") + text).replace("\r", "\n").split("\n")
         if rest:
@@ -51,6 +78,8 @@ class Capture:
 
     def close(self) -> None:
         self._is_closed = True
+        with _open_captures_lock:
+            _open_captures.discard(self)
         self._add_lines(list(self._unfinished.values()))
 
     def _add_lines(self, lines: list[str]) -> None:
@@ -60,6 +89,19 @@ class Capture:
 
 
 _current = ContextVar[Capture | None]("capture", default=None)
+_foreground = ContextVar[object]("foreground", default=None)
+"""The thread or asyncio task that is known to work for the current capture."""
+
+
+def _get_task_or_thread() -> object:
+    with contextlib.suppress(RuntimeError):  # this thread has no event loop
+        if task := asyncio.current_task():
+            return task
+    return threading.current_thread()
+
+
+def _is_in_background() -> bool:
+    return _foreground.get() not in (threading.current_thread(), _get_task_or_thread())
 
 
 class FunctionOutput(OutputLines):
@@ -67,6 +109,7 @@ class FunctionOutput(OutputLines):
 
     def __init__(self, context: PluginContext, reference: str) -> None:
         super().__init__(context.log, FUNCTION_OUTPUT, reference.rpartition(":")[2])
+        self.hides_values = context.hides_values
         self._loop_thread = threading.get_ident()
         self._wait_left = MAX_WAIT_SECONDS
         if is_enabled.is_set():
@@ -91,11 +134,13 @@ class FunctionOutput(OutputLines):
 
 
 @contextlib.contextmanager
-def enter_capture(capture: Capture | None) -> Iterator[None]:
+def enter_capture(capture: Capture | None, *, in_background: bool = False) -> Iterator[None]:
     token = _current.set(capture)
+    foreground_token = _foreground.set(None if in_background else _get_task_or_thread())
     try:
         yield
     finally:
+        _foreground.reset(foreground_token)
         _current.reset(token)
 
 
@@ -174,16 +219,17 @@ def _pass_capture_to_threads() -> None:
 
     def start_thread(thread: threading.Thread) -> None:
         if capture := _current.get():
-            vars(thread)["run"] = functools.partial(_call_in_capture, capture, thread.run)
+            vars(thread)["run"] = functools.partial(_call_in_capture, capture, thread.run, in_background=True)
         start(thread)
 
     def submit_to_pool(pool: ThreadPoolExecutor, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        return submit(pool, _call_in_capture, _current.get(), functools.partial(call, *args, **kwargs))
+        bound = functools.partial(call, *args, **kwargs)
+        return submit(pool, _call_in_capture, _current.get(), bound, in_background=_is_in_background())
 
     threading.Thread.start = start_thread  # type: ignore[method-assign,assignment]  # there is no hook
     ThreadPoolExecutor.submit = submit_to_pool  # type: ignore[method-assign,assignment]  # there is no hook
 
 
-def _call_in_capture(capture: Capture | None, call: Callable[[], Any]) -> Any:
-    with enter_capture(capture):
+def _call_in_capture(capture: Capture | None, call: Callable[[], Any], *, in_background: bool) -> Any:
+    with enter_capture(capture, in_background=in_background):
         return call()

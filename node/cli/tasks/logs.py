@@ -49,7 +49,7 @@ def show_logs(
         follow: Keep printing new entries until you press Ctrl-C.
         tail: Show only this many of the latest entries.
         level: Show only entries of this level or a higher one.
-        run: Show only this run: "last", or an id from `collect show --runs`.
+        run: Show only this run: "last", "current", or an id from `collect show --runs`.
         since: Show only entries since this age or time, such as "2h" or "2026-03-01T22:00". The default zone is UTC.
     """
     if follow and output == "json":

@@ -344,6 +344,8 @@ class TaskControls:
             choice = await self._submits.homes.choose_home([spec], reserve=True)
             options = ControlOptions(spec=spec.data, home=choice.home, reload=reload, confirmed=confirmed)
             reply = await self._apply_change(change, "replace", options)
+        if hides_values(spec.spec):  # its functions may have printed the values that it now hides
+            await self._ask(ExpireMeshLogs(reply.value.id))
         reply.value.warnings += [*spec.hints, *warnings.values()]
         reply.value.warnings += await self._submits.homes.fetch_warnings(reply.value, spec.spec)
         return reply

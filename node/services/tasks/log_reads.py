@@ -28,6 +28,7 @@ from node.spec.masks import hides_values
 from node.spec.units import parse_duration
 
 LAST_RUN = "last"
+CURRENT_RUN = "current"
 _MAX_TIME_MS = 253_402_300_799_000
 """The end of the year 9999."""
 _AGE_OR_TIME = {
@@ -76,7 +77,7 @@ class LogReads:
         full: Annotated[
             bool, Param("Add errors, warnings, and the output of plugins, programs and functions.")
         ] = False,
-        run: Annotated[str | None, Param("Only this run: its id, or `last`.")] = None,
+        run: Annotated[str | None, Param("Only this run: its id, `last` or `current`.")] = None,
         since: Since | None = None,
     ) -> list[LogEntry]:
         """List the last changes, runs and handovers of a task, the newest first."""
@@ -93,10 +94,13 @@ class LogReads:
 
     async def _find_run(self, task: TaskRef, run: str) -> str:
         """Return the id of a run. Raises Refused 404 if the task has no such run."""
-        about = await self.reads.fetch_task(task, None if run == LAST_RUN else run)
+        is_latest = run in (LAST_RUN, CURRENT_RUN)
+        about = await self.reads.fetch_task(task, None if is_latest else run)
         if about.run is None:
             raise build_refusal(404, "no-such-run", f"task {about.name or about.id} has not run yet")
-        return about.run.id if run == LAST_RUN else run
+        if run == CURRENT_RUN and about.run.finished_at:
+            raise build_refusal(404, "no-such-run", f'task {about.name or about.id} has no run in progress; try "last"')
+        return about.run.id if is_latest else run
 
     async def _fetch_lines(self, task: Task, run: str | None, since_ms: int) -> tuple[list[LogEntry], list[str]]:
         """Return the lines of all nodes, and warnings about those that are missing."""

@@ -10,6 +10,7 @@ import pytest
 
 from node.execution.host.notices import OUTPUT_NOT_KEPT
 from node.runtime.task_log_file import FILE_NAME
+from plugins.transforms.function_output import BACKGROUND_NOT_KEPT
 from tests.node.cli.test_commands import Capture, run_cli, write_task
 from tests.node.running import RunningNode, wait_until_ready
 from tests.support.waiting import block_until
@@ -17,7 +18,7 @@ from tests.support.waiting import block_until
 pytestmark = pytest.mark.slow
 
 FUNCTIONS = """
-import asyncio, logging, os, sys, threading
+import asyncio, logging, os, queue, sys, threading
 from concurrent.futures import ThreadPoolExecutor
 
 pool = ThreadPoolExecutor(1)
@@ -46,6 +47,28 @@ async def flood():
     await asyncio.to_thread(print, "the end")
     yield {"id": 1}
 
+inbox = vars(queue).setdefault("inbox", queue.Queue())  # as in a library, which all tasks share
+
+def print_inbox():
+    print("serving")
+    print("got", inbox.get())
+    inbox.task_done()
+
+async def serve(config):
+    if config["way"] == "thread":
+        thread = threading.Thread(target=print_inbox)
+        thread.start()
+        await asyncio.to_thread(thread.join)
+    else:
+        await asyncio.create_task(asyncio.to_thread(print_inbox))
+    print("served")
+    yield {"id": 1, "who": "nobody"}
+
+def send(row):
+    inbox.put(row["who"])
+    inbox.join()
+    return row
+
 def crash():
     print("last words")
     os._exit(1)
@@ -55,11 +78,12 @@ def clean(row):
     return row
 """
 CLEAN = {"plugin": "python", "function": "feed.py:clean"}
+MASK = {"plugin": "fields", "mask": {"who": "redact"}}
 
 
 def start_node(folder: Path, monkeypatch: pytest.MonkeyPatch, config: str = "") -> RunningNode:
     (folder / "feed.py").write_text(FUNCTIONS)
-    functions = [f"feed.py:{name}" for name in ("read", "flood", "crash", "clean")]
+    functions = [f"feed.py:{name}" for name in ("read", "flood", "crash", "clean", "serve", "send")]
     (folder / "node.toml").write_text(f"exec.functions = {functions}\n{config}")
     node = RunningNode(folder, "home")
     monkeypatch.setenv("COLLECT_URL", node.url)
@@ -110,8 +134,7 @@ def test_tasks_that_share_a_worker_and_its_threads_get_their_own_output(home: Ru
 
 @pytest.mark.core
 def test_masks_erasures_and_deletions_leave_nothing_on_the_disk(home: RunningNode, capsys: Capture) -> None:
-    mask = {"plugin": "fields", "mask": {"who": "redact"}}
-    run_cli(capsys, "submit", write_feed("masked", {"who": "ada"}, transform=[CLEAN, mask]), "--wait")
+    run_cli(capsys, "submit", write_feed("masked", {"who": "ada"}, transform=[CLEAN, MASK]), "--wait")
     assert run_cli(capsys, "logs", "masked")[0].count(OUTPUT_NOT_KEPT) == 1
     assert b" ada" not in read_disk(home)
 
@@ -182,3 +205,34 @@ def test_the_logs_of_a_deleted_tenant_are_removed(home: RunningNode, capsys: Cap
     assert b"attempt 1" in read_disk(home)
     run_cli(capsys, "tenant", "delete", "sales", "--yes")
     block_until(lambda: b"attempt 1" not in read_disk(home))
+
+
+@pytest.mark.parametrize("way", ["thread", "task"])
+def test_background_work_for_a_masking_task_is_not_logged(home: RunningNode, capsys: Capture, way: str) -> None:
+    source = {"plugin": "python", "function": "feed.py:serve", "config": {"way": way}}
+    run_cli(capsys, "submit", write_task("open", source=source))
+    block_until(lambda: read_output(capsys, "open"))
+    assert read_output(capsys, "open", "--run", "current")
+
+    send = {"plugin": "python", "function": "feed.py:send"}
+    run_cli(capsys, "submit", write_feed("masked", {"who": "grace"}, transform=[send, MASK]), "--wait")
+    block_until(lambda: "ended: succeeded" in run_cli(capsys, "logs", "open")[0])
+    texts = [entry["text"].removeprefix("serve: ") for entry in read_output(capsys, "open")]
+    assert texts == ["serving", BACKGROUND_NOT_KEPT, "served"]
+    assert b"grace" not in read_disk(home)
+    assert "no run in progress" in run_cli(capsys, "logs", "open", "--run", "current", code=1)[1]
+
+
+@pytest.mark.usefixtures("home")
+def test_a_function_keeps_its_own_output_beside_a_masking_task(capsys: Capture) -> None:
+    run_cli(capsys, "submit", write_feed("masked", {"who": "grace", "meets": True}, transform=[MASK]))
+    run_cli(capsys, "submit", write_feed("open", {"who": "ada", "meets": True}, transform=[CLEAN]), "--wait")
+    texts = {entry["text"] for entry in read_output(capsys, "open")}
+    assert texts >= {"read: stdout ada", "read: WARNING odd ada", "read: pool ada", "clean: row ada"}
+
+
+def test_a_new_mask_removes_earlier_output_from_the_disk(home: RunningNode, capsys: Capture) -> None:
+    run_cli(capsys, "submit", write_feed("feed", {"who": "grace"}), "--wait")
+    assert read_output(capsys, "feed")
+    run_cli(capsys, "task", "apply", write_feed("feed", {"who": "grace"}, transform=[MASK]), "--yes")
+    assert b"grace" not in read_disk(home)
