@@ -14,11 +14,11 @@ class _Connection(asyncmy.Connection):
 
     def _set_keep_alive(self: Any) -> None:
         if not self._transport.is_closing():
-            super()._set_keep_alive()
+            super()._set_keep_alive()  # type: ignore[misc]  # the stubs lack it
 
     def _set_nodelay(self: Any, value: bool) -> None:  # noqa: FBT001 -- the driver's signature
         if not self._transport.is_closing():
-            super()._set_nodelay(value)
+            super()._set_nodelay(value)  # type: ignore[misc]  # the stubs lack it
 
 
 def create_connection(**arguments: Any) -> Any:
