@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from node.cli.app import run_command
 from node.execution.host.notices import OUTPUT_NOT_KEPT
 from node.runtime.task_log_file import FILE_NAME
 from plugins.transforms.function_output import BACKGROUND_NOT_KEPT
@@ -203,7 +204,8 @@ def test_the_logs_of_a_deleted_tenant_are_removed(home: RunningNode, capsys: Cap
     run_cli(capsys, "submit", task)
     block_until(lambda: "attempt 1" in run_cli(capsys, "logs", "feed", "--tenant", "sales")[0])
     assert b"attempt 1" in read_disk(home)
-    run_cli(capsys, "tenant", "delete", "sales", "--yes")
+    run_cli(capsys, "task", "delete", "feed", "--tenant", "sales", "--yes")
+    block_until(lambda: run_command(["tenant", "delete", "sales", "--yes"]) == 0)  # its count of tasks lags
     block_until(lambda: b"attempt 1" not in read_disk(home))
 
 
