@@ -378,6 +378,54 @@ class ReopensGenerations(Capability):
         """Admit again all runs of the task that are newer than its last published one. It changes no visible row."""
 
 
+class ListsKeys(Capability):
+    """The source can list the keys of a whole table, so that a run with a cursor finds the deleted rows."""
+
+    @abstractmethod
+    def read_fields(
+        self, stream: str, fields: Collection[str] | None, context: CollectContext
+    ) -> AsyncGenerator[Batch, None]:
+        """Yield all rows, whatever the source's filter, with at least those of the `fields` that exist. None: all."""
+
+    @abstractmethod
+    async def identify_origin(self, stream: str) -> ServerIdentity:
+        """Return what differs if the table is read from another server."""
+
+
+RowKeys = Sequence[Sequence[Any]]
+"""Keys as in `RowSelection.keys`."""
+
+
+class KeptRows(NamedTuple):
+    """Counts the rows that a sink has not deleted: others may have written them, or a foreign key refers to them."""
+
+    foreign: int = 0
+    referenced: int = 0
+
+    def add(self, other: "KeptRows") -> "KeptRows":
+        return KeptRows(self.foreign + other.foreign, self.referenced + other.referenced)
+
+
+class DeletesByKey(Capability):
+    """A `Comparable` sink records which rows a task has written last, and applies `on_delete` to given keys."""
+
+    @abstractmethod
+    async def track_keys(self, copy: CopyContext, *, has_untracked_rows: bool) -> None:
+        """Record the keys of all later runs, even of those without `on_delete`. Only the first call does anything.
+
+        If no other writer is known, the present rows become the task's. `has_untracked_rows`: without it, they do so
+        only if no key was ever recorded.
+        """
+
+    @abstractmethod
+    def read_keys(self, copy: CopyContext, among: RowKeys | None = None) -> AsyncGenerator[Batch, None]:
+        """Yield the key fields of the copy's rows. `among`: only of those that an upsert of these keys would update."""
+
+    @abstractmethod
+    async def delete_keys(self, copy: CopyContext, run: SinkContext, keys: RowKeys) -> KeptRows:
+        """Delete or mark the task's own rows with these keys. Raises Permanent if a newer run has begun."""
+
+
 class ReadsParents(Capability):
     """The source may read a list for each parent record. `shares_cursor`: `collect` has done so with one cursor."""
 
@@ -391,5 +439,5 @@ class HandlesFutureTimes(Capability):
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsGroups, AcceptsStructs, AcceptsEncodedRows,
     ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents, IdentifiesServer, KeepsScopes,
-    HandlesFutureTimes, ReopensGenerations, TracksNewestRows,
+    HandlesFutureTimes, ReopensGenerations, TracksNewestRows, ListsKeys, DeletesByKey,
 )  # fmt: skip

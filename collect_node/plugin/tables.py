@@ -39,7 +39,7 @@ OnDeleteOption = Annotated[
     about(
         "With `upsert`: what happens to rows that were deleted in the source. By default the mirror of a change stream "
         "deletes them, and other upserts keep them. `soft_delete` writes the time into the column `_deleted_at`. A "
-        "full run finds such rows at its end.",
+        "full run finds such rows at its end, as does an incremental one between SQL databases and MongoDB.",
         "delete",
     ),
 ]

@@ -5,6 +5,7 @@
     layout       chooses the type in which each field is compared, and converts the batches of both sides
     columns      converts and compares the values of one field
     spill        holds the rows that have found no equal yet, on disk if they are many
+    key_sets     subtracts the keys of a source from those of its copy, for `on_delete`
     repair       compares some keys again, and rewrites the rows that still differ
 
 May import the shared folders of `plugins`.

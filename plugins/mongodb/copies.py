@@ -22,6 +22,7 @@ from collect_node.plugin import Batch, Record, times
 from collect_node.plugin.context import NO_SCOPE, Scope
 from collect_node.plugin.copies import Repair, RowSelection, digest_rows
 from collect_node.plugin.values import to_json_value
+from plugins.capabilities import RowKeys
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.scopes import SOURCE_ID, restore_id
 from plugins.mongodb.types import TYPED_OPTIONS
@@ -85,6 +86,23 @@ class CollectionCopy:
                         for record in records:
                             record["_id"] = record.get(SOURCE_ID, record["_id"])
                     yield Batch("", list(map(self._drop_other_fields, records)), None, None, rejected=rejected)
+
+    async def read_keys(self, among: RowKeys | None) -> AsyncGenerator[Batch, None]:
+        """See `DeletesByKey.read_keys`."""
+        selected = {} if among is None else {"$or": [self._match_key(key, numbers=True) for key in among]}
+        async with self.target.find_raw_batches(
+            {"$and": [selected, self.live]}, [*self.key, SOURCE_ID], batch_size=DOCUMENTS_PER_BATCH
+        ) as pages:
+            async for page in pages:
+                records, _ = decode_documents(page, TYPED_OPTIONS)  # type: ignore[arg-type]  # it is bytes
+                if self.scope:
+                    records = list(map(restore_id, records))
+                yield Batch("", [{field: record.get(field) for field in self.key} for record in records], None, None)
+
+    async def find_document(self, key: Sequence[Any]) -> RawBSONDocument | None:
+        """Return the document with a key in JSON form. None: there is none, or that form stands for several keys."""
+        found = await self._find_documents(key, None) or await self._find_documents(key, None, numbers=True)
+        return found[0] if len(found) == 1 else None
 
     def _drop_other_fields(self, record: Record) -> Record:
         if self.written is None or record.keys() <= self.written:

@@ -21,9 +21,9 @@ from collect_node.plurals import format_count
 from plugins.mongodb.connection import Collection, has_transactions
 from plugins.mongodb.scopes import DELETE_CHUNK, TASKS, match_scope
 from plugins.mongodb.staging import POSITIONS, RUNS, match_run
-from plugins.mongodb.upserts import Upsert, match_key
+from plugins.mongodb.upserts import Upsert, build_upsert, match_key
 from plugins.mongodb.values import RAW_OPTIONS
-from plugins.mongodb.verify import read_history, record_deletions
+from plugins.mongodb.verify import is_collection_shared, read_history, record_deletions
 from plugins.tables.names import INTERNAL_PREFIX
 
 KEYS = f"{INTERNAL_PREFIX}keys"
@@ -102,6 +102,7 @@ class SeenKeys:
 
     def __init__(self, target: Collection, task: str, key: Sequence[str]) -> None:
         self._target = target
+        self._key = key
         self._keys: Any = target.database[KEYS].with_options(codec_options=RAW_OPTIONS)
         self._owner = {"collection": target.name, "task": task, "fields": " ".join(key)}
 
@@ -123,6 +124,40 @@ class SeenKeys:
         ids = ({**self._owner, "key": upsert.key} for upsert in upserts)
         await self._keys.bulk_write([UpdateOne({"_id": key}, new, upsert=True) for key in ids])
 
+    async def is_always_tracked(self) -> bool:
+        """Tell whether runs without `on_delete` record their keys too."""
+        task = _match_task(self._target, self._owner["task"])
+        return await self._target.database[TASKS].find_one({**task, "always_tracks": True}) is not None
+
+    async def track_all_runs(self, scope: Scope, *, has_untracked_rows: bool) -> None:
+        """See `DeletesByKey.track_keys`."""
+        if await self.is_always_tracked():
+            return
+        task = self._owner["task"]
+        tasks = self._target.database[TASKS]
+        has_written = await tasks.find_one({**_match_task(self._target, task), "opened": {"$exists": True}})
+        is_incomplete = has_untracked_rows or not await self._keys.find_one(self._owner)
+        if has_written and is_incomplete and (scope or not await is_collection_shared(self._target, task)):
+            await self._adopt_documents(scope)
+        await tasks.update_one(_match_task(self._target, task), {"$set": {"always_tracks": True}})
+
+    async def _adopt_documents(self, scope: Scope) -> None:
+        raw: Any = self._target.with_options(codec_options=RAW_OPTIONS)
+        has_key = {field: {"$exists": True} for field in self._key}
+        async with raw.find({"$and": [has_key, match_scope(scope), {DELETED_AT: None}]}, list(self._key)) as cursor:
+            while documents := await cursor.to_list(DELETE_CHUNK):
+                await self.adopt_keys([build_upsert(document.raw, self._key) for document in documents])
+
+    async def delete_documents(self, run: SinkContext, documents: Sequence[Any], *, is_soft: bool) -> int:
+        """Delete or mark those of these raw documents that the task has written last, and count them."""
+        await require_newest_run(self._target, run)
+        keyed = [document for document in documents if all(field in document for field in self._key)]
+        ids = [{**self._owner, "key": build_upsert(document.raw, self._key).key} for document in keyed]
+        own = {"_id": {"$in": ids}, "overwritten": None}
+        count: int = await self._keys.count_documents(own)
+        await self._sweep_documents(run, own, is_soft=is_soft)
+        return count
+
     async def apply_on_delete(self, run: RunSummary, on_delete: OnDelete, context: PluginContext) -> None:
         """Sweep after a complete full run. If `on_delete` is new to the task, warn of the documents that it misses."""
         tasks = self._target.database[TASKS]
@@ -134,7 +169,8 @@ class SeenKeys:
             if (await self._keys.delete_many(overwritten)).deleted_count:
                 context.warn(explain_kept_rows(f"the collection {self._target.name!r}"))
 
-            await self._sweep_documents(run, is_soft=on_delete == "soft_delete")
+            unseen = {**self._owner, "run": {"$ne": run.run}}
+            await self._sweep_documents(run, unseen, is_soft=on_delete == "soft_delete")
             state = await tasks.find_one(task) or {}
             has_published = "min_documents" in state
             if has_published and state.get("on_delete") != on_delete and "refresh" not in state:
@@ -154,7 +190,7 @@ class SeenKeys:
                 f"or, if nothing else writes there, empty the collection and {context.refresh}"
             )
         await tasks.update_one(task, {"$unset": {"refresh": ""}})
-        if on_delete == "keep":
+        if on_delete == "keep" and not await self.is_always_tracked():
             await self._keys.delete_many(self._owner)
 
     async def _count_unseen(self, run: RunSummary, on_delete: OnDelete, scope: Scope) -> int:
@@ -168,14 +204,13 @@ class SeenKeys:
             remedy = f"empty the collection and {context.refresh}"
             context.warn(explain_missed_deletes(f"the collection {self._target.name!r}", missed, remedy))
 
-    async def _sweep_documents(self, run: RunSummary, *, is_soft: bool) -> None:
-        """Delete or mark the documents that the run has not seen. If a newer run has begun, it is left to that run."""
+    async def _sweep_documents(self, run: RunSummary | SinkContext, unseen: dict[str, Any], *, is_soft: bool) -> None:
+        """Delete or mark the documents whose keys match `unseen`. If a newer run has begun, it is left to that run."""
         from pymongo import DeleteOne, UpdateOne
 
         database = self._target.database
         is_collated = "collation" in await self._target.options()
         newest = {**_match_task(self._target, run.task), "opened": [run.generation, run.run]}
-        unseen = {**self._owner, "run": {"$ne": run.run}}
         mark = {"$set": {DELETED_AT: dt.datetime.now(dt.UTC)}}
 
         async def sweep_chunk(session: Any) -> bool:

@@ -65,7 +65,7 @@ from collect_node.plugin.tables import (
     find_ignored_deletes,
 )
 from collect_node.plugin.types import NULL, Type
-from plugins.capabilities import ListsCopies, ReopensGenerations, TracksNewestRows
+from plugins.capabilities import DeletesByKey, KeptRows, ListsCopies, ReopensGenerations, RowKeys, TracksNewestRows
 from plugins.mongodb import runs, scopes, validation, verify
 from plugins.mongodb.connection import (
     Collection,
@@ -123,7 +123,14 @@ class MongoSinkOptions(MongoOptions, kw_only=True):
 
 
 class MongoSink(
-    Sink[MongoSinkOptions], Verifiable, ReopensGenerations, Repairable, Erasable, ListsCopies, TracksNewestRows
+    Sink[MongoSinkOptions],
+    Verifiable,
+    ReopensGenerations,
+    Repairable,
+    Erasable,
+    ListsCopies,
+    TracksNewestRows,
+    DeletesByKey,
 ):
     """Documents of a MongoDB collection: upsert by key, append or replace."""
 
@@ -423,6 +430,28 @@ class MongoSink(
                 async with (await self._mongo.get_client()).start_session() as session:
                     return await session.with_transaction(write)
 
+    async def track_keys(self, copy: CopyContext, *, has_untracked_rows: bool) -> None:
+        with translate_mongo_errors(self.options):
+            seen_keys = runs.SeenKeys(await self._mongo.get_collection(), copy.task, self._list_key_fields(copy.key))
+            await seen_keys.track_all_runs(self.context.scope, has_untracked_rows=has_untracked_rows)
+
+    async def read_keys(self, copy: CopyContext, among: RowKeys | None = None) -> AsyncGenerator[Batch, None]:
+        with translate_mongo_errors(self.options):
+            async with contextlib.aclosing((await self._open_copy(copy)).read_keys(among)) as batches:
+                async for batch in batches:
+                    yield batch
+
+    async def delete_keys(self, copy: CopyContext, run: SinkContext, keys: RowKeys) -> KeptRows:
+        with translate_mongo_errors(self.options):
+            collection = await self._open_copy(copy)
+            documents = list(filter(None, [await collection.find_document(key) for key in keys]))
+            seen_keys = runs.SeenKeys(collection.target, copy.task, self._list_key_fields(copy.key))
+            async with (await self._open_marks(copy.task)).track_marked_rows():
+                deleted = await seen_keys.delete_documents(
+                    run, documents, is_soft=self.options.on_delete == "soft_delete"
+                )
+        return KeptRows(foreign=len(keys) - deleted)
+
     async def _open_copy(self, copy: CopyContext) -> CollectionCopy:
         live: dict[str, Any] = {}
         if copy.changes:
@@ -528,8 +557,10 @@ class MongoSink(
         self._has_joined = not self.context.scope and await verify.has_joined_collection(self._target, context.task)
         self._seen_keys: runs.SeenKeys | None = None
         is_refresh = await runs.track_refresh(self._target, context)
-        if is_refresh or choose_on_delete(self.options.on_delete, changes=False) != "keep":
-            self._seen_keys = runs.SeenKeys(self._target, context.task, self._list_key_fields(context.key))
+        seen_keys = runs.SeenKeys(self._target, context.task, self._list_key_fields(context.key))
+        deletes = choose_on_delete(self.options.on_delete, changes=False) != "keep"
+        if is_refresh or deletes or await seen_keys.is_always_tracked():
+            self._seen_keys = seen_keys
             await self._seen_keys.create_index()
         if not self.context.scope:
             await self._create_key_index(context.key)

@@ -12,7 +12,7 @@ incremental run also has an upper bound for its field; see `plugins.mongodb.incr
 import contextlib
 import functools
 import json
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Sequence
 from typing import Annotated, Any, NamedTuple, cast
 
 import msgspec
@@ -36,7 +36,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin.remedies import THE_URL
-from plugins.capabilities import HandlesFutureTimes
+from plugins.capabilities import HandlesFutureTimes, ListsKeys, ServerIdentity
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
 from plugins.mongodb.incremental import CursorWindow, WindowFilter, find_boundary_documents, find_highest_value
 from plugins.mongodb.queries import MongoFilter, match_id_range, match_range_superset
@@ -89,7 +89,7 @@ class MongoSourceOptions(MongoOptions, kw_only=True):
             yield report_ignored("stream", "without collection, because each table is named after its collection")
 
 
-class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes):
+class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
     """Documents of a MongoDB collection, or of all collections of a database."""
 
     modes = frozenset({"full", "incremental", "range"})
@@ -232,6 +232,31 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes):
                 async for batch in batches:
                     yield batch
 
+    async def read_fields(
+        self, stream: str, fields: Iterable[str] | None, context: CollectContext
+    ) -> AsyncGenerator[Batch, None]:
+        names = None if fields is None else {"_id", *(name.partition(".")[0] for name in fields)}
+        declared = [field for field in context.request.schema.fields if names is None or field.name in names]
+        request = msgspec.structs.replace(context.request, schema=Schema(tuple(declared)))
+        context = msgspec.structs.replace(context, request=request)
+        decoder = _PageDecoder(context, stream or self.options.stream, None, None)
+
+        with translate_mongo_errors(self.options):
+            collection = await self._mongo.require_collection(stream)
+            async for page, last in read_pages(
+                collection, lambda low: match_id_range(low, None), None, context, fields=names
+            ):
+                yield decoder.build_batch(page, last, None, None)
+
+    async def identify_origin(self, stream: str) -> ServerIdentity:
+        """Use the UUID of the collection, which mongorestore does not keep. A view has none."""
+        with contextlib.suppress(Permanent), translate_mongo_errors(self.options):  # the user may lack the privilege
+            collection = await self._mongo.get_collection(stream)
+            async with await collection.database.list_collections(filter={"name": collection.name}) as found:
+                async for described in found:
+                    return ServerIdentity(str(described.get("info", {}).get("uuid", "")))
+        return ServerIdentity()
+
     async def _read_batches(
         self, collection: Collection, context: CollectContext, snapshot: ShardSnapshot | None
     ) -> AsyncGenerator[Batch, None]:
@@ -325,6 +350,8 @@ async def read_pages(
     low: Any,
     context: CollectContext,
     session: Any = None,
+    *,
+    fields: Iterable[str] | None = None,
 ) -> AsyncIterator[tuple[bytes, dict[str, Any]]]:
     """Yield the documents as BSON, page by page, each page with its last document, as the driver returns it.
 
@@ -343,7 +370,7 @@ async def read_pages(
         count = wanted
         rest = b""
         cursor: Any = collection.find_raw_batches(
-            build_filter(low), sort=ID_ORDER, batch_size=count, allow_disk_use=True, session=session
+            build_filter(low), fields, sort=ID_ORDER, batch_size=count, allow_disk_use=True, session=session
         )
         async with cursor:
             async for data in cursor:

@@ -27,6 +27,7 @@ BENCHMARKS = {
     "concurrency": "adaptive against fixed concurrency, at a target whose capacity changes",
     "crawl": "pages a second of a crawl, against Scrapy",
     "failover": "failover times of real nodes, measured over 50 kills",
+    "growth": "what a night with 1,000 changes costs in a small and a large table, also with on_delete",
     "kafka": "CPU time into Kafka against Debezium, and out of Kafka against a bare loop; needs Java",
     "large-runs": "20,000 files, 10,000 slices and 100,000 shards on three nodes, of which one is killed",
     "metrics": "how much throughput the metrics cost",

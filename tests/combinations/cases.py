@@ -92,6 +92,13 @@ class Case(NamedTuple):
         return self.on_delete
 
     @property
+    def lists_keys(self) -> bool:
+        """Whether a run with a cursor finds the deleted rows, by comparing the keys of both sides."""
+        is_possible = (self.kind == "table" or self.source == "mongodb") and self.sink in (*GROUP_SINKS, "mongodb")
+        is_wanted = self.has_cursor and self.on_delete in ("delete", "soft_delete")
+        return is_possible and is_wanted and self.route != "site" and self.transform != "python"
+
+    @property
     def copies_in_groups(self) -> bool:
         """Whether it is one of the usual runs whose plan would copy the table together with other small ones."""
         is_usual = (self.mode, self.key) in (("full", "no-key"), ("incremental", "primary-key"))

@@ -85,6 +85,8 @@ class Model:
             is_right = "key = input.key AND has_values(row, input.row) AND NOT is_deleted"
             self.db.execute(f"DELETE FROM input WHERE EXISTS (SELECT * FROM copy WHERE {is_right})")
         self.db.execute("REPLACE INTO copy (key, row) SELECT key, row FROM input WHERE is_selected AND NOT is_bad")
+        if case.lists_keys:
+            self._remove_missing_keys()
         [self.cursor] = self.db.execute(f"SELECT max(coalesce(max(version), 0), {self.cursor}) FROM {TABLE}").fetchone()
 
     def _select_source(self) -> str:
@@ -110,6 +112,12 @@ class Model:
             self.db.execute(f"DELETE FROM copy WHERE {is_gone}")
         elif policy == "soft_delete" or case.follows_log:
             self.db.execute(f"UPDATE copy SET is_deleted = true WHERE {is_gone}")
+
+    def _remove_missing_keys(self) -> None:
+        """The filter does not apply to the list of keys. An empty source deletes nothing."""
+        keys = f"SELECT {(self.list_columns() | {'_id': 'id'})[self.choose_key()]} FROM {self._select_source()}"
+        action = "DELETE FROM copy" if self._case.on_delete == "delete" else "UPDATE copy SET is_deleted = true"
+        self.db.execute(f"{action} WHERE key NOT IN ({keys}) AND EXISTS ({keys})")
 
     def predict_run(self) -> list[Record] | None:
         """Run the task, and return the rows of the sink. None: a name has no match, so the table must stop."""

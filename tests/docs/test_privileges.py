@@ -61,7 +61,7 @@ def test_the_listed_privileges_are_enough(base: ScratchDatabase, job: str) -> No
         changes.append("INSERT INTO {table} SELECT id + {rows}, version, 'new' FROM {table}")
     else:
         changes.append("UPDATE {table} SET version = version + {rows}, note = 'new'")
-    if job == "sweep":
+    if "sweep" in job:
         changes.append("DELETE FROM {table} WHERE id % 3 = 1")
     copy_after(*changes)
 

@@ -16,6 +16,7 @@ safeguards    refusals and warnings about a whole copy
 reconcile     the known past of each table, from its bookmark and the state folder
 start_facts   describes the tables to `decide_start`
 start_plan    joins its answers into the start of one run, and words their reasons
+twins         lets the nightly and the weekly form of an upsert share a name
 destinations  describes the destinations to `decide_write`, and words its questions
 confirmation  asks these questions, and takes over what the run replaces
 starter       writes the commands that start the run

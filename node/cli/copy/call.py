@@ -53,6 +53,8 @@ class CopyCall:
         self.streams: list[InspectedStream] = []
         self.run = ""
         """The id under which the sinks know the current run; "" if there is none, or it has left nothing to remove."""
+        self.releases_history = False
+        """The user has confirmed a reload; see `node.spec.kept_history`."""
         self.earlier_letters: list[DeadLetterItem] = []
         """The dead letters of a state folder that this call has discarded."""
 
@@ -63,8 +65,11 @@ class CopyCall:
 
     async def take_own_name(self) -> None:
         """Go on under a name, and in a state folder, that no copy of another source has."""
+        await self.switch_job(self.job.derive_unique_job())
+
+    async def switch_job(self, job: CopyJob) -> None:
         await self.node.close()
-        self.job = self.job.derive_unique_job()
+        self.job = job
         self.node = self.create_node()
         await self.node.start()
 

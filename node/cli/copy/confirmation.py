@@ -2,19 +2,22 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 
+from collect_node.schema.losses import Loss
 from node.cli.copy.call import CopyCall
 from node.cli.copy.destinations import Destinations
+from node.cli.copy.report import describe_sink
 from node.cli.copy.start_plan import CopyStart
 from node.core.starts.answers import StartAction
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
 from node.spec.effective import deletes_rows
+from node.spec.kept_history import HISTORY_EFFECT
 from node.spec.write_modes import Decision
 from plugins.traits import get_traits
 
 RELOADED_WARNING = (
-    "this command has no cursor for the rows in the sink, so it has read all rows and updated them by key; "
-    "rows that the source does not have were kept{}; to remove them, empty the table and add --full-refresh"
+    "this command has no cursor for the rows in the sink, so it has read all rows and updated them by key"
 )
+KEPT_ROWS = "rows that the source does not have were kept; to remove them, empty the table and add --full-refresh"
 DUPLICATES_WARNING = "this command has no cursor for the rows in the sink, so it has appended all rows of the source"
 
 
@@ -51,6 +54,7 @@ class WriteConfirmation:
             obstacle=obstacle,
         )
         decisions = destinations.decide_writes(streams)
+        self._confirm_history_loss()
 
         if questions := decisions - {Decision.GO_ON, Decision.RELOAD, *self._confirmed}:
             if self._call.options.confirm:
@@ -71,6 +75,14 @@ class WriteConfirmation:
             await self._inspect_task(InspectJob(take_over=True, keeps_rows=not replaces))
         return decisions
 
+    def _confirm_history_loss(self) -> None:
+        """Ask before a reload removes what `on_delete` has kept; see `node.spec.kept_history`."""
+        options = self._call.options
+        tables = tuple(describe_sink(sink.table) for sink in self._call.list_sinks() if _keeps_history(sink))
+        if options.reload and tables and options.confirm:
+            options.confirm([Loss(effect=HISTORY_EFFECT, tables=tables)], False)
+        self._call.releases_history = options.reload and (bool(tables) or not options.confirm)
+
     def withdraw_warnings(self) -> None:
         """Remove the warnings that say that rows were written, after a run that has written none."""
         untrue = (self._describe_reload(), DUPLICATES_WARNING)
@@ -78,7 +90,7 @@ class WriteConfirmation:
 
     def _describe_reload(self) -> str:
         deletes = any(map(deletes_rows, self._call.job.task.spec.sink))
-        return RELOADED_WARNING.format(" despite on_delete" if deletes else "")
+        return RELOADED_WARNING if deletes else f"{RELOADED_WARNING}; {KEPT_ROWS}"  # else the run says what it keeps
 
     async def _protect_cursors(self, replaced: Sequence[InspectedSink]) -> None:
         """Refuse empty source files before they replace destinations that may hold cursors.
@@ -98,6 +110,13 @@ class WriteConfirmation:
 def _may_have_cursors(sink: InspectedSink) -> bool:
     """Check whether other jobs have written to this destination, or its last writer adds to the rows there."""
     return bool(sink.content.history.others or (sink.identity and sink.identity.keeps_rows))
+
+
+def _keeps_history(sink: InspectedSink) -> bool:
+    identity = sink.identity
+    if not (identity and sink.content.has_records and deletes_rows(sink.table)):
+        return False
+    return "history" in identity.provenance.doubts if identity.provenance else bool(identity.run)
 
 
 def _is_emptied_and_foreign(sink: InspectedSink) -> bool:

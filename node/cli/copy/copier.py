@@ -39,6 +39,7 @@ from node.cli.copy.starter import RunStarter
 from node.cli.copy.state_folder import CallOutcome, decide_cleanup
 from node.cli.copy.steps import STEP_FAILED
 from node.cli.copy.summary import CopySummary
+from node.cli.copy.twins import find_twin_name
 from node.core.starts.answers import StartAction
 from node.core.stream_view import describe_with_streams
 from node.execution.jobs.inspection import InspectedStream, InspectJob
@@ -129,6 +130,11 @@ class Copier:
             is_piped=job.is_piped,
         )
         call.streams = await self._inspect_task(inspection)
+        if name := find_twin_name(call):
+            await call.switch_job(job.derive_named_job(name, name))
+            self._outcome = CallOutcome(had_state=call.node.find_task() is not None)
+            remove_state(job, kept=())
+            call.streams = await self._inspect_task(inspection)
         if self._needs_own_name():
             await self._take_own_name()
             remove_state(job, kept=())
@@ -198,6 +204,8 @@ class Copier:
     def _start_scheduling(self) -> None:
         self._outcome.has_begun = True
         self._call.mark_name()
+        if self._call.releases_history:
+            self._call.node.release_history()
         self._call.node.start_scheduling()
 
     async def _wait_for_run(self) -> tuple[Task, str]:

@@ -134,7 +134,8 @@ class Destinations:
             if sink.identity and sink.upserts and write.content.is_of_other_job:
                 # An upsert deletes the rows that no longer pass its filter, and with `on_delete` those that the source
                 # lacks.
-                other_job_deletes = sink.identity.row_filter or not sink.identity.keeps_rows
+                has_deleted = sink.identity.provenance and sink.identity.provenance.has_deleted
+                other_job_deletes = has_deleted or sink.identity.row_filter or not sink.identity.keeps_rows
                 if write.deletes or other_job_deletes:
                     return True
         return False

@@ -156,9 +156,13 @@ class CopyJob:
         """Return this job under a name that no copy of another source, filter or `topic_prefix` has."""
         variant = [self.task.name, self.topic_prefix] if self.topic_prefix else hash_filter(self.task.spec)
         digest = files.hash_value([self.origin, variant])[:8]
-        spec = replace(self.task.spec, name=f"{self.task.name!s:.54}-{digest}")
+        return self.derive_named_job(f"{self.task.name!s:.54}-{digest}", digest)
+
+    def derive_named_job(self, name: str, suffix: str) -> "CopyJob":
+        """Return this job under another name. `suffix` ends the name of its state folder."""
+        spec = replace(self.task.spec, name=name)
         task = replace(self.task, name=spec.name, spec=spec, data=msgspec.json.encode(spec, order="deterministic"))
-        return dataclasses.replace(self, task=task, folder=self.folder.with_name(f"{self.folder.name}-{digest}"))
+        return dataclasses.replace(self, task=task, folder=self.folder.with_name(f"{self.folder.name}-{suffix}"))
 
     def qualify_origin(self, origin: str) -> str:
         """Return the origin for the receipt of a single file."""

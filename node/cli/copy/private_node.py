@@ -26,6 +26,7 @@ from node.core.protocol.effects import Notice
 from node.core.protocol.jobs import ACCEPT_NEW_HINT, PRIVATE_MESH_ID, BookmarkDraft, Job, JobKey, JobReport
 from node.core.scheduling.past import hash_request
 from node.core.task_view import TaskReader
+from node.execution.host.facts import decode_job_spec
 from node.execution.host.job_calls import JobCall
 from node.execution.host.plugin_calls import CheckRunReading, RaiseAlert
 from node.execution.host.roots import build_roots
@@ -48,6 +49,7 @@ from node.services.tasks.dead_letters import LetterWrites
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
 from node.spec.check import CheckedSpec
+from node.spec.kept_history import dismiss_history
 from plugins.network.net import NetworkRules
 from plugins.registry import Registry
 from state import merge
@@ -210,6 +212,13 @@ class PrivateNode(LocalNode):
         """Let each target copy what it has held back, which a new state folder does not know."""
         complete = self._runner.complete_job or (lambda job: job)
         self._runner.complete_job = lambda job: replace(complete(job), hints={**job.hints, ACCEPT_NEW_HINT: True})
+
+    def release_history(self) -> None:
+        """Let the runs of this call remove the rows that version 3.1.0 has kept despite `on_delete`."""
+        complete = self._runner.complete_job or (lambda job: job)
+        self._runner.complete_job = lambda job: replace(
+            complete(job), spec=msgspec.json.encode(dismiss_history(decode_job_spec(job.spec)), order="deterministic")
+        )
 
     def start_scheduling(self) -> None:
         self.health.synced = True

@@ -8,10 +8,10 @@ from collect_node.plugin.remedies import SetOption
 from node.core.starts.answers import StartAction, StartReason
 from node.core.starts.decide import decide_start
 from node.core.starts.facts import Intent, KnownPast, StartFacts
-from node.execution.checks import rewinds
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.facts import JobFacts
 from node.execution.pipeline.bookmarks import hash_parts
+from node.execution.pipeline.provenance import build_dismissal_id, is_below, list_dismissed
 from node.spec.effective import has_keys_in_all_sinks
 
 STATE_KEY = "\nserver"
@@ -37,13 +37,13 @@ def check_planned_server(run: PlannedRun) -> None:
 
     server = hash_parts(run.server_id)
     highest = run.source.highest_cursor
-    dismissal = rewinds.build_dismissal_id(server)
+    dismissal = build_dismissal_id(server)
     past = KnownPast(
         has_progress=job.cursor is not None,
         has_other_server=job.notes.get(STATE_KEY, server) != server,
-        is_source_behind=job.cursor is not None and rewinds.is_below(highest, job.cursor),
+        is_source_behind=job.cursor is not None and is_below(highest, job.cursor),
     )
-    intent = Intent(appends=True, accepts_sink=dismissal in rewinds.list_dismissed(facts))
+    intent = Intent(appends=True, accepts_sink=dismissal in list_dismissed(facts))
     start = decide_start(StartFacts(intent=intent, past=past))
 
     if start.action is StartAction.REFUSE:

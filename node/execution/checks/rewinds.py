@@ -10,7 +10,6 @@ A source that `ReadsOffsets` finds its gaps itself, and `cursor_gaps` finds othe
 dismissed in the same way.
 """
 
-import hashlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -22,14 +21,13 @@ from collect_node.plugin.notices import REWIND, Notice
 from collect_node.plugin.remedies import SetOption
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.facts import JobFacts
+from node.execution.pipeline.provenance import ALL_REWINDS, build_dismissal_id, is_below, list_dismissed
 
 STATE_KEY = "\nrewind"
 """In the source state, beside the keys of the source."""
 GAPS_KEY = "\ngaps"
 MAX_GAPS = 5
 """Only the latest gaps are kept. A task that stays behind the retention of its source finds one in every run."""
-KIND = "rewind"
-"""Begins the id of each warning. In `expect.dismiss`, it stands for all of them."""
 
 
 class Rewind(msgspec.Struct, frozen=True):
@@ -44,6 +42,13 @@ class Rewind(msgspec.Struct, frozen=True):
 def check_planned_rewind(run: PlannedRun) -> None:
     run.state.update(check_rewind(run.plugins.facts, run.source.highest_cursor, run.notices.warn))
 
+    facts = run.plugins.facts
+    run.plugins.source_findings.highest = run.source.highest_cursor
+    rewind = msgspec.convert((facts.job.notes | run.state).get(STATE_KEY), Rewind | None)
+    if rewind is not None:
+        name = _name_warning(rewind, facts.stream_name)
+        run.plugins.source_findings.rewind = "" if name == rewind.dismissed else name
+
 
 def check_rewind(facts: JobFacts, highest: Any, warn: Callable[[str], None]) -> dict[str, Any]:
     """Warn if the source went back, and return what to add to its source state.
@@ -54,7 +59,7 @@ def check_rewind(facts: JobFacts, highest: Any, warn: Callable[[str], None]) -> 
     rewind = _find_rewind(facts.job.cursor, highest, last, facts.stream_name)
     if rewind is not None:
         name = _name_warning(rewind, facts.stream_name)
-        if {KIND, name} & {rewind.dismissed, *list_dismissed(facts)}:
+        if {ALL_REWINDS, name} & {rewind.dismissed, *list_dismissed(facts)}:
             rewind = replace(rewind, dismissed=name)
         else:
             warn(_format_warning(facts, rewind, name))
@@ -71,7 +76,7 @@ def check_gaps(
     last = facts.job.notes.get(GAPS_KEY) or []
     gaps = []
     for gap in list(dict.fromkeys([*last, *new_gaps]))[-MAX_GAPS:]:
-        warning = "" if KIND in list_dismissed(facts) else format_gap(facts, gap, remedy)
+        warning = "" if ALL_REWINDS in list_dismissed(facts) else format_gap(facts, gap, remedy)
         if warning:
             gaps.append(gap)
             warn(warning)
@@ -90,11 +95,6 @@ def format_gap(facts: JobFacts, gap: str, remedy: str = "") -> str:
     return "" if name in list_dismissed(facts) else warning
 
 
-def list_dismissed(facts: JobFacts) -> list[str]:
-    dismiss = facts.spec.expect.dismiss
-    return [dismiss] if isinstance(dismiss, str) else dismiss
-
-
 def _find_rewind(cursor: Any, highest: Any, last: Rewind | None, stream: str) -> Rewind | None:
     """Return how the source went back; None if it has not. `last`: what the previous run has seen."""
     if last is not None and last.has_missed and last.dismissed != _name_warning(last, stream):
@@ -106,17 +106,8 @@ def _find_rewind(cursor: Any, highest: Any, last: Rewind | None, stream: str) ->
     return replace(last, highest=highest, has_missed=last.has_missed or is_below(last.highest, highest))
 
 
-def is_below(value: Any, limit: Any) -> bool:
-    reaches_limit = ordering.build_cursor_filter(limit, inclusive=True)
-    return ordering.to_sort_key(value) is not None and not reaches_limit(ordering.unwrap_cursor(value))
-
-
 def _name_warning(rewind: Rewind, stream: str) -> str:
     return build_dismissal_id([stream, rewind.cursor, rewind.has_missed])
-
-
-def build_dismissal_id(subject: Any) -> str:
-    return f"{KIND}-{hashlib.blake2b(msgspec.json.encode(subject), digest_size=3).hexdigest()}"
 
 
 def _format_warning(facts: JobFacts, rewind: Rewind, name: str) -> str:

@@ -15,6 +15,7 @@
     plugin_calls       the calls that plugins make to their node; the cache and the settings as they see them
     job_calls          the arguments and results of the jobs that belong to no run
     shared_rate        waits for the rate tokens and concurrency permits that tasks share
+    row_origins        what a job knows of the origin of an upsert's rows
     roots              the folders in which plugins may read and write
     environment        hides the credentials in the environment from the libraries in a worker
     grants             which plugins get an AWS role or the output of a command

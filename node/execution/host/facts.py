@@ -9,6 +9,7 @@ import msgspec
 
 from collect_node.plugin import Permanent, RunSummary, SinkContext, SinkTraits, Source, Transform
 from collect_node.plugin.context import NO_SCOPE, SITE, TARGET, Scope
+from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.data import Bookmark
 from collect_node.plugin.faults import FULL_REFRESH
 from collect_node.plugin.remedies import Rerun
@@ -265,6 +266,11 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             changes=self.captures_changes,
             cursor_field="" if job.letters or self.spec.expect.consumed else self.choose_marked_field(index),
         )
+
+    def build_copy_context(self, index: int) -> CopyContext:
+        """Name the rows that the job writes into a sink."""
+        shard = self.build_sink_context(index)
+        return CopyContext(task=shard.task, stream=shard.stream, key=shard.key, mode=shard.mode)
 
     def build_summary(
         self, index: int, shards: Sequence[str], records: int, bookmark: Bookmark | None = None

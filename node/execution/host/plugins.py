@@ -45,6 +45,7 @@ from node.execution.host.plugin_calls import CheckRunReading, FindSinkOwner, Plu
 from node.execution.host.plugin_context import RateLimiter, TaskLocks, Unlimited
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.records import protect_verbatim_fields
+from node.execution.host.row_origins import Provenance, SourceFindings
 from node.execution.host.shared_rate import SharedRate, TenantResources, qualify_rate_key
 from node.extensions import load_extension
 from node.problems import Refused
@@ -116,6 +117,9 @@ class JobPlugins:
         self.notices = JobNotices(facts, host, self.credentials.secret_values)
         self.budget: Budget = RateLimiter(job.rate, host.monotonic) if job.rate else _UNLIMITED
         self.buffer_facts = BufferFacts()
+        self.source_findings = SourceFindings()
+        self.provenances: dict[int, Provenance] = {}
+        """By the index of each sink that upserts, once it has been checked."""
         self._sink_facts = _SinkFacts()
         self._binder: NameBinder | None = None
 
@@ -142,6 +146,7 @@ class JobPlugins:
             plugins._sink_facts = self._sink_facts
             if plugins.facts.stream_name == self.facts.stream_name:
                 plugins.buffer_facts = self.buffer_facts
+                plugins.source_findings = self.source_findings
         return plugins
 
     async def find_sink_owner(self, task: str) -> SinkOwner | None:

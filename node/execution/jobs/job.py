@@ -57,6 +57,7 @@ from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.jobs import probe
 from node.execution.jobs.backlog import BacklogJob, measure_backlog
 from node.execution.jobs.inspection import TaskInspector
+from node.execution.jobs.missing_rows import remove_missing_rows, spares_unseen_rows
 from node.execution.jobs.omissions import OmissionsJob, find_differences
 from node.execution.jobs.planning import PlanInterrupted, RunPlanner, agree_on_plan, narrow_to_only_stream
 from node.execution.jobs.restoring import take_over_copy
@@ -405,6 +406,7 @@ class JobRun:
         is_related = self.job.related or (self.job.stream and self.job.stream.has_triggers)
         for index, sink in enumerate(self._sinks):
             self._step = f"sink {self.plugins.facts.spec.sink[index]['plugin']}"
+            await remove_missing_rows(self.plugins, index, sink)
             summary = _summarize_run(self.plugins, index, shards, counts, end)
             if is_related and isinstance(sink, HasReferences):
                 related = await self._summarize_related_runs(index)
@@ -509,7 +511,7 @@ def _summarize_run(
 ) -> RunSummary:
     facts = plugins.facts
     summary = facts.build_summary(index, shards, counts.written, build_bookmark(plugins, end, rejected=counts.dead))
-    if counts.dead and facts.sweeps_absent_rows(index):
+    if (counts.dead and facts.sweeps_absent_rows(index)) or spares_unseen_rows(plugins, index):
         return msgspec.structs.replace(summary, replaces=False)
     return summary
 

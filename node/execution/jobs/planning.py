@@ -40,6 +40,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.omissions import report_omitted_tables
 from node.execution.jobs.small_runs import is_small_source, publish_plan
 from node.execution.jobs.small_streams import SmallStreamCopier, adopt_copied_stream
+from node.execution.jobs.source_keys import identify_source_server
 from node.execution.jobs.stream_order import order_by_references
 from node.execution.jobs.stream_starts import continue_only_stream, plan_stream_start
 from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
@@ -327,6 +328,7 @@ class RunPlanner:
         if shards is None:
             raise PlanInterrupted
         await self._identify_server(source, [plugins])
+        await identify_source_server(plugins, source)
         return self._fix_plan(source, plugins, shards)
 
     async def _identify_server(self, source: Source, planned: Sequence[JobPlugins]) -> None:

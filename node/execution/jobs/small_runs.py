@@ -44,6 +44,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.bookmarks import add_planned_notes, build_bookmark, get_draft
 from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.progress import ShardProgress
+from node.execution.pipeline.provenance import sweeps_by_keys
 from node.execution.pipeline.sink_check import (
     accepts_history,
     encode_published_identity,
@@ -116,6 +117,8 @@ def may_commit_at_once(facts: JobFacts) -> bool:
     job = facts.job
     has_sink = find_group_sink(facts) or (job.key.kind == "plan" and stages_files(facts))
     if not has_sink or job.past is None or job.resume is not None or job.letters:
+        return False
+    if sweeps_by_keys(facts, 0):  # the keys are compared between the last commit and the publication
         return False
 
     source = facts.registry.get_source(facts.source)

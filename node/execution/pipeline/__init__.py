@@ -13,6 +13,7 @@
     other_writers      keeps a job out of another task's table, or lets it take that of a deleted task
     bookmarks          the state that a command leaves in its sink for its next call
     log_identity       what a command that follows a log leaves there instead
+    provenance         where the rows of an upsert have come from, and whether `on_delete` may remove them
     versions           leaves out the records that are older than the row with their key
     reserved_names     renames the fields whose names the task needs itself
     transform_thread   computes expressions outside the event loop

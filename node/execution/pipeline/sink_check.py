@@ -38,6 +38,7 @@ from node.execution.host.change_rules import holds_mirror
 from node.execution.host.facts import JobFacts, decode_job_spec
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
+from node.execution.host.row_origins import Provenance
 from node.execution.pipeline.bookmarks import get_draft
 from node.execution.pipeline.log_identity import LogIdentity, build_log_identity
 from node.execution.pipeline.lost_rows import Reread, TableReview, require_rewound
@@ -57,6 +58,13 @@ from node.execution.pipeline.other_writers import (
     is_exclusive,
     may_take_over,
     settle_ownership,
+)
+from node.execution.pipeline.provenance import (
+    advance_provenance,
+    compare_highest_values,
+    infer_provenance,
+    needs_provenance,
+    start_tracking_keys,
 )
 from node.spec.streams import has_several_streams
 from node.spec.write_modes import hash_filter
@@ -83,6 +91,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     `fingerprint`, `fingerprinted`: what `compute_fingerprint` returned after the run with this generation and id.
     `is_command`: it is `collect copy`. Version 3.0.0 does not say so. `log`: set if it follows a log.
     `before_refresh`: the identity of the rows that this run replaces; "" if there were none. See `failed_refresh`.
+    `provenance`: set for an upsert; see the module of that name. Version 3.1.0 drops it.
     `target_log`: set if it is a target that follows a log; see `node.targets.logs`.
     `keeps_marks`, `reread`: see `TableReview` and `Reread`. Version 3.1.0 stores neither.
     """
@@ -105,6 +114,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     name: str = ""
     is_exclusive: bool = False
     state_format: int = 0
+    provenance: Provenance | None = None
     is_command: bool = False
     log: LogIdentity | None = None
     target_log: Any = None
@@ -420,6 +430,9 @@ async def verify_sink(
 
     if has_mask_keys(facts):
         await _bind_mask_keys(plugins, index, sink, state, past)
+    if state.history.run and isinstance(sink, Sink):
+        await compare_highest_values(plugins, index, sink)
+    _trace_provenance(plugins, index, state)
     identity = msgspec.structs.replace(build_identity(plugins, index, past), reread=reread)
     if state.identity and facts.spec.sink[index].get("mode") != "upsert":  # the rows stay until the run is published
         known = state.identity
@@ -433,6 +446,7 @@ async def verify_sink(
     if identity != state.identity:
         await sink.write_identity(task, encode_identity(identity))
         await _alert_of_other_rows(plugins, index, past, state, identity)
+    await start_tracking_keys(plugins, index, sink)
     if may_rewind:
         require_rewound(job, index, reread)
     elif state.rows and state.missing:  # the user has been told, and not every sink counts again when it publishes
@@ -478,6 +492,30 @@ async def _resolve_conflict(
 def _find_pending_reread(job: Job, history: SinkHistory, identity: TaskIdentity | None) -> Reread | None:
     reread = identity.reread if identity and history.generation == job.generation else None
     return reread if reread and reread.run != history.run else None
+
+
+def _trace_provenance(plugins: JobPlugins, index: int, sink: SinkFacts) -> Provenance | None:
+    """Continue the provenance in a sink, and keep it for `build_identity`. None: the job needs none."""
+    facts = plugins.facts
+    history = sink.history
+    identity = sink.identity
+    before = identity.provenance if identity else None
+    # A task can get a cursor only by an edit, which is checked for losses. A command can have one in any call.
+    may_have_cursor = before or facts.job.is_command or facts.spec.mode == "incremental"
+    if not (may_have_cursor and needs_provenance(facts, index)):
+        return None
+
+    if before is None and identity and history.run:
+        draft = get_draft(facts.job)
+        copied = {bookmark.rows for bookmark in decode_bookmarks(history.bookmarks).values()}
+        is_same = identity.transforms == hash_transforms(facts.spec) and (not draft or copied <= {"", draft.rows})
+        before = infer_provenance(facts, index, history, had_cursor=bool(identity.run), is_same_source=is_same)
+
+    findings = plugins.source_findings
+    plugins.provenances[index] = advance_provenance(
+        before or Provenance(), facts, index, history=history, findings=findings
+    )
+    return plugins.provenances[index]
 
 
 async def _recall_published_identity(sink: Verifiable, task: str, state: SinkFacts) -> str | None:
@@ -746,6 +784,9 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
     stored = identity.mask_keys if identity and identity.generation == job.generation else ()
     knows_keys = not stored or set(stored) <= set(list_bindings(plugins, facts.stream_name))
     state = SinkFacts(history=history, identity=identity)
+    provenance = _trace_provenance(plugins, 0, state)
+    if provenance and provenance.tracks_keys:
+        return False
     return knows_keys and find_sink_conflict(job, facts.spec, job.past, state) is None
 
 
@@ -816,6 +857,7 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         is_exclusive=is_exclusive(facts, index),
         state_format=STATE_FORMAT,
         topic_prefix=facts.spec.sink[index].get("topic_prefix", ""),
+        provenance=plugins.provenances.get(index),
         log=log,
         keeps_marks=facts.get_sink_traits(index).has(TracksNewestRows) and bool(facts.choose_marked_field(index)),
         target_log=job.arguments if job.target and facts.follows_log else None,

@@ -77,6 +77,7 @@ from node.spec.companions import is_companion
 from node.spec.connections import rebind_spec, strip_connection_url
 from node.spec.effective import decode_spec, drop_operational_options
 from node.spec.functions import list_function_offers
+from node.spec.kept_history import dismiss_history
 from node.spec.leftovers import list_leftover_warnings
 from node.spec.masks import hides_cursor, hides_values
 from node.spec.model import RequestBody
@@ -957,6 +958,9 @@ def _reload_task(reader: TaskReader, options: ControlOptions, run_key: str, regi
         _require_idle_task(reader)
     if options.targets:
         return [msgspec.structs.replace(start, targets=tuple(dict.fromkeys(options.targets)), reloads_targets=True)]
+    if losses := TaskLosses(reader, registry).list_history_losses():
+        require_confirmation(losses, confirmed=options.confirmed)
+        spec = dismiss_history(spec)
     return [ReplaceSpec(msgspec.json.encode(spec, order="deterministic"), cursor=None), start]
 
 

@@ -48,6 +48,7 @@ from node.services.tasks.streams import describe_streams
 from node.spec import streams
 from node.spec.effective import decode_spec, deletes_rows
 from node.spec.endpoints import describe_endpoint
+from node.spec.kept_history import HISTORY_EFFECT, HISTORY_NOTICE
 from node.spec.masks import hides_values
 from node.spec.own_tables import fills_from_other_source
 from node.spec.write_modes import Content, PlannedWrite, describe_question, find_stated_mode, hash_filter
@@ -372,6 +373,13 @@ class TaskLosses:
         """Describe the deletion of `count` undelivered records at a site. None: their number is unknown."""
         effect = f"the undelivered rows of {self._name} would be discarded, and never reach the main mesh"
         return [] if count == 0 else [Loss(effect=effect, rows=count)]
+
+    def list_history_losses(self) -> list[Loss]:
+        """List what a reload would delete, if the last run has warned of it; see `node.spec.kept_history`."""
+        run = self._reader.describe_task().run
+        notices = map(run.find_notice, run.warnings) if run else ()
+        tables = sorted({notice.table for notice in notices if notice and notice.kind == HISTORY_NOTICE})
+        return [Loss(effect=HISTORY_EFFECT, tables=tuple(filter(None, tables)))] if tables else []
 
     def explain_reload_obstacle(self, after: TaskSpec) -> str:
         """Say why the task cannot read all rows again and update them by key, with the spec `after`. "" if it can."""

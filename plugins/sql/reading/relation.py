@@ -82,6 +82,11 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
         """Return the relation without its other columns."""
         return replace(self, columns={column.name: column})
 
+    def select_columns(self, names: Collection[str]) -> "Relation":
+        """Return the relation with only these columns, or with all if it has none of them."""
+        columns = {name: column for name, column in self.columns.items() if name in names}
+        return replace(self, columns=columns or self.columns)
+
     def filter_rows(self, condition: str) -> "Relation":
         """Return the relation with only the rows that fulfil an SQL condition."""
         listed = ", ".join(column.quoted for column in self.columns.values())

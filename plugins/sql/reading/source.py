@@ -17,7 +17,7 @@ import contextlib
 import functools
 import hashlib
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator, Mapping, Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -35,13 +35,14 @@ from collect_node.plugin import (
     Stream,
     ordering,
 )
-from collect_node.plugin.copies import RowSelection
+from collect_node.plugin.copies import ALL_ROWS, RowSelection
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin.remedies import Phrase
 from plugins.capabilities import (
     HandlesFutureTimes,
     IdentifiesServer,
     ListsColumns,
+    ListsKeys,
     OmitsTables,
     ReadsDefinitions,
     ReadsSmallStreams,
@@ -140,6 +141,7 @@ class SqlSource(
     ReadsDefinitions,
     OmitsTables,
     ListsColumns,
+    ListsKeys,
     IdentifiesServer,
     HandlesFutureTimes,
 ):
@@ -164,6 +166,7 @@ class SqlSource(
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         self._db: Database | None = None
+        self._origin: ServerIdentity | None = None
         self._probed: dict[str, Schema] = {}
         self._survey: TableSurvey | None = None
         self._described: dict[str, TableSchema] = {}
@@ -447,6 +450,22 @@ class SqlSource(
             async with contextlib.aclosing(read_selection(db, table, selection, context, empty)) as batches:
                 async for batch in batches:
                     yield batch
+
+    async def read_fields(
+        self, stream: str, fields: Collection[str] | None, context: CollectContext
+    ) -> AsyncGenerator[Batch, None]:
+        db = await self._ensure_connected()
+        for described in await self._describe_relations(stream):
+            table = described.select_columns(fields or ())
+            table = await self._choose_values(table, await probe_fields(db, table), typed=context.accepts_columns)
+            empty = Batch(self.options.stream or table.name, [], None, None, schema=Schema(table.schema.fields))
+            async with contextlib.aclosing(read_selection(db, table, ALL_ROWS, context, empty)) as batches:
+                async for batch in batches:
+                    yield batch
+
+    async def identify_origin(self, stream: str) -> ServerIdentity:  # noqa: ARG002 -- all tables have the same
+        self._origin = self._origin or await self.identify_server()
+        return self._origin
 
     async def split_rows(self, stream: str, count: int) -> list[int]:
         return await split_integer_key(

@@ -28,6 +28,7 @@ bookmark and scope.
     unique_values   lets those changes exchange values under a unique index
     verify          reports which runs and rows the database still has
     newest_rows     remembers the newest rows of a table, to notice that it was restored
+    own_rows        deletes the rows whose keys the source of an incremental task no longer has
     read_back       reads a table back and repairs it, for `collect diff`
 
 May import `plugins.sql` and `plugins.sql.reading`, but no dialect.

@@ -127,7 +127,7 @@ def _continues_deletes(commit: RunCommit, state: StoredTarget) -> bool:
     swept = state.claims.get((name, TableClaim.SWEPT), set())
     on_delete = _get_on_delete(commit)
     if on_delete == "keep":
-        return not swept
+        return not swept and (name, TableClaim.ALWAYS_TRACKS) not in state.claims
 
     tracks_keys = not commit.run.key or bool(commit.plugin.scope) or (name, TableClaim.TRACKS) in state.claims
     is_continued = tracks_keys and state.published is not None and state.history.generation == commit.run.generation

@@ -53,6 +53,8 @@ class TableClaim(enum.StrEnum):
     """Its last full run has applied the `on_delete` that the claim names. It ends with a run that has another."""
     TRACKS = "tracks"
     """It records the keys that it writes, for `on_delete`. Other tasks mark those that they overwrite."""
+    ALWAYS_TRACKS = "always-tracks"
+    """It also records them in its runs without `on_delete`, such as the nights between two weekly runs."""
     STANDALONE = "standalone"
     """One of its staging tables may take the place of the table; see `swap`. It ends with that table."""
 

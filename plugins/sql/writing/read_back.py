@@ -118,7 +118,8 @@ class TableCopy(SinkPart):
 
     # ---- reading
 
-    async def read_rows(self, selection: RowSelection) -> AsyncGenerator[Batch, None]:
+    async def read_rows(self, selection: RowSelection, *, only_keys: bool = False) -> AsyncGenerator[Batch, None]:
+        """Yield at least the selected rows. `only_keys`: yield their key columns, and no rows with other keys."""
         from plugins.sql.arrow_pages import build_table
 
         described = await self.schemas.describe_table(self.name)
@@ -130,9 +131,18 @@ class TableCopy(SinkPart):
         is_paged = table.unique_with_nulls and not any(key.max_length for key in table.order)
         table = table.adapt_order(irregular=False, index_order=True)
 
+        conditions = await self._select_rows(selection)
+        if only_keys:
+            key = await self._find_key_columns()
+            if not key:  # the table has not had a row of the task yet
+                return
+            table = table.select_columns([column.name for column in key])
+            if selection.keys is not None:
+                conditions = self._match_keys(key, selection.keys)
+
         live = await self._select_live_rows()
         columns = list(table.columns.values())
-        for selected in await self._select_rows(selection):
+        for selected in conditions:
             scan = (KeysetScan if is_paged else SnapshotScan)(self.db, table, table.order, [*live, selected])
             scan.is_dense = selection.keys is None
             async with contextlib.aclosing(scan.read_slices(None, None, BATCH_RECORDS, BATCH_BYTES)) as slices:

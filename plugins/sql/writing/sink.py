@@ -65,13 +65,16 @@ from plugins.capabilities import (
     AcceptsEncodedRows,
     AltersMirrors,
     CommitsGroups,
+    DeletesByKey,
     HasReferences,
     InspectedTable,
     KeepsScopes,
+    KeptRows,
     ListsCopies,
     ReadsDefinitions,
     References,
     ReopensGenerations,
+    RowKeys,
     RunCommit,
     RunsSql,
     ScopePart,
@@ -93,6 +96,7 @@ from plugins.sql.writing import contents, newest_rows
 from plugins.sql.writing.group_commit import GroupCommit
 from plugins.sql.writing.mirror import Mirror
 from plugins.sql.writing.moves import RowMover
+from plugins.sql.writing.own_rows import OwnRows
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.publish import SqlPublisher, publish_runs
 from plugins.sql.writing.read_back import TableCopy
@@ -191,6 +195,7 @@ class SqlSink(
     ListsCopies,
     KeepsScopes,
     TracksNewestRows,
+    DeletesByKey,
 ):
     """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB."""
 
@@ -565,6 +570,23 @@ class SqlSink(
     async def reopen_generation(self, task: str) -> None:
         async with (await self._ensure_connected(task)).transaction():
             await self._state.lower_fence()
+
+    async def track_keys(self, copy: CopyContext, *, has_untracked_rows: bool) -> None:
+        await (await self._open_own_rows(copy)).track_keys(has_untracked_rows=has_untracked_rows)
+
+    async def read_keys(self, copy: CopyContext, among: RowKeys | None = None) -> AsyncGenerator[Batch, None]:
+        rows = await self._open_own_rows(copy)
+        async with contextlib.aclosing(rows.read_rows(RowSelection(keys=among), only_keys=True)) as batches:
+            async for batch in batches:
+                yield batch
+
+    async def delete_keys(self, copy: CopyContext, run: SinkContext, keys: RowKeys) -> KeptRows:
+        return await (await self._open_own_rows(copy)).delete_keys(run, keys)
+
+    async def _open_own_rows(self, copy: CopyContext) -> OwnRows:
+        db = await self._ensure_connected(copy.task)
+        on_delete = choose_on_delete(self.options.on_delete, changes=False)
+        return OwnRows(db, self._state, self._schemas, self._ownership, copy, self.options.table, on_delete)
 
     async def take_over(self, task: str) -> None:
         db = await self._ensure_connected(task)

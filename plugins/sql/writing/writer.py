@@ -488,7 +488,7 @@ class ShardWriter(SinkPart):
         table = self._destinations[name].table
         fitted = await self._fit_batch(name, batch, columnar=columnar)
         names = fitted.list_fields(batch.schema)
-        tracks_keys = self._should_track_keys(names)
+        tracks_keys = self._should_track_keys(name, names)
         if tracks_keys:
             key_table = name_key_table(self.ownership, name, self._key)
             await self.schemas.ensure_key_table(key_table, name if self.schemas.scope else table, self._key, RUN_COLUMN)
@@ -520,10 +520,11 @@ class ShardWriter(SinkPart):
             write = _keep_last_record_per_key(write, self._key)
         return _split_write_by_fields(write, [field for field in optional if None in write.values[field]])
 
-    def _should_track_keys(self, fields: Collection[str]) -> bool:
+    def _should_track_keys(self, name: str, fields: Collection[str]) -> bool:
         """Whether only the key table can tell which rows have vanished, because the source does not report deletes."""
         reports_deletes = self.context.changes or (self.context.reports_deletes and CHANGE in fields)
-        return bool(self._key) and self.on_delete != "keep" and not reports_deletes
+        may_delete = self.on_delete != "keep" or self.ownership.has_claim(name, TableClaim.ALWAYS_TRACKS)
+        return bool(self._key) and may_delete and not reports_deletes
 
     def _match_written_columns(
         self, name: str, columns: Mapping[str, Column], fields: Iterable[str]

@@ -1,0 +1,55 @@
+"""What a job knows of the origin of an upsert's rows. `node.execution.pipeline.provenance` has the rules."""
+
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import msgspec
+
+Doubt = Literal["went-back", "other-source", "history"]
+"""`history`: version 3.1.0 has filled the table. It kept deleted rows even with `on_delete`."""
+
+
+@dataclass
+class SourceFindings:
+    """What the job that plans a stream has seen of its source.
+
+    `rewind`: the id of the warning that it went back. `server`: digests of the id of its database, of its address and
+    of the running server; each is "" if it is unknown. `highest`: its `highest_cursor`.
+    """
+
+    rewind: str = ""
+    highest: Any = None
+    server: tuple[str, ...] = ()
+
+
+class Provenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What the runs of an upsert pass on about the rows in its table.
+
+    Attributes:
+        name: That of a command, for `node.cli.copy.twins`.
+        generation: That of the published rows when the record was written.
+        source: Digests of the table, the filter and the transforms. A command and a task name a table differently, so
+            only the entries that two runs share are compared.
+        server: See `SourceFindings`. Only runs with `on_delete` ask for it.
+        has_cursor: An incremental run has written rows.
+        has_untracked_rows: A run without `on_delete` has, so the sink may not have recorded their keys.
+        has_deleted: A run has had `on_delete`.
+        first_sweep: The first incremental run with `on_delete`.
+        doubts: Each with the id that dismisses it.
+
+    """
+
+    name: str = ""
+    generation: int = 0
+    source: dict[str, str] = {}
+    server: tuple[str, ...] = ()
+    has_cursor: bool = False
+    has_untracked_rows: bool = False
+    has_deleted: bool = False
+    first_sweep: str = ""
+    doubts: dict[Doubt, str] = {}
+
+    @property
+    def tracks_keys(self) -> bool:
+        """Whether every run must record its keys in the sink, so that `on_delete` knows the job's rows."""
+        return self.has_cursor and self.has_deleted

@@ -1,0 +1,215 @@
+"""Applies `on_delete` to a run with a cursor: deletes or marks the rows whose keys the source no longer has.
+
+The job that publishes the run lists the keys of the source and those of the copy, and subtracts them in temporary
+files. So neither database needs a temporary table, and an unchanged row is not written.
+
+Invariant: a row is removed only if the job wrote it last, a complete list of the source's keys lacks it, and the table
+has no doubt (see `provenance`). The list is read after the run's last commit, and the sink refuses the deletes once a
+newer run has begun. So a row that is inserted meanwhile stays.
+
+Nothing is saved for a retry. After an error the run warns and is published, and the next one finds the same rows.
+"""
+
+import contextlib
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, CollectError, Comparable, Sink, Source, Verifiable
+from collect_node.plugin.notices import Notice
+from collect_node.plugin.remedies import SetOption
+from collect_node.plugin.tables import explain_kept_rows
+from collect_node.plurals import format_count
+from node.execution.host.plugins import JobPlugins
+from node.execution.host.row_origins import Doubt, Provenance
+from node.execution.jobs.source_keys import read_source_keys
+from node.execution.pipeline.provenance import build_dismissal_id, can_delete_by_key, list_dismissed, sweeps_by_keys
+from node.execution.pipeline.sink_check import decode_identity, encode_identity
+from node.spec.kept_history import HISTORY_ID, HISTORY_NOTICE
+from node.spec.streams import find_time_filter
+from plugins.capabilities import DeletesByKey, KeptRows, ListsKeys, RowKeys, require_capability
+
+if TYPE_CHECKING:
+    from plugins.diff.key_sets import KeySets
+    from plugins.diff.spill import Spill
+
+_REASONS: dict[Doubt, str] = {
+    "went-back": "the source went back, so it may have lost them in a restore",
+    "other-source": "they may be from another server, table, filter or transform",
+    "history": "earlier versions kept them, so they may be a history",
+}
+
+
+def spares_unseen_rows(plugins: JobPlugins, index: int) -> bool:
+    """Check whether a full run must compare keys too, instead of deleting the rows that it has not seen.
+
+    That is so if runs with a cursor have filled the table, and it has a doubt, or rows from before a moving window.
+    The sink must be verified.
+    """
+    facts = plugins.facts
+    provenance = plugins.provenances.get(index)
+    if not (
+        provenance and provenance.has_cursor and facts.sweeps_absent_rows(index) and can_delete_by_key(facts, index)
+    ):
+        return False
+    is_refresh = facts.job.generation > provenance.generation
+    has_window = find_time_filter(facts.stream, facts.bind_transforms()) is not None
+    return not is_refresh and (has_window or bool(provenance.doubts))
+
+
+async def remove_missing_rows(plugins: JobPlugins, index: int, sink: Sink) -> None:
+    """Apply `on_delete` before a run with a cursor is published, or say why rows stay. The sink must be verified."""
+    if plugins.facts.job.complete and (sweeps_by_keys(plugins.facts, index) or spares_unseen_rows(plugins, index)):
+        await _KeySweep(plugins, index, sink).run()
+
+
+class _KeySweep:
+    """The deletes of one run in one sink."""
+
+    def __init__(self, plugins: JobPlugins, index: int, sink: Sink) -> None:
+        self._plugins = plugins
+        self._facts = facts = plugins.facts
+        self._index = index
+        self._sink = sink
+        self._provenance = plugins.provenances.get(index) or Provenance()
+        self._copy = facts.build_copy_context(index)
+        table = facts.spec.sink[index]
+        name = table.get("table") or table.get("collection") or facts.stream_name
+        self._place = f"table {name!r}" if name else "the copy"
+
+    async def run(self) -> None:
+        if obstacle := self._explain_obstacle():
+            self._warn_of_obstacle(obstacle)
+            return
+        if self._facts.job.generation > self._provenance.generation:  # a full refresh replaces the rows anyway
+            return
+        if "history" in self._provenance.doubts:
+            self._warn_of_doubts()
+            return
+
+        try:
+            async with self._plugins.open_source() as source:
+                await self._sweep_rows(source)
+        except CollectError as error:
+            self._plugins.notices.warn(f"on_delete was not applied to {self._place}: {error}")
+            await self._sink.shutdown()  # its connection may be broken; the publication opens another
+
+    def _warn_of_obstacle(self, obstacle: str) -> None:
+        """Tell each full run why it deletes nothing, but of the runs with a cursor only the first."""
+        job = self._facts.job
+        warn = self._plugins.notices.warn
+        last_run = job.past.last_run if job.past else ""
+        if job.mode == "full" and self._provenance.doubts:
+            self._warn_of_doubts()
+        elif job.mode == "full":
+            warn(f"on_delete was not applied to {self._place}: its filter moves with the time, and {obstacle}")
+        elif not last_run or last_run < self._provenance.first_sweep:
+            warn(
+                f"on_delete finds no deleted rows in an incremental run, because {obstacle}; "
+                "only a run that reads all rows removes them"
+            )
+
+    def _explain_obstacle(self) -> str:
+        """Say why no run of this job can compare keys; "" if it can."""
+        facts = self._facts
+        if facts.spec.source.get("query") or not issubclass(facts.source_class, ListsKeys):
+            return "only the keys of an SQL table or a MongoDB collection can be listed"
+        if facts.writes_to_buffer or facts.is_sink_remote(self._index):
+            return "the sink runs on another node"
+        if facts.spec.combine_streams:
+            return "several tables are read as one"
+        if not can_delete_by_key(facts, self._index):
+            return f"the sink {facts.spec.sink[self._index]['plugin']} cannot compare keys"
+        return ""
+
+    async def _sweep_rows(self, source: Source) -> None:
+        from plugins.diff.key_sets import KeySets
+
+        sink = require_capability(self._sink, DeletesByKey)
+        await self._sink.shutdown()  # the pool may have no second connection
+        described = await require_capability(self._sink, Comparable).describe_copy(self._copy)
+        key = self._facts.drop_site_field(self._copy.key)
+
+        async with contextlib.aclosing(read_source_keys(self._plugins, source, key)) as batches:
+            first = await anext(batches, Batch("", [], None, None))
+            with KeySets(first, described, key, ignored=self._copy.key) as sets:
+                present = sets.create_set()
+                sets.add_batch(present, first, is_source=True)
+                await sets.add_batches(present, batches, is_source=True)
+                stored = sets.create_set()
+                await sets.add_batches(stored, sink.read_keys(self._copy), is_source=False)
+
+                missing = await self._find_missing_keys(sets, stored, present)
+                if not missing.rows:
+                    await self._forget_doubts()
+                elif self._may_delete(missing.rows, stored.rows):
+                    await self._delete_rows(sets, missing)
+
+    async def _find_missing_keys(self, sets: "KeySets", stored: "Spill", present: "Spill") -> "Spill":
+        missing = await sets.subtract(stored, present)
+        if sets.is_exact or not missing.rows:
+            return missing
+
+        # A sink whose collation ignores case may store the source's row "A" under the key "a". Only it can tell.
+        sink = require_capability(self._sink, DeletesByKey)
+        respelled = sets.create_set()
+        for keys in sets.list_chunks(await sets.subtract(present, stored)):
+            await sets.add_batches(respelled, sink.read_keys(self._copy, self._add_scope(keys)), is_source=False)
+        return await sets.subtract(missing, respelled)
+
+    def _add_scope(self, keys: RowKeys) -> RowKeys:
+        scope = self._facts.scope
+        return [(scope.value, *key) for key in keys] if scope else keys
+
+    def _may_delete(self, missing: int, stored: int) -> bool:
+        """Decide whether `missing` of the `stored` rows may go, and warn if not."""
+        rows = format_count(missing, "row")
+        if self._provenance.doubts:
+            self._warn_of_doubts(rows)
+            return False
+
+        # The source may be in the middle of a reload, or spell its keys in a way that the comparison does not know.
+        name = build_dismissal_id([self._place, stored])
+        is_confirmed = name in list_dismissed(self._facts) or self._facts.spec.expect.records == 0
+        if missing == stored and not is_confirmed:
+            self._warn_of_held_rows(rows, "no row would be left", [name])
+            return False
+        return True
+
+    async def _delete_rows(self, sets: "KeySets", missing: "Spill") -> None:
+        sink = require_capability(self._sink, DeletesByKey)
+        run = self._facts.build_sink_context(self._index)
+        kept = KeptRows()
+        for keys in sets.list_chunks(missing):
+            kept = kept.add(await sink.delete_keys(self._copy, run, self._add_scope(keys)))
+
+        notices = self._plugins.notices
+        notices.log_event("on_delete has removed rows", stream=self._facts.stream, rows=missing.rows - sum(kept))
+        if kept.foreign:
+            notices.warn(explain_kept_rows(self._place))
+        if kept.referenced:
+            notices.warn(
+                f"{self._place} keeps {format_count(kept.referenced, 'deleted row')} to which other rows refer; "
+                "the first run after those are gone removes them"
+            )
+
+    async def _forget_doubts(self) -> None:
+        if not self._provenance.doubts:
+            return
+        sink = require_capability(self._sink, Verifiable)
+        identity = decode_identity((await sink.read_history(self._copy.task)).identity)
+        if identity and identity.run == self._facts.job.sink_run:  # a newer run may have doubts of its own
+            cleared = replace(identity, provenance=replace(self._provenance, doubts={}))
+            await sink.write_identity(self._copy.task, encode_identity(cleared))
+
+    def _warn_of_doubts(self, rows: str = "the rows") -> None:
+        doubts = self._provenance.doubts
+        self._warn_of_held_rows(rows, _REASONS[next(iter(doubts))], list(doubts.values()))
+
+    def _warn_of_held_rows(self, rows: str, reason: str, names: list[str]) -> None:
+        dismiss = SetOption("expect.dismiss", names[0] if len(names) == 1 else names)
+        problem = f"despite on_delete, {self._place} keeps {rows} that the source lacks: {reason}"
+        text = f"{problem}; to remove them, {dismiss} once"
+        if HISTORY_ID in names:
+            text = Notice(HISTORY_NOTICE, self._facts.stream_name).attach(text)
+        self._plugins.notices.warn(text)

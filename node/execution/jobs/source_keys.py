@@ -1,0 +1,114 @@
+"""Lists the keys of all rows of a source, as they are after the transforms.
+
+The cursor, `incremental.start` and all filters are ignored. A row that has only left a moving window is not deleted.
+"""
+
+import contextlib
+import functools
+from collections.abc import AsyncGenerator, Collection, Sequence
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Columns, Permanent, Source
+from collect_node.plugin.copies import BATCH_RECORDS
+from collect_node.plugin.data import list_batch_fields
+from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.bookmarks import hash_parts
+from node.execution.pipeline.traced_transforms import TracedTransforms, narrow_batch
+from node.execution.pipeline.versions import spell_names
+from node.spec.connections import strip_connection_url
+from node.spec.effective import deletes_rows, drop_operational_options
+from plugins.capabilities import ListsKeys, require_capability
+
+
+class _UnknownKey(Permanent):
+    """The key does not follow from the fields that were read."""
+
+
+async def identify_source_server(plugins: JobPlugins, source: Source) -> None:
+    """Set `SourceFindings.server`, if the run may delete rows."""
+    facts = plugins.facts
+    if isinstance(source, ListsKeys) and any(map(deletes_rows, facts.spec.sink)):
+        server = await source.identify_origin(facts.stream_name)
+        options = drop_operational_options(facts.source_class, strip_connection_url(facts.spec.source))
+        parts = (server.database, options.get("url", ""), server.instance)
+        plugins.source_findings.server = tuple(part and hash_parts(part) for part in parts)
+
+
+async def read_source_keys(plugins: JobPlugins, source: Source, key: Sequence[str]) -> AsyncGenerator[Batch, None]:
+    """Yield batches that have only the fields of the sink's key. A key may come twice.
+
+    Raises:
+        Permanent: The key of some row is unknown, so the list is incomplete.
+
+    """
+    try:
+        async with contextlib.aclosing(_read_keys(plugins, source, key, _list_inputs(plugins, key))) as batches:
+            async for batch in batches:
+                yield batch
+    except _UnknownKey:  # a transform such as `flatten` does not tell which fields it needs
+        async with contextlib.aclosing(_read_keys(plugins, source, key, None)) as batches:
+            async for batch in batches:
+                yield batch
+
+
+def _list_inputs(plugins: JobPlugins, key: Sequence[str]) -> set[str]:
+    """List the names that the fields of the key and their inputs have at any step."""
+    names = set(key)
+    for plugin, options in reversed(plugins.facts.bind_transforms()):
+        computed = plugin.describe_names(options).computed
+        for name in list(names):
+            names.update(computed.get(name, ()))
+            with contextlib.suppress(LookupError):
+                names.add(plugin.source_field(options, name))
+    return names - {""}
+
+
+async def _read_keys(
+    plugins: JobPlugins, source: Source, key: Sequence[str], fields: Collection[str] | None
+) -> AsyncGenerator[Batch, None]:
+    transforms = TracedTransforms(plugins)
+    await transforms.open()
+    context = plugins.build_collect_context(type(source), None)
+    request = replace(context.request, mode="full", since=None)
+    context = replace(context, request=request, batch_records=BATCH_RECORDS)
+
+    reader = require_capability(source, ListsKeys).read_fields(plugins.facts.stream_name, fields, context)
+    async with contextlib.aclosing(reader) as batches:
+        async for batch in batches:
+            if batch.rejected:
+                raise Permanent("the key of a row in the source cannot be read; correct that row", code="key")
+            if not batch.records:
+                continue
+
+            keys = batch
+            if plugins.facts.spec.transform:
+                keys = await transforms.run_steps(functools.partial(_transform_keys, transforms, batch))
+            names = spell_names(keys, key)
+            # A document without the key was never stored, unless a transform gives it one.
+            may_lack_key = not (source.declares_fields or plugins.facts.spec.transform)
+            if not (may_lack_key or _has_fields(keys, names)):
+                raise _UnknownKey(
+                    f"the key {', '.join(key)} does not follow from each row of the source; choose another key",
+                    code="key",
+                )
+            yield narrow_batch(keys, names)
+
+
+def _transform_keys(transforms: TracedTransforms, batch: Batch) -> Batch:
+    keys = transforms.map_keys(batch, probes=False).batch
+    if transforms.is_opaque:
+        raise Permanent(
+            "a function may change the key; use the transform `fields`, or set on_delete in a run without a cursor",
+            code="key",
+        )
+    if len(set(keys.origins or ())) < len(batch.records):
+        raise Permanent("a transform rejects the key of a row in the source; correct that row", code="key")
+    return keys
+
+
+def _has_fields(batch: Batch, names: Sequence[str]) -> bool:
+    wanted = set(names)
+    if isinstance(batch.records, Columns):
+        return wanted <= set(list_batch_fields(batch))
+    return all(wanted <= record.keys() for record in batch.records)

@@ -1,0 +1,157 @@
+"""Remembers where the rows of an upsert have come from, and decides whether `on_delete` may remove them.
+
+A key that the source lacks proves a delete only if the row came from this very source, and the source has not lost it
+in a restore. Whatever calls that into question is a *doubt*. While a table has one, `on_delete` removes nothing.
+
+A doubt outlasts its cause: a restored source soon passes the cursor again, and the copy is then the only place that has
+the lost rows. It ends when the user dismisses it, when a full refresh is published, or when no row is at stake.
+
+The record is part of the identity in the sink, not of a bookmark, because a nightly run with a cursor and a weekly run
+without one have different bookmarks and must share it. A job that has never had a cursor has no doubts.
+"""
+
+import hashlib
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Sink, SinkHistory, Verifiable, ordering
+from node.execution.host.facts import JobFacts
+from node.execution.host.plugins import JobPlugins
+from node.execution.host.row_origins import Provenance, SourceFindings
+from node.execution.pipeline.bookmarks import get_draft, hash_parts
+from node.execution.pipeline.highest_value import find_highest_value
+from node.spec.connections import CONNECTION_KEYS
+from node.spec.effective import deletes_rows, drop_operational_options
+from node.spec.kept_history import HISTORY_ID
+from node.spec.streams import has_placeholder
+from node.spec.write_modes import hash_filter
+from plugins.capabilities import DeletesByKey, require_capability
+
+ALL_REWINDS = "rewind"
+"""Begins the id of each warning that can be dismissed. Alone, it stands for those that the source went back."""
+
+
+def needs_provenance(facts: JobFacts, index: int) -> bool:
+    """Check whether the job upserts, and its source does not report deletes itself."""
+    if facts.spec.sink[index].get("mode") != "upsert" or facts.job.site:
+        return False
+    return not (facts.source_class.captures_changes or facts.source_class.compares_runs)
+
+
+def sweeps_by_keys(facts: JobFacts, index: int) -> bool:
+    """Check whether the run has a cursor and `on_delete`, and so can find deletes only by listing keys."""
+    is_incremental = facts.job.mode == "incremental" and not facts.job.letters
+    return is_incremental and deletes_rows(facts.spec.sink[index]) and needs_provenance(facts, index)
+
+
+def can_delete_by_key(facts: JobFacts, index: int) -> bool:
+    """Check whether the sink is one table that `DeletesByKey`, and runs within the job."""
+    table = facts.spec.sink[index]
+    if facts.writes_to_buffer or facts.is_sink_remote(index) or has_placeholder(table):
+        return False
+    return issubclass(facts.registry.get_sink(str(table["plugin"])), DeletesByKey)
+
+
+async def start_tracking_keys(plugins: JobPlugins, index: int, sink: Verifiable) -> None:
+    """Let the sink record which rows are the job's, once it has had both a cursor and `on_delete`."""
+    provenance = plugins.provenances.get(index)
+    if provenance and provenance.tracks_keys and can_delete_by_key(plugins.facts, index):
+        copy = plugins.facts.build_copy_context(index)
+        await require_capability(sink, DeletesByKey).track_keys(copy, has_untracked_rows=provenance.has_untracked_rows)
+
+
+async def compare_highest_values(plugins: JobPlugins, index: int, sink: Sink) -> None:
+    """Notice a source that went back in a run without a cursor, such as a reload. The copy's rows take its place."""
+    findings = plugins.source_findings
+    if sweeps_by_keys(plugins.facts, index) and plugins.facts.job.cursor is None and findings.highest is not None:
+        stored = await find_highest_value(plugins, sink)
+        if ordering.to_sort_key(stored) is not None and is_below(findings.highest, stored):
+            findings.rewind = build_dismissal_id([plugins.facts.stream_name, stored])
+
+
+def advance_provenance(
+    before: Provenance, facts: JobFacts, index: int, *, history: SinkHistory, findings: SourceFindings
+) -> Provenance:
+    """Return the record that holds from the job's run on. All jobs of a run may repeat this."""
+    job = facts.job
+    source = _describe_source(facts)
+    was_refreshed = history.generation > before.generation
+    doubts = {} if was_refreshed else dict(before.doubts)
+
+    has_other_rows = any(before.source.get(part, digest) != digest for part, digest in source.items())
+    if has_other_rows or _is_other_server(before.server, findings.server):
+        doubts["other-source"] = build_dismissal_id(job.load_ms or job.sink_run)
+    if findings.rewind:
+        doubts["went-back"] = findings.rewind
+
+    dismissed = list_dismissed(facts)
+    if ALL_REWINDS in dismissed:
+        doubts.pop("went-back", None)
+
+    deletes = deletes_rows(facts.spec.sink[index])
+    return Provenance(
+        name=str(facts.spec.name) if job.is_command else "",
+        generation=history.generation if history.run else job.generation,
+        source=source,
+        server=findings.server or before.server,
+        has_cursor=before.has_cursor or job.mode == "incremental",
+        has_untracked_rows=before.has_untracked_rows or not deletes,
+        has_deleted=before.has_deleted or deletes,
+        first_sweep=before.first_sweep or (job.sink_run if sweeps_by_keys(facts, index) else ""),
+        doubts={doubt: name for doubt, name in doubts.items() if name not in dismissed},
+    )
+
+
+def infer_provenance(
+    facts: JobFacts, index: int, history: SinkHistory, *, had_cursor: bool, is_same_source: bool
+) -> Provenance:
+    """Build the record of rows that were written without one, as version 3.1.0 does."""
+    provenance = Provenance(generation=history.generation, has_cursor=had_cursor)
+    if not is_same_source:
+        return replace(provenance, doubts={"other-source": build_dismissal_id("other-source")})
+    if had_cursor and deletes_rows(facts.spec.sink[index]):
+        return replace(provenance, doubts={"history": HISTORY_ID})
+    return provenance
+
+
+def _describe_source(facts: JobFacts) -> dict[str, str]:
+    """Return `Provenance.source`. A task with other transforms is still the same job, but a command may not be."""
+    spec = facts.spec
+    if not facts.job.is_command:
+        options = drop_operational_options(facts.source_class, spec.source)
+        ignored = {"url", *CONNECTION_KEYS, *facts.source_class.stream_filters}
+        return {"table": hash_parts({name: value for name, value in options.items() if name not in ignored})}
+
+    find = facts.registry.get_transform
+    steps = [drop_operational_options(find(step["plugin"]), step) for step in spec.transform]
+    source = {"steps": hash_parts(steps, hash_filter(spec))}
+    if draft := get_draft(facts.job):
+        source["rows"] = draft.rows
+    return source
+
+
+def _is_other_server(before: tuple[str, ...], now: tuple[str, ...]) -> bool:
+    if not (before and now):
+        return False
+    (old_id, old_address, old_instance), (new_id, new_address, new_instance) = before, now
+    if old_id and new_id and old_id != new_id:
+        return True
+    # A clone has the id of its original. Only the running server itself proves that a new address leads to it.
+    is_same_instance = bool(new_instance) and new_instance == old_instance
+    return old_address != new_address and not is_same_instance
+
+
+def is_below(value: Any, limit: Any) -> bool:
+    reaches_limit = ordering.build_cursor_filter(limit, inclusive=True)
+    return ordering.to_sort_key(value) is not None and not reaches_limit(ordering.unwrap_cursor(value))
+
+
+def build_dismissal_id(subject: object) -> str:
+    return f"{ALL_REWINDS}-{hashlib.blake2b(msgspec.json.encode(subject), digest_size=3).hexdigest()}"
+
+
+def list_dismissed(facts: JobFacts) -> list[str]:
+    dismiss = facts.spec.expect.dismiss
+    return [dismiss] if isinstance(dismiss, str) else dismiss

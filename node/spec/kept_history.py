@@ -1,0 +1,21 @@
+"""Lets a confirmed reload remove the rows that version 3.1.0 has kept in an incremental upsert with `on_delete`."""
+
+from msgspec.structs import replace
+
+from collect_node.schema.spec import TaskSpec
+from node.spec.effective import deletes_rows
+
+HISTORY_ID = "rewind-000310"
+"""Dismisses the warning about these rows. It has the only form that a node of that version accepts."""
+HISTORY_NOTICE = "kept-history"
+"""The kind of that warning's notice."""
+HISTORY_EFFECT = "the reload would delete or mark the rows that the source lacks, which earlier versions have kept"
+
+
+def dismiss_history(spec: TaskSpec) -> TaskSpec:
+    """Return the task with that warning dismissed, if it can have it."""
+    if not any(map(deletes_rows, spec.sink)):
+        return spec
+    dismiss = spec.expect.dismiss
+    names = {HISTORY_ID, *([dismiss] if isinstance(dismiss, str) else dismiss)}
+    return replace(spec, expect=replace(spec.expect, dismiss=sorted(names - {""})))
