@@ -253,3 +253,7 @@ class FindTaskOwner(Call[TaskOwner], name="find-task-owner"):
     """Retention -> tasks: say whose task this is, even if it is deleted. A companion stands for the compared task."""
 
     task: str
+
+
+class ListUsedCode(Call[tuple[list[str], bool]], name="code-used"):
+    """Code -> tasks: list the ids of the bundles that tasks name, and say whether all slots were searched."""

@@ -135,8 +135,10 @@ class ServiceHost:
         """Send a call to all live nodes. The answer is None for a node that refuses, or takes more than a second."""
         return await self.rpc.call_all(self.core.ownership.get_live_nodes(), call)
 
-    async def collect_outcomes(self, call: Call[T], *, within: float) -> list[tuple[str, T | Exception]]:
-        """Send a call to all live nodes, and list each node's name with its answer or error. Names may repeat."""
+    async def collect_outcomes(
+        self, call: Call[T], *, within: float, nodes: Iterable[NodeId] | None = None
+    ) -> list[tuple[str, T | Exception]]:
+        """Send a call to `nodes` or all live ones, and list each name with its answer or error. Names may repeat."""
 
         async def ask_node(node: NodeId) -> tuple[str, T | Exception]:
             name = self.core.ownership.members[node].meta.name
@@ -145,7 +147,9 @@ class ServiceHost:
             except (NoAnswer, Refused) as error:
                 return name, error
 
-        return await asyncio.gather(*map(ask_node, sorted(self.core.ownership.get_live_nodes())))
+        if nodes is None:
+            nodes = self.core.ownership.get_live_nodes()
+        return await asyncio.gather(*map(ask_node, sorted(nodes)))
 
     def list_dead_nodes(self) -> list[str]:
         """List the names of the members that are dead."""

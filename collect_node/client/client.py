@@ -47,6 +47,7 @@ from collect_node.schema.cluster import (
     SettingRevision,
     SettingValue,
 )
+from collect_node.schema.code import CodeBundle, FunctionList
 from collect_node.schema.connections import ConnectionChange, ConnectionInfo, ConnectionSpec, ConnectionTest
 from collect_node.schema.connectors import ConnectorDetails, ConnectorRelease, ConnectorStatus
 from collect_node.schema.diff import DiffResult
@@ -1167,6 +1168,18 @@ class AsyncClient(Connection):
     async def remove_connector(self, name: str) -> ConnectorRelease:
         """Remove a connector from all nodes on which the mesh has installed it."""
         return await self._change("DELETE", ConnectorRelease, "connectors", name)
+
+    async def list_functions(self) -> FunctionList:
+        """List the Python functions that the nodes allow, and the ids of the code that was sent to them."""
+        return await self._get(FunctionList, "functions")
+
+    async def send_code(self, bundle: CodeBundle) -> list[str]:
+        """Store the code of a function on the nodes with `--accept-code`, and return their names."""
+        return await self._change("PUT", list[str], "code", bundle.compute_id(), json=bundle)
+
+    async def get_code(self, code_id: str) -> CodeBundle:
+        """Return the files that a task names in its option `code`."""
+        return await self._get(CodeBundle, "code", code_id)
 
     async def list_secrets(self) -> list[Secret]:
         """List the secrets of all live nodes, without their values."""

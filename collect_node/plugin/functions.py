@@ -38,6 +38,7 @@ SOCKET_SUFFIX = ".sock"
 LIBRARY_FOLDERS = (*{sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")}, "<frozen")
 """The beginnings of the file names of code that the user has not written."""
 _OWN_FOLDERS = (str(Path(__file__).parents[1] / "client"), str(Path(INTERNAL_ROOT, "plugins", "python")))
+_IMPORTER = str(Path(INTERNAL_ROOT, "plugins", "transforms", "sent_code.py"))
 MAX_MESSAGE_LENGTH = 300
 """Characters of an exception's text."""
 _STORABLE_CLASSES = frozenset({
@@ -136,7 +137,7 @@ def describe_exception(
 
 def _find_user_frame(error: BaseException, function_name: str) -> traceback.FrameSummary | None:
     """Return the line of a traceback to show to the user; None if it has only our own frames."""
-    callers = (__file__, *_OWN_FOLDERS)
+    callers = (__file__, _IMPORTER, *_OWN_FOLDERS)
     frames = [
         frame for frame in traceback.extract_tb(error.__traceback__)[1:] if not frame.filename.startswith(callers)
     ]

@@ -149,7 +149,13 @@ def build_parser() -> argparse.ArgumentParser:
         text = sentence[0].lower() + sentence[1:]
         flag, metavar, repeatable = key.flag
         if not metavar:
-            add(flag, dest=name, action="store_const", const=False, help=f"do not {text}")
+            add(
+                flag,
+                dest=name,
+                action="store_const",
+                const=not key.default,
+                help=f"do not {text}" if key.default else text,
+            )
         elif repeatable:
             add(flag, dest=name, metavar=metavar, action="append", help=f"{text}; repeat it for several")
         else:

@@ -380,6 +380,12 @@ class ExecConfig(msgspec.Struct, frozen=True, kw_only=True):
         about("Run the Python code (components.py) of Airbyte manifests. Every operator can then run any code here."),
         v.parse_flag,
     ] = False
+    accept_code: Annotated[
+        bool,
+        about("Run the Python code that is sent with tasks. Every admin of the mesh can then run any code here."),
+        v.parse_flag,
+        Flag("--accept-code"),
+    ] = False
     functions: Annotated[
         dict[str, str],
         about(

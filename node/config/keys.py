@@ -18,7 +18,7 @@ UNITS = {"duration": {"d": 86_400, "m": 60}, "size": {"GiB": 1 << 30}}
 
 
 class Flag(NamedTuple):
-    """A flag of `collect-node` that sets a key. Without a `metavar`, it takes no value and sets the key to false."""
+    """A flag of `collect-node` that sets a key. Without a `metavar`, it takes no value and inverts the default."""
 
     name: str
     metavar: str = ""

@@ -7,6 +7,7 @@ from node.services.audit.service import AuditService
 from node.services.backup.service import BackupService
 from node.services.cache.service import CacheService
 from node.services.cluster.service import ClusterService
+from node.services.code import CodeService
 from node.services.connectors import ConnectorService
 from node.services.doctor import DoctorService
 from node.services.enrollment import EnrollmentService
@@ -45,6 +46,7 @@ SERVICES: tuple[type[Service], ...] = (
     SecretService,
     SiteService,
     ConnectorService,
+    CodeService,
     MirrorService,
     VerifyService,
     BackupService,

@@ -27,9 +27,10 @@ from plugins.python.call import FunctionCall, select_arguments
 from plugins.python.segments import RowsDiffer, RowSegments
 from plugins.reading.states import ProgramCheckpoint, load_checkpoint
 from plugins.records.json_batches import convert_inferred_fields
-from plugins.transforms.function_code import REFERENCE, REFERENCE_FORMS, read_pinned_code
+from plugins.transforms.function_code import REFERENCE, REFERENCE_FORMS
 from plugins.transforms.function_output import FunctionOutput
 from plugins.transforms.function_threads import submit_call
+from plugins.transforms.sent_code import find_code
 
 CHECKPOINT_SECONDS = 1.0
 """How long a checkpoint waits for its commit at first. A commit may create a file, so a long run commits less often."""
@@ -39,7 +40,7 @@ class PythonSourceOptions(PluginOptions, kw_only=True):
     function: Annotated[
         str,
         about(
-            "The generator, as `path/file.py:name` or `module:name`. A node needs the same text in `[exec] functions`.",
+            "The generator, as `path/file.py:name` or `module:name`. It is sent, or listed in `[exec] functions`.",
             "meters.py:read",
         ),
     ]
@@ -51,6 +52,7 @@ class PythonSourceOptions(PluginOptions, kw_only=True):
     digest: Annotated[
         str, about("Identifies the code of the function. It is set when the task is submitted.", "5f0c1d2e3a4b6978")
     ] = ""
+    code: Annotated[str, about("Identifies the files that were sent. The command sets it.", "5f0c1d2e" * 8)] = ""
 
     def __post_init__(self) -> None:
         if not REFERENCE.fullmatch(self.function):
@@ -64,13 +66,13 @@ class PythonSource(Source[PythonSourceOptions]):
     resumes_last_run = True
     deterministic = False
     defining_options = frozenset({"function", "config"})
-    operational_options = frozenset({"digest", "timeout"})
+    operational_options = frozenset({"code", "digest", "timeout"})
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         self._output = FunctionOutput(context, self.options.function)
         try:
-            code = read_pinned_code(self.options.function, self.options.digest, context.functions)
+            code = find_code(self.options.function, self.options.digest, context)
             thread_key = code.choose_thread([self.options.function])
             with self._output.capture():
                 self._function = await asyncio.wrap_future(submit_call(thread_key, code.load_function))

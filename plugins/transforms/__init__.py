@@ -10,6 +10,7 @@
     columns     the same steps on Arrow columns
 
     python            calls a function of the user
+    sent_code         checks and imports the code that was sent with a task
     function_code     finds, fingerprints and loads that function
     function_threads  runs it outside the event loop
     function_output   sends what it prints or logs to the log of its run

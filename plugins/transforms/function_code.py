@@ -14,7 +14,7 @@ import importlib.util
 import re
 import sys
 import threading
-from collections.abc import Hashable, Iterable, Iterator, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -119,12 +119,19 @@ class FunctionCode:
                 for module in sorted(self._imports.union(self._sources)):
                     _refuse_name_clash(module, self._root)
                 _modules[key] = self._run_module()
-        members = vars(_modules[key])
-        if self._name not in members:
-            near = find_nearest_name(self._name, [name for name, member in members.items() if callable(member)])
-            hint = f"did you mean {near!r}?" if near else "check the name"
-            raise InvalidFunction(f"{self._file} has no function {self._name!r}; {hint}")
-        return members[self._name]
+        return get_member(_modules[key], self._name, str(self._file))
+
+    def export_files(self, folders: Sequence[Path]) -> dict[str, str]:
+        """Return `CodeBundle.files`. Raises InvalidFunction for a file, or a link, that leaves all these folders."""
+        files = {}
+        for file, content in self._sources.values():
+            if not any(file.resolve().is_relative_to(folder.resolve()) for folder in folders):
+                raise InvalidFunction(f"{file.resolve()} is outside the folder, so it is not sent; move it there")
+            try:
+                files[file.relative_to(self._root).as_posix()] = importlib.util.decode_source(content)
+            except (SyntaxError, UnicodeDecodeError):
+                raise InvalidFunction(f"{file} is not valid text; save it as UTF-8") from None
+        return files
 
     def _run_module(self) -> ModuleType:
         """Import the module. A worker outlives edits of the code, so it first forgets those of earlier versions."""
@@ -141,9 +148,31 @@ class FunctionCode:
             sys.modules[module.__name__] = module  # dataclasses look their module up
             _DigestedFileLoader(*self._sources[""]).exec_module(module)
         except (Exception, SystemExit) as error:  # noqa: BLE001 -- the user's code may raise anything
-            fault = describe_exception(error, f"importing {self._module}")
-            raise InvalidFunction(f"{fault.summary}: {fault.detail}") from None
+            raise build_import_error(error, self._module) from None
         return module
+
+
+def build_import_error(error: BaseException, module: str) -> InvalidFunction:
+    fault = describe_exception(error, f"importing {module}")
+    if isinstance(error, SyntaxError):  # the code was parsed for its digest, so another host may understand it
+        version = f"{sys.version_info.major}.{sys.version_info.minor}"
+        return MissingCode(f"importing {module} raised SyntaxError on a host with Python {version}: {error}")
+    return InvalidFunction(f"{fault.summary}: {fault.detail}")
+
+
+def get_member(module: ModuleType, name: str, label: str) -> Any:
+    """Return the object with this name. Raises InvalidFunction, which calls the module `label`."""
+    members = vars(module)
+    if name not in members:
+        near = find_nearest_name(name, [other for other, member in members.items() if callable(member)])
+        hint = f"did you mean {near!r}?" if near else "check the name"
+        raise InvalidFunction(f"{label} has no function {name!r}; {hint}")
+    return members[name]
+
+
+def has_function_file(reference: str, folder: Path) -> bool:
+    module = reference.rpartition(":")[0]
+    return (folder / module).is_file() if module.endswith(".py") else _find_file(folder, module) is not None
 
 
 def _refuse_name_clash(module: str, root: Path) -> None:

@@ -2,7 +2,7 @@
 
 Code. A node runs only the functions in `[exec] functions` of its node.toml, and offers each with the digest of its
 code. A submit writes that digest into the task. So edited code is an edit of the task, and a node with other code does
-not run it.
+not run it. A node with `--accept-code` also runs code that was sent with the task; see `sent_code`.
 
 Key. The transform promises that the primary key survives, and checks that on every row. If the function changes the key
 or repeats it, a task that upserts by this key stops. Any other task goes on without a primary key.
@@ -40,9 +40,10 @@ from collect_node.plugin.functions import (
 )
 from collect_node.plugin.options import InvalidOption, about
 from collect_node.plugin.remedies import SET_KEY
-from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, get_allowed_folder, read_pinned_code
+from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, get_allowed_folder
 from plugins.transforms.function_output import FunctionOutput
 from plugins.transforms.function_threads import submit_call, take_turn
+from plugins.transforms.sent_code import find_code
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -56,7 +57,7 @@ class PythonOptions(PluginOptions, kw_only=True):
     function: Annotated[
         str,
         about(
-            "The function, as `path/file.py:name` or `module:name`. A node needs the same text in `[exec] functions`.",
+            "The function, as `path/file.py:name` or `module:name`. It is sent, or listed in `[exec] functions`.",
             "transforms.py:clean",
         ),
     ]
@@ -71,6 +72,7 @@ class PythonOptions(PluginOptions, kw_only=True):
     digest: Annotated[
         str, about("Identifies the code of the function. It is set when the task is submitted.", "5f0c1d2e3a4b6978")
     ] = ""
+    code: Annotated[str, about("Identifies the files that were sent. The command sets it.", "5f0c1d2e" * 8)] = ""
 
     def __post_init__(self) -> None:
         if not (REFERENCE.fullmatch(self.function) or self.function.startswith(f"{CALLER}:")):
@@ -106,7 +108,7 @@ class PythonTransform(Transform[PythonOptions]):
     """Changes, drops or splits rows with a Python function."""
 
     defining_options = frozenset({"function", "digest"})
-    operational_options = frozenset({"masks"})
+    operational_options = frozenset({"code", "masks"})
     tracks_origins = True
     runs_in_thread = True
 
@@ -138,7 +140,7 @@ class PythonTransform(Transform[PythonOptions]):
         if reference.startswith(CALLER):
             folder = get_allowed_folder(reference, self.context.functions)
             return CALLER, lambda: CallerFunction(f"{folder}/{reference.partition(':')[2]}{SOCKET_SUFFIX}")
-        code = read_pinned_code(reference, self.options.digest, self.context.functions)
+        code = find_code(reference, self.options.digest, self.context)
         return code.choose_thread(self.context.functions), lambda: LocalFunction(code.load_function())
 
     def _call_in_thread(self, call: Callable[[], T]) -> T:

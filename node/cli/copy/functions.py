@@ -1,7 +1,7 @@
 """The Python functions of `collect copy`. They are the caller's own code, so `node.toml` need not allow them."""
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +13,7 @@ from node.cli.copy.messages import JSON_REMEDY
 from node.cli.failures import UsageError
 from node.config.config import ExecConfig
 from node.spec.addresses import get_scheme
-from node.spec.functions import get_function_name
+from node.spec.functions import get_function_name, iter_transforms
 from node.spec.targets import get_list_source
 from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, find_digest, locate_function
 
@@ -42,7 +42,7 @@ def allow_functions(config: ExecConfig, task: Table, served: dict[str, str]) -> 
     """Add the functions of the task that `node.toml` does not name. Raises UsageError if one cannot be read."""
     functions = config.functions | served
     sources = [("source", _get_source(task)), ("targets", get_list_source(task))]
-    for role, table in [*sources, *(("transform", step) for step in _iter_transforms(task))]:
+    for role, table in [*sources, *(("transform", step) for step in iter_transforms(task))]:
         reference = get_function_name(table)
         if reference and REFERENCE.fullmatch(reference):
             try:
@@ -55,7 +55,7 @@ def allow_functions(config: ExecConfig, task: Table, served: dict[str, str]) -> 
 def list_digests(config: ExecConfig, task: Table) -> list[str]:
     """Identify the functions of a task. With other code, it is another copy, but an incremental source continues."""
     source = _get_source(task)
-    tables = [*_iter_transforms(task), {} if task.get("mode") == "incremental" else source]
+    tables = [*iter_transforms(task), {} if task.get("mode") == "incremental" else source]
     references = [name for name in map(get_function_name, tables) if name and name in config.functions]
     return [*(find_digest(name, config.functions[name]) for name in references), *locate_source(config, source)]
 
@@ -74,11 +74,3 @@ def is_function_address(address: str) -> bool:
 def _get_source(task: Table) -> Table:
     source = task.get("source")
     return source if isinstance(source, dict) else {}
-
-
-def _iter_transforms(task: Table) -> Iterator[Table]:
-    """Yield the transforms of a task that has not been checked yet."""
-    streams = task.get("streams")
-    for section in [task, *(streams.values() if isinstance(streams, dict) else ())]:
-        if isinstance(section, dict) and isinstance(section.get("transform"), list):
-            yield from (table for table in section["transform"] if isinstance(table, dict))

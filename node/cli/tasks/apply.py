@@ -30,6 +30,7 @@ from node.cli.session import (
 )
 from node.cli.spec_files import Specs, is_folder, read_spec_files
 from node.cli.tasks.change import expand_sinks, print_task_changes, print_task_warnings, send_each_spec
+from node.cli.tasks.code import Bundles, list_unsent_functions, pin_code, send_bundles
 from node.cli.tasks.sites import confirm_unassignment, fetch_site_summaries
 
 
@@ -80,6 +81,7 @@ def apply_files(
         raise UsageError(f"--output {output} prints a plan; add --plan, or leave it out")
 
     specs = read_spec_files(files, "task apply")
+    unsent = pin_code(specs, files, endpoint)
     tasks = _list_named_tasks(specs)
     plans, refused = call_mesh(endpoint, partial(_plan_tasks, tasks, reload=reload))
     if refused:
@@ -87,6 +89,7 @@ def apply_files(
         print("nothing was changed", file=sys.stderr)
         return code
 
+    _add_unsent_code(plans, tasks, unsent)
     losses = [loss for task in plans for loss in task.losses]
     if plan or check:
         _print_plans(plans, output)
@@ -96,6 +99,7 @@ def apply_files(
             if task.lost_sites:
                 confirm_unassignment([task.name], task.lost_sites, yes=yes)
         confirm_losses(losses, yes=yes)
+        send_bundles(unsent, endpoint)
         confirmed = {(task.tenant, task.name) for task in plans if yes or task.losses}
         refused = call_mesh(endpoint, lambda client: _apply_tasks(client, tasks, confirmed, reload=reload))
         code = report_refusals(refused, len(tasks))
@@ -176,6 +180,16 @@ async def _plan_task(client: AsyncClient, spec: dict[str, Any], earlier: list[Ta
         losses=edit.losses,
         lost_sites=[site.name for site in sites if not spec["sites"].items() <= site.labels.items()],
     )
+
+
+def _add_unsent_code(plans: list[TaskPlan], tasks: Specs, unsent: Bundles) -> None:
+    """Add the code that the mesh lacks to the plans. After a restore, that may be the only difference."""
+    specs = {_identify_task(spec): spec for _, spec in tasks}
+    for plan in plans:
+        for function in list_unsent_functions(specs.get((plan.tenant, plan.name), {}), unsent):
+            plan.effects.append(f"the code of {function} is sent to the nodes")
+            if plan.action == "none":
+                plan.action = "change"
 
 
 def _print_plans(plans: list[TaskPlan], output: Output) -> None:

@@ -30,6 +30,7 @@ from node.cli.session import (
 )
 from node.cli.spec_files import Specs, read_spec_files
 from node.cli.tasks.change import expand_sinks, print_task_warnings, send_each_spec
+from node.cli.tasks.code import pin_code, send_bundles
 from node.cli.tasks.show import print_tasks
 from node.cli.tasks.sites import fetch_site_summaries, refuse_waiting
 from node.cli.tasks.watch import follow_runs, get_task_label, parse_timeout
@@ -93,12 +94,14 @@ def submit_tasks(
         return _submit_bulk_file(bulk, durability, output, endpoint, force=force, yes=yes)
 
     specs = read_spec_files(files, "submit")
+    unsent = pin_code(specs, files, endpoint)
     if plan:
         return _show_plans(specs, output, endpoint, force=force)
     if wait:
         _require_local_runs(specs)
     if force and not yes:
         _confirm_duplicates(specs, endpoint)
+    send_bundles(unsent, endpoint)
 
     async def submit_spec(client: AsyncClient, spec: dict[str, Any]) -> list[Task]:
         return await send_confirmed(partial(client.submit, spec, durability=durability, force=force), yes=yes)

@@ -8,7 +8,7 @@ import msgspec
 from collect_node.schema.spec import PlacementSpec, TaskSpec
 from gossip.identity import NodeId
 from node.core.protocol.messages import NodeFacts
-from node.spec.functions import DIGEST_MARK
+from node.spec.functions import CODE_OFFER, DIGEST_MARK, is_sent_offer
 
 PROGRAM_PREFIX = "program:"
 """A node offers each program of `[exec]` like a plugin of this kind."""
@@ -72,7 +72,11 @@ def _explain_missing_plugin(name: str, facts: NodeFacts) -> str:
     if not is_function:
         return f"has no {name.replace(':', ' ')}"
     function = offer.removeprefix(PROGRAM_PREFIX)
-    if any(other.startswith(offer + DIGEST_MARK) for other in facts.plugins):
+    if is_sent_offer(name):
+        if PROGRAM_PREFIX + CODE_OFFER not in facts.plugins:
+            return f"does not accept the code of {function} (start it with --accept-code)"
+        return f"lacks the code of {function} (an admin sends it with `collect task apply FILE`)"
+    if any(other.startswith(offer + DIGEST_MARK) and not is_sent_offer(other) for other in facts.plugins):
         return f"has other code for {function} (restore the file, or adopt it with `collect task apply FILE`)"
     return f"does not allow the function {function}, or cannot read its file"
 

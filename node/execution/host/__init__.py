@@ -21,6 +21,7 @@
     grants             which plugins get an AWS role or the output of a command
     sandbox            what the plugins of an isolated tenant may reach
     programs           the programs that tasks may run
+    code_store         the Python code that was sent with tasks
     installer          installs connectors with pip
     secrets            looks up secret values and removes them from texts
     letter_types       keeps the types of the values in a dead letter

@@ -10,6 +10,7 @@ from collect_node.plugin import Permanent, Retryable
 from collect_node.plugin.context import Metrics, Network, Program
 from node.calls import Ask
 from node.core.protocol.jobs import Job
+from node.execution.host.code_store import CodeStore
 from node.execution.host.grants import Grants
 from node.execution.host.loop import TimeSlice
 from node.execution.host.roots import FolderRoots
@@ -55,6 +56,8 @@ class PluginHost:
     ask: Ask | None = None
     programs: Mapping[str, Program] = field(default_factory=dict)
     functions: Mapping[str, str] = field(default_factory=dict)
+    code: CodeStore = field(default_factory=CodeStore)
+    """Empty outside a worker, so that the process of the node never imports code that was sent."""
     cadence: Cadence = field(default_factory=Cadence)
     sandboxes: Sandboxes | None = None
     grants: Grants = field(default_factory=lambda: Grants({}))
@@ -74,7 +77,9 @@ class PluginHost:
         if problem := find_isolation_problem():
             raise Permanent(problem, code="tenant")
         roots, network, web = self.sandboxes.ensure_sandbox(job.tenant, job.policy)
-        return replace(self, programs={}, functions={}, roots=roots, network=network, http=web.get_session)
+        return replace(
+            self, programs={}, functions={}, code=CodeStore(), roots=roots, network=network, http=web.get_session
+        )
 
     def restrict_to(self, connection: connections.Connection) -> "PluginHost":
         """Return a host with the network rules and the HTTP sessions of a connection."""

@@ -18,6 +18,7 @@ import msgspec
 from collect_node.plugin.context import Program
 from collect_node.plugin.functions import InvalidFunction
 from collect_node.schema.connectors import ConnectorDetails, ConnectorRelease, ConnectorStatus
+from node.execution.host.code_store import CodeStore
 from node.spec.effective import COMPONENTS_SUFFIX
 from node.spec.functions import format_offer
 from node.spec.problems import InvalidSpec
@@ -95,6 +96,7 @@ class ProgramRules(msgspec.Struct, frozen=True):
     packages: tuple[str, ...] = ()
     allow_components: bool = False
     functions: dict[str, str] = {}
+    code_folder: str = ""
 
 
 NO_PROGRAMS = ProgramRules()
@@ -106,6 +108,7 @@ class Programs(Mapping[str, Program]):
     def __init__(self, rules: ProgramRules) -> None:
         self.rules = rules
         self.folder = Path(rules.folder)
+        self.code = CodeStore(rules.code_folder)
 
     def __getitem__(self, name: str) -> Program:
         command = self.rules.commands.get(name)
@@ -165,7 +168,7 @@ class Programs(Mapping[str, Program]):
         """List the programs as `get_program_name` names them, and the functions with the digests of their code."""
         names = self.find_executables()
         with_components = (name for name in names if (program := self.get(name)) and program.allows_components)
-        offers = [*names, *(name + COMPONENTS_SUFFIX for name in with_components)]
+        offers = [*names, *(name + COMPONENTS_SUFFIX for name in with_components), *self.code.list_offers()]
         for function, folder in self.rules.functions.items():
             with contextlib.suppress(InvalidFunction):
                 offers.append(format_offer(function, find_digest(function, folder)))
@@ -197,5 +200,8 @@ def check_local_configs(tasks: "list[CheckedSpec]", programs: Programs) -> "list
 def list_programs(config: "Config") -> Programs:
     folder = config.node.data_dir / "connectors"
     section = config.exec
-    rules = ProgramRules(str(folder), section.programs, section.packages, section.allow_components, section.functions)
+    code_folder = str(config.node.data_dir / "code") if section.accept_code else ""
+    rules = ProgramRules(
+        str(folder), section.programs, section.packages, section.allow_components, section.functions, code_folder
+    )
     return Programs(rules)

@@ -39,6 +39,7 @@ from node.execution.workers.worker_pool import WorkerPool
 from node.execution.workers.worker_process import Worker, WorkerOwner
 from node.execution.workers.worker_protocol import WorkerSetup
 from node.spec.companions import is_companion
+from node.spec.functions import list_sent_offers
 from plugins.http.session import SessionPool
 from plugins.network.net import NetworkRules
 from plugins.registry import PluginRegistry
@@ -380,6 +381,8 @@ class Runner:
             return False
         if kind == "steps":
             return not any(step.sql for step in spec.steps)
+        if b'"code"' in facts.job.spec and list_sent_offers(spec):  # only a worker may import it
+            return False
         # A job that publishes, and a replay of dead letters, do not read from the source.
         if kind != "publish" and not facts.job.letters and not facts.source_class.inline:
             return False

@@ -22,6 +22,7 @@ from collect_node.platform.processes import exit_with_parent, ignore_stop_signal
 from collect_node.platform.sockets import inherit_socket
 from collect_node.plugin.remedies import TASK_WORDING, wording
 from node.core.protocol.jobs import Job, JobKey, JobReport
+from node.execution.host.code_store import CodeStore
 from node.execution.host.environment import hide_credential_variables
 from node.execution.host.grants import Grants
 from node.execution.host.loop import StopReason
@@ -121,6 +122,7 @@ class NodeConnection(asyncio.Protocol):
             ask=self._calls.call_service,
             programs=Programs(setup.programs),
             functions=setup.programs.functions,
+            code=CodeStore(setup.programs.code_folder),
             grants=Grants(setup.credentials, is_command=rules.is_command),
             shared={},
         )

@@ -10,6 +10,7 @@ local_paths.py   finds the hosts of these folders, and decides whether an edit m
 path_index.py    knows which tasks on this node name a path
 home_node.py     chooses the host of a new task, and warns of a path that is on two hosts
 node_dependents.py  lists the tasks that cannot run without a node
+code_usage.py    finds the code that tasks still name
 preview.py       says what a submit would do, and reads the first records of a task
 listing.py       lists tasks, and groups failed ones by cause
 read.py          reads one task, and explains why it does not progress

@@ -341,6 +341,7 @@ class TaskControls:
         """Replace the task's spec."""
         task_file = decode_task(change.request, await read_body(change.request))
         spec = await self._submits.check_replacement(task_file, caller.tenant)
+        self._submits.require_sent_code([spec])
         async with self._submits.upstream.check_dependencies([spec]) as warnings:
             choice = await self._submits.homes.choose_home([spec], reserve=True)
             options = ControlOptions(spec=spec.data, home=choice.home, reload=reload, confirmed=confirmed)

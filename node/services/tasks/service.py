@@ -13,6 +13,7 @@ from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
 from node.services.tasks.assigned import AssignedTaskCalls
 from node.services.tasks.bulk_routes import BulkSubmits
+from node.services.tasks.code_usage import CodeUsage
 from node.services.tasks.control import LossQueries, TaskChanger, TaskControls
 from node.services.tasks.dead_letters import LetterWrites
 from node.services.tasks.diffs import TaskDiffs
@@ -115,6 +116,7 @@ class TaskService(Service):
             homes,
             self._paths,
             DependentTasks(locator, self.lists, search),
+            CodeUsage(self.lists, search),
             StreamLists(host, self.lists, search, diffs.list_differing_streams),
             Exporter(host.registry, host.roots, host.quotas.get_policy),
             CopyTakeovers(replicas, store),

@@ -41,6 +41,7 @@ from node.spec.check import CheckedSpec, CheckQueue, SpecCache, SpecChecker
 from node.spec.connections import strip_connection_url
 from node.spec.effective import cache_checked_spec, decode_spec
 from node.spec.endpoints import describe_endpoint
+from node.spec.functions import DIGEST_MARK, SEND_REMEDY, list_sent_offers
 from node.spec.masks import may_hide_values
 from node.spec.problems import InvalidSpec, diff_specs, redact_value
 from plugins.registry import Registry
@@ -223,6 +224,16 @@ class TaskSubmits:
                 await check(specs[0].tenant, canonical)
         return canonical
 
+    def require_sent_code(self, specs: Sequence[CheckedSpec]) -> None:
+        """Raise Refused 422 if a task names code that was not sent for its function and its tenant."""
+        needed = {offer for checked in specs if b'"code"' in checked.data for offer in list_sent_offers(checked.spec)}
+        if not needed:
+            return
+        if missing := needed - self._host.health.build_spec_context().programs:
+            function = min(missing).partition(DIGEST_MARK)[0]
+            message = f"no live node has this code for {function} and the tenant {specs[0].tenant}"
+            raise build_validation_error([ProblemItem(pointer="", message=message, remedy=SEND_REMEDY)])
+
     async def fetch_undelete_losses(self, checked: CheckedSpec) -> list[Loss]:
         """List what a new task would replace of the copy that a deleted task of its name has left in this region."""
         config = self._host.core.config
@@ -262,6 +273,7 @@ class TaskSubmits:
     async def _create_tasks(
         self, specs: Sequence[CheckedSpec], *, key: str | None, durability: int | None, force: bool, confirmed: bool
     ) -> Submitted:
+        self.require_sent_code(specs)
         canonical = await self.admit_tasks(specs)
         if len(specs) == 1:
             cache_checked_spec(canonical[0], specs[0].spec)

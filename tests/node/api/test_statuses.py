@@ -15,6 +15,7 @@ from node.api.app import MAX_BODY
 from node.api.openapi import BODY_PROBLEMS, COMMON_PROBLEMS, list_error_statuses
 from node.api.request import read_body
 from node.api.route import METHODS_WITH_BODY, Route
+from node.services.code import MAX_CODE_BODY
 from tests.node.api.conftest import ROUTES
 from tests.node.api.reach import CallGraph
 from tests.node.running import RunningNode
@@ -86,7 +87,8 @@ async def test_the_statuses_for_malformed_requests_are_documented(http: ClientSe
             return
         assert (response.status == 400) == (route.name not in ROUTES_WITHOUT_PARAMETER_CHECK)
     if route.method in METHODS_WITH_BODY:
-        large = io.BytesIO(b" " * ((2 * MAX_HISTORY if route.name == "import_tasks" else MAX_BODY) + 1))
+        limit = {"import_tasks": 2 * MAX_HISTORY, "send_code": MAX_CODE_BODY}.get(route.name, MAX_BODY)
+        large = io.BytesIO(b" " * (limit + 1))
         meant = f"{path}?all=true" if path.startswith("/v1/tasks:") else path
         async with http.request(route.method, meant, data=large, headers=json) as response:
             assert response.status == (415 if route.name == "create_tasks" else 413)
