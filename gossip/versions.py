@@ -23,7 +23,8 @@ Rules for changing a format that is sent or stored:
 7.  Rules 1 and 3 also hold on disk. Any other change raises `node.files.FORMAT` or the version in the file's
     header. An older program then refuses the file, says why and changes nothing.
 
-Only neighbouring versions share a mesh. Protocol 5 is that of version 3.1.0 and of this one. Version 3.0.0 speaks
+Only neighbouring versions share a mesh. This version speaks protocol 6, and protocol 5 with version 3.1.0, which cannot
+read a task without a source or with a manual schedule. Version 3.0.0 speaks
 protocol 4: it would ignore parts of a task, such as its targets, and cannot read an encrypted checkpoint. Such a node
 stops when it joins and sees our `oldest`, and so does this node when it joins a mesh that has one
 (`node.runtime.health.StopConditions`). Still earlier versions fail at the join protocol
@@ -33,5 +34,5 @@ A feature that the previous version would mishandle raises `PROTOCOL`, `node.fil
 refused while `SpecContext.outdated_nodes` names a node.
 """
 
-PROTOCOL = 5
+PROTOCOL = 6
 OLDEST_PROTOCOL = 5
