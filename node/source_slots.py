@@ -71,7 +71,7 @@ class HandleTargetSlots(Call[list[TargetSlot]], name="target-slots"):
 
 def _has_other_database(before: Task, after: Task) -> bool:
     """Check whether an edit may have pointed the source of a task at another database."""
-    return any(before.spec["source"].get(key) != after.spec["source"].get(key) for key in _DATABASE_KEYS)
+    return any(before.spec["source"].get(key) != after.spec.get("source", {}).get(key) for key in _DATABASE_KEYS)
 
 
 @dataclass(eq=False, repr=False)
@@ -82,6 +82,8 @@ class SourceReleases:
 
     async def settle_source(self, action: str, before: Task, after: Task) -> list[str]:
         """Release the source of a task that was cancelled or deleted. Returns the warnings for any action."""
+        if before.has_only_steps:
+            return []
         table = before.spec["source"]
         slot = (before.changes and before.changes.slot) or ""
         created_ms = round(dt.datetime.fromisoformat(before.created_at).timestamp() * 1000)

@@ -24,6 +24,7 @@
     transforms/  the transforms `fields`, `python` and `schema`
     starter/     the template for `collect plugins new`
     site_buffer  stands for a sink of the main mesh in the task of a site
+    no_source    stands for the source of a task of steps alone
     bench        a source of synthetic records, and a sink that stores nothing
 
 The node finds plugins, and learns what they can do, through these modules:

@@ -22,6 +22,7 @@ from collect_node.plugin import FollowsLog, Permanent, Plugin, Sink, SinkTraits,
 from collect_node.plugin.base import find_fault
 from collect_node.plugin.data import OutputFiles
 from collect_node.plugin.faults import LOCAL_FAULT
+from collect_node.schema.spec import NO_SOURCE
 from plugins import maturity
 from plugins.capabilities import BUFFER_SINK, CONVERSION_TRANSFORM
 from plugins.entry_points import rank_entry_point, read_all_entry_points, read_name_and_version
@@ -31,6 +32,7 @@ BASES: dict[str, type[Plugin]] = {"source": Source, "sink": Sink, "transform": T
 """The kinds of plugins, as the API and the wire name them, and their base classes."""
 KINDS = tuple(BASES)
 _INTERNAL_PLUGINS = {
+    ("source", NO_SOURCE["plugin"]): "plugins.no_source:NoSource",
     ("sink", BUFFER_SINK): "plugins.site_buffer:SiteBufferSink",
     ("transform", CONVERSION_TRANSFORM): "plugins.structure.conversions:ConversionTransform",
 }

@@ -167,9 +167,10 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
     lag = "" if task.lag_s is None or task.changes else f"   lag {view.format_duration(task.lag_s)}"
     note_height = max(1, min(len(row.note) // NOTE_WIDTH + 1, lines_left // 4))
     lines_left -= note_height - 1
+    work = {"steps": row.route} if task.has_only_steps else {"copies": f"{row.source}  →  {row.sink}"}
     facts = {
         "status": render_state(row.state) + render_plain(f"   on {', '.join(task.hosts)}" if task.hosts else ""),
-        "copies": f"{row.source}  →  {row.sink}",
+        **work,
         "progress": render_bar(row.progress, 40),
         "rows": f"{row.records}   rate {row.rate}   eta {row.eta}{lag}",
         "runs": render_recent_runs(row.recent) + f"   last {row.last_run}   next {row.next_run}   (h lists them)",

@@ -12,7 +12,15 @@ from collect_node.plurals import format_count
 from collect_node.schema.cluster import Cluster, Node
 from collect_node.schema.sites import Site
 from collect_node.schema.targets import format_states
-from collect_node.schema.tasks import TASK_STATES, ForecastRange, Shard, StreamDetail, Task, TaskEndpoint
+from collect_node.schema.tasks import (
+    TASK_STATES,
+    ForecastRange,
+    Shard,
+    StreamDetail,
+    Task,
+    TaskEndpoint,
+    describe_steps,
+)
 from collect_node.site_status import PROBLEM_RULES, describe_task_state, format_summary
 from tui import runs
 
@@ -413,6 +421,9 @@ def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
     source = format_endpoint(task.source) if task.source else "-"
     sinks = ", ".join(map(format_endpoint, task.sinks)) or "-"
     route = f"{task.source.system} → {task.sinks[0].system}" if task.source and task.sinks else "-"
+    if task.has_only_steps:
+        route = source = describe_steps(task)
+        rate = "-"
 
     return TaskRow(
         id=task.id,
@@ -421,7 +432,7 @@ def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
         mode=task.mode,
         priority=str(task.priority),
         progress=run.progress if run else None,
-        records=format_number(records),
+        records="-" if task.has_only_steps else format_number(records),
         rate=rate,
         eta=eta,
         steward=_name_node(task.steward, names),

@@ -44,12 +44,27 @@ SinkTables = Annotated[
     list[PluginTable],
     about(
         "Where the rows go: `plugin`, its options, for some plugins `key` and `mode`, and optionally its own "
-        "`placement`. One section, or a list of them. Required, unless there are `sinks`.",
+        "`placement`. One section, or a list of them. Required, unless there are `sinks`, or only `steps`.",
         [{"plugin": "jsonl", "path": "out/sales"}],
         max_length=MAX_SINKS,
         extra_json_schema={"type": ["object", "array"]},
     ),
 ]
+MANUAL = "manual"
+"""The `schedule` of a task that runs only when asked."""
+
+
+class _AbsentTable(dict[str, Any]):
+    """A default that msgspec shares instead of copying, and so leaves out when it encodes."""
+
+
+class _AbsentTables(list[PluginTable]):
+    """The same for a list. An ordinary empty list is still encoded, as version 3.1.0 requires."""
+
+
+NO_SOURCE: PluginTable = _AbsentTable(plugin="task:none")
+NO_SINKS: list[PluginTable] = _AbsentTables()
+"""The source and the sinks of a task of steps alone. They are neither stored nor shown, and must not be changed."""
 
 
 class RangeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -268,10 +283,14 @@ class DiffSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class StepSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Something to do after a run has published its rows. A step has either `sql` or `program`."""
+    """Something to do after a run has published its rows, or in a task without source and sink.
+
+    A step has either `sql` or `program`.
+    """
 
     sql: Annotated[
-        str | None, about("SQL statements to run in the task's SQL sink, separated by semicolons.", "ANALYZE orders")
+        str | None,
+        about("SQL statements for the task's SQL sink or `connection`, separated by semicolons.", "ANALYZE orders"),
     ] = None
     program: Annotated[str | None, about("The name of a program in `[exec.programs]` of `node.toml`.", "dbt")] = None
     args: Annotated[list[str], about("The arguments of the program.", ["build"])] = []
@@ -282,6 +301,12 @@ class StepSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     timeout: Annotated[Timeout, about("How long one attempt of the step may take.", "10m")] = 3600.0
     sink: Annotated[
         Name | None, about("In a file with `sinks`: run the step only after this sink has published.", "warehouse")
+    ] = None
+    connection: Annotated[
+        str | None, about("In a task of steps alone: where `sql` runs. It needs `--allow-sql`.", "warehouse")
+    ] = None
+    database: Annotated[
+        PluginTable | None, about("The address of `connection`. The node sets this key.", {"plugin": "sql"})
     ] = None
 
 
@@ -317,11 +342,12 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     source: Annotated[
         PluginTable,
         about(
-            "Where the rows come from: `plugin`, the options of that plugin, and optionally its own `placement`.",
+            "Where the rows come from: `plugin`, the options of that plugin, and optionally its own `placement`. "
+            "Required, unless there are only `steps`.",
             {"plugin": "csv", "path": "sales.csv"},
         ),
-    ]
-    sink: SinkTables
+    ] = NO_SOURCE
+    sink: SinkTables = NO_SINKS
     name: Annotated[
         TaskName | None, about("Your name for the task: lower-case letters, digits, hyphens.", "weather")
     ] = None
@@ -345,7 +371,7 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     priority: Annotated[int, about("Within a tenant, tasks with a higher number go first.", 7, ge=0, le=9)] = 5
     schedule: Annotated[
         str | None,
-        about("When to run: five-field cron, or `every` and a duration. By default once, now.", "every 5m"),
+        about("When to run: five-field cron, `every` and a duration, or `manual`. By default once, now.", "every 5m"),
     ] = None
     timezone: Annotated[str, about("The time zone of a cron schedule.", "Europe/Berlin")] = "UTC"
     spread: Annotated[
@@ -418,6 +444,16 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
         ),
     ] = None
     targets: TargetsSpec | None = None
+
+    @property
+    def has_only_steps(self) -> bool:
+        """Whether the task has neither a source nor a sink."""
+        return self.source == NO_SOURCE
+
+    @property
+    def step_databases(self) -> list[PluginTable]:
+        """The connections that the steps name, each as the table of a sink."""
+        return [step.database for step in self.steps if step.database]
 
 
 class NewTask(TaskSpec, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -348,6 +348,11 @@ class Task(msgspec.Struct, kw_only=True):
     hosts: list[str] = []
     avoided_hosts: list[AvoidedHost] = []
 
+    @property
+    def has_only_steps(self) -> bool:
+        """Whether `spec` has neither `source` nor `sink`."""
+        return "steps" in self.spec and "source" not in self.spec
+
 
 def explain_reload(ref: str, *, has_targets: bool = False) -> str:
     """Say what to do about the dead letters of a task with change data capture or targets. `ref`: its name or id."""
@@ -356,6 +361,12 @@ def explain_reload(ref: str, *, has_targets: bool = False) -> str:
         f"remove the cause, load their {part} again with `collect run {ref} --full-refresh {option}`, and "
         f"delete them with `collect task errors {ref} --discard`"
     )
+
+
+def describe_steps(task: Task) -> str:
+    """Name the steps of a task in a few words, such as "SQL on dwh, dbt". "" if it has none."""
+    steps = task.spec.get("steps", ())
+    return ", ".join(step.get("program") or f"SQL on {step.get('connection', 'the sink')}" for step in steps)
 
 
 def explain_ended_schedule(task: Task) -> str:

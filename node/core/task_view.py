@@ -12,6 +12,7 @@ import msgspec
 
 from collect_node.plugin import ordering
 from collect_node.plugin.faults import Fault
+from collect_node.schema.spec import MANUAL
 from collect_node.schema.tasks import (
     MAX_RECENT_RUNS,
     QUARANTINED,
@@ -190,7 +191,8 @@ class TaskReader:
             return "scheduled", waits, code
 
         last_run = self._explain_last_run()
-        reason = "; ".join(filter(None, (last_run, self._explain_after())))
+        trigger = "runs only when asked" if self.effective.spec.schedule == MANUAL else self._explain_after()
+        reason = "; ".join(filter(None, (last_run, trigger)))
         return "scheduled", reason or None, "last-run" if last_run else ""
 
     def _explain_after(self) -> str | None:
@@ -220,7 +222,8 @@ class TaskReader:
             return f"{where}{shard.error} (attempt {shard.attempt})", "retrying"
         if run.loaded is not None:
             total = len(run.effective.spec.steps)
-            return f"published; at step {min(total, (run.step.position or 0) + 1)} of {total}", ""
+            step = f"at step {min(total, (run.step.position or 0) + 1)} of {total}"
+            return step if run.effective.spec.has_only_steps else f"published; {step}", ""
         return {"plan": "being planned", "wait": "being planned", "publish": "being published"}.get(run.phase), ""
 
     def _explain_last_run(self) -> str | None:

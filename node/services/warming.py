@@ -47,6 +47,8 @@ class WarmingService(Service):
         latest = read_boottime() + LEAD_SECONDS
         now_ms = read_wall_ms()
         for task in scheduler.tasks.values():
+            if task.effective.spec.has_only_steps:  # there is nothing to prepare
+                continue
             waits = task.run is None and task.wake_at <= latest and task.scheduled and not task.desired.paused
             allowed = (
                 waits and scheduler.can_run_in_region(task) and not self.host.quotas.find_exhausted_quota(task.tenant)

@@ -32,6 +32,7 @@ from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import (
     MAX_STEPS,
     NAME,
+    NO_SOURCE,
     TASK_NAME,
     NewTask,
     PlacementSpec,
@@ -59,7 +60,7 @@ from node.spec.plugins import PluginChecker, describe_plugin_usage
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
 from node.spec.rules import check_placement, check_rules, require_mode_section
 from node.spec.sinks import split_sinks
-from node.spec.steps import check_steps
+from node.spec.steps import check_steps, check_task_of_steps
 from node.spec.stream_rules import check_streams
 from node.spec.streams import knows_keys
 from node.spec.tenant_grants import DEFAULT, UPSTREAM, restrict_context
@@ -344,12 +345,17 @@ class SpecChecker:
         if single:
             table["sink"] = [table["sink"]]
 
-        if not problems.items:
+        is_complete = type(table) is dict and "source" in table and "sink" in table
+        missing = [] if is_complete else _find_missing_sections(table)
+        if not (problems.items or missing):
             try:
                 return self._check_converted_spec(msgspec.convert(table, NewTask), problems, single=single)
             except msgspec.ValidationError:
                 pass  # convert each field separately, so that every error is found
-        spec = convert_fields(NewTask, table, "", problems, instead={"source": {}, "sink": []})
+        instead: dict[str, Any] = {"source": {}, "sink": []} if is_complete or missing else {}
+        spec = convert_fields(NewTask, table, "", problems, instead=instead)
+        for name in missing:
+            problems.add(f"/{name}", f"{name!r} is missing", remedy=f"add {name!r}")
         if spec is None:
             raise InvalidSpec(problems.items)
         return self._check_converted_spec(spec, problems, single=single)
@@ -365,10 +371,13 @@ class SpecChecker:
             if problems.has_error_at("/targets"):
                 problems.raise_if_invalid()
             target_rules.refuse_stray_placeholders(spec, problems)
-        if spec.sites is not None:
-            load_extension("sites:check-task")(spec, problems)
 
-        self._check_plugins(spec, problems, single=single)
+        if spec.source is NO_SOURCE:
+            check_task_of_steps(spec, self._plugins.context, problems)
+        else:
+            if spec.sites is not None:
+                load_extension("sites:check-task")(spec, problems)
+            self._check_plugins(spec, problems, single=single)
         if spec.steps and spec.sites is None:
             check_steps(spec, self.get_plugin_checker(spec), problems)
         problems.raise_if_invalid()
@@ -455,6 +464,14 @@ class SpecChecker:
                 value=table["path"],
                 remedy="write into another folder",
             )
+
+
+def _find_missing_sections(task: Any) -> list[str]:
+    """Name the required sections that a task lacks. A task of steps alone has neither of them."""
+    if not isinstance(task, dict):
+        return []
+    missing = [name for name in ("source", "sink") if name not in task]
+    return [] if len(missing) == 2 and task.get("steps") else missing
 
 
 def _check_compared_sinks(spec: TaskSpec, registry: Registry, problems: SpecProblems) -> None:

@@ -15,6 +15,7 @@ from collect_node.plugin.notices import ROWS_DIFFER, ROWS_NOT_COMPARED, ROWS_REP
 from collect_node.schema.spec import DiffSpec, Expectations, Limits, PluginTable, Retry, TaskSpec
 from node.spec.effective import get_placement
 from node.spec.target_templates import MARK
+from plugins.no_source import NoSource
 from plugins.registry import PluginRegistry, Registry
 from sharding.ids import TaskId, derive_batch_name, parse_task_id
 from sharding.slots import hash_task_name
@@ -82,6 +83,8 @@ def parse_part(part: str) -> tuple[int, str]:
 
 def explain_incomparable(source: type[Source]) -> str:
     """Say why a source cannot be read again for a comparison; "" if it can."""
+    if source is NoSource:
+        return "it has only steps"
     if not source.replayable:
         return "its source gives each row only once"
     if not (source.captures_changes or source.modes & {"full", "range"}):

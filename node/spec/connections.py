@@ -645,6 +645,12 @@ def rebind_spec(spec: TaskSpec, connections: Mapping[str, ConnectionInfo], regis
         except InvalidOption:
             return table
 
+    if spec.has_only_steps:
+        steps = [
+            replace(step, database=step.database and rebind(step.database, registry.get_sink)) for step in spec.steps
+        ]
+        return replace(spec, steps=steps)
+
     sinks = [rebind(table, registry.get_sink) for table in spec.sink]
     if spec.targets and spec.targets.source:
         spec = replace(spec, targets=replace(spec.targets, source=rebind(spec.targets.source, registry.get_source)))

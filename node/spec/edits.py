@@ -183,7 +183,9 @@ def _list_indivisible_keys(specs: tuple[Table, ...], edit: EditRecord) -> set[st
     If both sides point the source or the sink elsewhere, a mix of their options would name a place that nobody chose.
     """
     keys = {"sites"}
-    for key, tables in (("source", [[spec["source"]] for spec in specs]), ("sink", [spec["sink"] for spec in specs])):
+    sources = [[spec.get("source", {})] for spec in specs]
+    sinks = [spec.get("sink", []) for spec in specs]
+    for key, tables in (("source", sources), ("sink", sinks)):
         kinds = [[(table.get("plugin"), table.get("connection")) for table in listed] for listed in tables]
         is_same_kind = len(kinds[0]) == 1 and kinds.count(kinds[0]) == len(kinds)
         if not is_same_kind or (edit.starts_over and edit.missed_start_over):
@@ -242,7 +244,8 @@ def _list_errors(spec: Table) -> list[tuple[str, str]]:
         voters=MIN_PAUSE_REPLICAS,
     )
     unbound = msgspec.json.decode(msgspec.json.encode(spec))  # the check changes its input
-    for table in unbound["sink"] if "sites" in spec else (unbound["source"], *unbound["sink"]):
+    sinks = unbound.get("sink", [])
+    for table in sinks if "sites" in spec else (unbound.get("source", {}), *sinks):
         for key in CONNECTION_KEYS:
             table.pop(key, None)
     try:

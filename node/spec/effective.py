@@ -10,7 +10,16 @@ import msgspec
 from collect_node.plugin import Plugin, Source, ordering
 from collect_node.plugin.nesting import check_json_depth
 from collect_node.plugin.spelling import spell_like
-from collect_node.schema.spec import ErrorPolicy, Expectations, Limits, PlacementSpec, PluginTable, Retry, TaskSpec
+from collect_node.schema.spec import (
+    NO_SOURCE,
+    ErrorPolicy,
+    Expectations,
+    Limits,
+    PlacementSpec,
+    PluginTable,
+    Retry,
+    TaskSpec,
+)
 from plugins.capabilities import BUFFER_SINK
 from plugins.options.decoding import build_converter
 from plugins.traits import get_traits
@@ -25,8 +34,8 @@ class BriefSource(msgspec.Struct):
 class BriefSpec(msgspec.Struct):
     """The fields of a spec that decide how a bulk task is queued. Decoding only these is twice as fast."""
 
-    source: BriefSource
-    sink: list[BriefSource]
+    source: BriefSource | None = None
+    sink: list[BriefSource] = []
     priority: int = 5
     schedule: str | None = None
     limits: Limits | None = None
@@ -85,6 +94,8 @@ def decode_spec(raw: bytes) -> TaskSpec:
 
 def cache_checked_spec(raw: bytes, checked: TaskSpec) -> None:
     """Cache the checked spec for `decode_spec`. Options are sorted as they are in `raw`."""
+    if checked.source is NO_SOURCE:  # a copy of that default would be encoded
+        return
     if b"null" not in raw and not checked.streams:  # null may stand for nan or inf
         tables = {"source": checked.source, "sink": checked.sink, "transform": checked.transform}
         fields = msgspec.structs.asdict(checked) | msgspec.to_builtins(tables, order="deterministic")

@@ -26,7 +26,9 @@ _URL = re.compile(r"(?P<scheme>[a-z0-9.-]+)[\w+]*://(?:[^/]*@)?(?P<place>[^?#]*)
 
 
 def add_endpoints(task: Task) -> None:
-    """Fill `source` and `sinks` of the task from its spec."""
+    """Fill `source` and `sinks` of the task from its spec. A task of steps alone has neither."""
+    if "source" not in task.spec:
+        return
     task.source = describe_endpoint(task.spec["source"])
     task.sinks = [describe_sink(sink) for sink in task.spec["sink"]]
 

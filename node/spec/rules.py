@@ -11,7 +11,7 @@ import msgspec
 
 from collect_node.plugin import ordering
 from collect_node.plugin.spelling import has_time_of_day
-from collect_node.schema.spec import DiffSpec, IncrementalSpec, PlacementSpec, PluginTable, RangeSpec, TaskSpec
+from collect_node.schema.spec import MANUAL, DiffSpec, IncrementalSpec, PlacementSpec, PluginTable, RangeSpec, TaskSpec
 from node.spec.companions import is_companion_name
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
@@ -29,6 +29,8 @@ MIN_PAUSE_REPLICAS = 3
 
 def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
     """Check everything except plugins."""
+    if spec.schedule == MANUAL:
+        _check_manual_schedule(spec, context(), problems)
     if spec.schedule is not None or spec.timezone != "UTC" or spec.spread:
         _check_schedule(spec, problems)
     _check_mode(spec, problems)
@@ -55,6 +57,19 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
     drop_default_sections(spec)
 
 
+def require_upgraded_mesh(feature: str, pointer: str, context: SpecContext, problems: SpecProblems) -> None:
+    """Refuse a feature that the previous version would misread, while a node of that version is a member."""
+    if names := ", ".join(sorted(context.outdated_nodes)):
+        problems.add(pointer, f"{feature} needs this version on all nodes", remedy=f"upgrade {names}")
+
+
+def _check_manual_schedule(spec: TaskSpec, context: SpecContext, problems: SpecProblems) -> None:
+    require_upgraded_mesh("a manual schedule", "/schedule", context, problems)
+    if spec.after:
+        remedy = "remove one of them; `collect run` also starts a task that has `after`"
+        problems.add("/after", 'starts runs unasked, which schedule = "manual" forbids', remedy=remedy)
+
+
 def _check_diff(spec: TaskSpec, section: DiffSpec, problems: SpecProblems) -> None:
     if section.schedule is not None:
         _parse_value_or_report(_check_new_schedule, section.schedule, "/diff/schedule", problems)
@@ -68,7 +83,7 @@ def _check_diff(spec: TaskSpec, section: DiffSpec, problems: SpecProblems) -> No
 
 def _check_ignored_keys(spec: TaskSpec, problems: SpecProblems) -> None:
     """Refuse keys that another key, or the lack of one, leaves without effect."""
-    if spec.schedule is None and not problems.has_error_at("/schedule"):
+    if spec.schedule in (None, MANUAL) and not problems.has_error_at("/schedule"):
         # [diff] may have a schedule of its own, which uses the timezone.
         names = ("overlap", "catch_up") if spec.diff else ("timezone", "overlap", "catch_up")
         for name in names:
@@ -128,10 +143,10 @@ def drop_default_sections(spec: TaskSpec) -> None:
 
 
 def _check_schedule(spec: TaskSpec, problems: SpecProblems) -> None:
-    if spec.schedule is not None:
+    if spec.schedule not in (None, MANUAL):
         _parse_value_or_report(_check_new_schedule, spec.schedule, "/schedule", problems)
     _parse_value_or_report(load_timezone, spec.timezone, "/timezone", problems)
-    if spec.spread and spec.schedule is None:
+    if spec.spread and spec.schedule in (None, MANUAL):
         problems.add("/spread", "has no meaning without a schedule", remedy="add a schedule, or remove spread")
     elif spec.spread and spec.spread > MAX_INTERVAL:
         problems.add("/spread", "is too long", value=spec.spread, allowed="at most 366d")

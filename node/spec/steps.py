@@ -1,15 +1,27 @@
 """Checks the `[[steps]]` of a task: that each is complete, and that the task may run it."""
 
+import msgspec
+
 from collect_node.schema.spec import PluginTable, StepSpec, TaskSpec
 from node.spec.connections import make_connection_key
+from node.spec.model import SpecContext
 from node.spec.plugins import PluginChecker
 from node.spec.problems import SpecProblems
+from node.spec.rules import require_upgraded_mesh
 from plugins.bridges.step import ProgramStep
 from plugins.capabilities import RunsSql
 from plugins.registry import PluginRegistry
 
 MAX_TIMEOUT = 86_400
 """Seconds."""
+_ROW_KEYS = (
+    "sink", "mode", "incremental", "range", "limit", "transform", "limits", "errors", "streams", "combine_streams",
+    "diff", "sites", "targets",
+)  # fmt: skip
+_ROW_EXPECTATIONS = ("records", "max_records", "consumed", "dismiss")
+"""The keys of a task, and of its `expect`, that concern only the rows that it copies."""
+_UNUSED_TABLE = "steps"
+"""A sink runs the SQL of a step. It needs the name of a table, but does not touch that table."""
 
 
 def list_sql_sinks(spec: TaskSpec, registry: PluginRegistry) -> list[int]:
@@ -36,12 +48,36 @@ def explain_forbidden_sql(table: PluginTable, *, isolated: bool, allowed: bool) 
     return f"SQL steps need a connection on which an admin has allowed them; {remedy}"
 
 
+def check_task_of_steps(spec: TaskSpec, context: SpecContext, problems: SpecProblems) -> None:
+    """Check what is special about a task without a source. `check_steps` checks its steps."""
+    if context.as_caller or not context.has_mesh:
+        problems.add("/source", "a task of steps alone has no rows to read", remedy="run it with `collect submit`")
+    if not spec.steps and not problems.has_error_at("/steps"):
+        problems.add("/steps", "a task without a source needs steps", remedy="add [[steps]], or [source] and [sink]")
+    require_upgraded_mesh("a task of steps alone", "/steps", context, problems)
+
+    default = TaskSpec()
+    unused = [key for key in _ROW_KEYS if getattr(spec, key) != getattr(default, key)]
+    unused += [
+        f"expect/{key}" for key in _ROW_EXPECTATIONS if getattr(spec.expect, key) != getattr(default.expect, key)
+    ]
+    for key in unused:
+        problems.add(
+            f"/{key}", "has no effect in a task of steps alone", remedy="remove it, or add [source] and [sink]"
+        )
+
+
 def check_steps(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems) -> None:
-    """Check each step. Call it after the sinks were checked."""
+    """Check each step, and bind it to its connection. Call it after the sinks were checked."""
     for index, step in enumerate(spec.steps):
         pointer = f"/steps/{index}"
         if step.sink is not None:
             problems.add(f"{pointer}/sink", "has no meaning without 'sinks'", value=step.sink, remedy="remove it")
+        if step.connection is not None and not (spec.has_only_steps and step.sql is not None):
+            remedy = "remove it, or move the SQL into a task without [source] and [sink] that runs `after` this one"
+            problems.add(f"{pointer}/connection", "is only for SQL in a task of steps alone", remedy=remedy)
+        if step.database is not None and step.connection is None:
+            problems.add(f"{pointer}/database", "is set by the node", remedy='write connection = "NAME" instead')
         if step.timeout > MAX_TIMEOUT:
             problems.add(f"{pointer}/timeout", "is too long", value=step.timeout, allowed="at most 24h")
         if (step.sql is None) == (step.program is None):
@@ -52,8 +88,27 @@ def check_steps(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems) 
             problems.add(pointer, "'args' and 'env' have no effect on SQL", remedy="remove them")
         elif not (step.sql or "").strip() or "\0" in (step.sql or ""):
             problems.add(f"{pointer}/sql", "is empty or has a null character", remedy="write SQL statements")
+        elif spec.has_only_steps:
+            database = _bind_database(spec, step, plugins, pointer, problems)
+            spec.steps[index] = msgspec.structs.replace(step, database=database)
         elif not problems.has_error_at("/sink"):
             _check_sql_sink(spec, plugins, f"{pointer}/sql", problems)
+
+
+def _bind_database(
+    spec: TaskSpec, step: StepSpec, plugins: PluginChecker, pointer: str, problems: SpecProblems
+) -> PluginTable | None:
+    """Return the connection of a step as the table of a sink, and report why the step may not use it."""
+    if step.connection is None:
+        remedy = 'add connection = "NAME"; an admin adds one with `collect connections add NAME URL --allow-sql`'
+        problems.add(f"{pointer}/connection", "SQL needs a connection in a task without a sink", remedy=remedy)
+        return None
+
+    table: PluginTable = {"connection": step.connection, "table": _UNUSED_TABLE}
+    plugins.bind_connection("sink", table, spec.tenant, pointer, problems)
+    if not problems.has_error_at(pointer):
+        _check_sql_permission(spec, table, plugins, f"{pointer}/connection", problems)
+    return table
 
 
 def _check_sql_sink(spec: TaskSpec, plugins: PluginChecker, pointer: str, problems: SpecProblems) -> None:
@@ -65,8 +120,12 @@ def _check_sql_sink(spec: TaskSpec, plugins: PluginChecker, pointer: str, proble
             remedy='use a program instead; or write [sinks.NAME] for each sink, and sink = "NAME" in the step',
         )
         return
+    _check_sql_permission(spec, spec.sink[sinks[0]], plugins, pointer, problems)
 
-    table = spec.sink[sinks[0]]
+
+def _check_sql_permission(
+    spec: TaskSpec, table: PluginTable, plugins: PluginChecker, pointer: str, problems: SpecProblems
+) -> None:
     name = table.get("connection")
     info = plugins.context.connections.get(make_connection_key(spec.tenant, name)) if name else None
     allowed = plugins.context.as_caller or (info is not None and info.allow_sql)

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Permanent
 from collect_node.plugin.bookmarks import CURSOR_MOVED
 from collect_node.plugin.faults import Fault
+from collect_node.schema.spec import MANUAL
 from node.core.protocol.jobs import CONCURRENCY_HINT, JobCounts, JobReport
 from node.core.scheduling.timing import compute_retry_delay
 from node.execution.host.loop import JobControl, StopReason
@@ -158,7 +159,7 @@ class TargetShard:
     def _measure_time_to_next_run(self) -> float:
         """Return seconds; infinity without a schedule."""
         spec = self._plugins.facts.spec
-        if not spec.schedule:
+        if not spec.schedule or spec.schedule == MANUAL:
             return math.inf
         due = find_next_instant(spec.schedule, spec.timezone, datetime.fromtimestamp(self._job.load_ms / 1000, UTC))
         return due.timestamp() - self._plugins.process_host.clock()

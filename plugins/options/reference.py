@@ -9,6 +9,8 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from collect_node.schema.spec import NO_SOURCE
+
 Schema = Mapping[str, Any]
 
 TYPES = {"string": "text", "boolean": "`true` or `false`", "object": "table"}
@@ -86,7 +88,7 @@ def _describe_default(schema: Schema, key: str) -> str:
     if key in schema.get("required", ()):
         return "required"
     value = schema["properties"][key].get("default")
-    return "" if value in (None, [], {}) else f"`{_format_toml_value(value)}`"
+    return "" if value in (None, [], {}, NO_SOURCE) else f"`{_format_toml_value(value)}`"
 
 
 def _format_example(key: str, field: Schema) -> str:

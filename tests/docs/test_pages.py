@@ -137,7 +137,9 @@ def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
         nodes=frozenset({"berlin"}),
         voters=3,
         connections={
-            make_connection_key("default", name): ConnectionInfo(name=name, url=url, plugin=build_source(url)["plugin"])
+            make_connection_key("default", name): ConnectionInfo(
+                name=name, url=url, plugin=build_source(url)["plugin"], allow_sql=name == "warehouse"
+            )
             for name, url in CONNECTIONS.items()
         },
         programs=frozenset({"airbyte-cdk", "dbt", "orders", "tap-mysql", "target-csv"})
@@ -234,6 +236,9 @@ def test_a_task_accepts_the_examples_of_its_keys(monkeypatch: pytest.MonkeyPatch
             task["sink"] = {"plugin": "sql", "path": "shop.db", "table": "orders"}
             step = value[0] if isinstance(value, list) else value
             value = [step if "sql" in step else {"program": "dbt"} | step]
+            if step.keys() & {"connection", "database"}:
+                task = {}
+                value = [{"sql": "ANALYZE", "connection": "warehouse"} | step]
             if "sink" in step:
                 task["sinks"] = {step["sink"]: task.pop("sink")}
         if key == "targets":

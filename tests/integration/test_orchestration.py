@@ -5,6 +5,7 @@ import contextlib
 import os
 import sqlite3
 import subprocess
+import tomllib
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -326,6 +327,77 @@ async def test_sql_needs_the_permission_at_submit_and_at_each_run(
     await client.control_task("allowed", "run")
     assert "dwh does not allow SQL steps" in ((await wait_for_runs(client, "allowed", 2))[1].error or "")
     assert db.read_table("seen") == [{"n": 2}]
+
+
+# ---- steps alone
+
+
+async def test_steps_alone_run_after_two_loads(node: RunningNode, client: AsyncClient, postgresql: str) -> None:
+    db = ScratchDatabase(postgresql)
+    (example,) = read_blocks(DOCS / "orchestration.md", "toml steps")
+    spec = tomllib.loads(example) | ONCE | {"after": ["one", "two"]}
+    spec["steps"].append({"connection": "dwh", "sql": "CREATE TABLE pairs AS SELECT count(*) AS n FROM one, two"})
+    await client.add_connection("dwh", db.url)
+    with pytest.raises(ProblemError, match="dwh does not allow SQL steps"):
+        await client.submit_task(spec)
+
+    await client.add_connection("dwh", ConnectionSpec(url=db.url, allow_sql=True))
+    await client.submit_task(spec)
+    await client.submit_task({"name": "last", "after": ["models"], "steps": [make_shell_step("true")]})
+    for name in spec["after"]:
+        await client.submit_task(make_task(node.root, name, sink={"connection": "dwh", "table": name}))
+    for name in ("models", "last"):
+        (run,) = await wait_for_runs(client, name, 1)
+        assert run.state == "succeeded", run.error
+    assert db.read_table("pairs") == [{"n": 4}]
+
+    await client.add_connection("dwh", db.url)
+    await client.control_task("models", "run")
+    error = (await wait_for_runs(client, "models", 2))[1].error or ""
+    assert error.startswith("step 1 (sql) failed: the connection dwh does not allow SQL steps")
+
+
+async def test_manual_steps_run_only_when_asked_and_show_no_source(
+    node: RunningNode, client: AsyncClient, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def collect(line: str, code: int = 0) -> str:
+        result = await asyncio.to_thread(app.run_command, [*line.split(), "--url", node.url])
+        output = "".join(capsys.readouterr())
+        assert result == code, output
+        assert "task:none" not in output
+        return output
+
+    await client.add_connection("marks", ConnectionSpec(url="sqlite:marks.db", allow_sql=True))
+    query(node.root / "marks.db", "CREATE TABLE marks (n)")
+    file = node.root / "mark.toml"
+    for count in (1, 2):
+        step = f'{{connection = "marks", sql = "INSERT INTO marks VALUES ({count})"}}'
+        file.write_text(f'name = "mark"\nschedule = "manual"\nsteps = [{step}]')
+        await collect(f"task apply {file}")
+        await collect(f"task apply {file} --check")
+        await collect(f"submit {file}")
+        await collect("run mark --wait")
+    assert query(node.root / "marks.db", "SELECT n FROM marks") == [(1,), (2,)]
+
+    task = await client.get_task("mark")
+    assert (task.status, task.warnings, task.next_run_at, task.source) == ("healthy", [], None, None)
+    assert "SQL on marks" in await collect("show mark")
+    for line in ("list", "show mark --spec --runs --shards", "why mark", "logs mark", "task report mark", "alert list"):
+        await collect(line)
+    await collect(f"submit {file} --plan")
+    for line in ("task export mark", "diff mark"):
+        assert "only steps" in await collect(line, 1)
+    await collect("task delete mark --yes")
+
+
+async def test_a_load_becomes_a_task_of_steps_and_back(node: RunningNode, client: AsyncClient) -> None:
+    load = make_task(node.root, "turned", schedule="manual")
+    steps = {"name": "turned", "schedule": "manual", "steps": [make_shell_step("true")]}
+    for count, spec in enumerate((load, steps, load), start=1):
+        await client.apply_task(spec)
+        await client.control_task("turned", "run")
+        assert (await wait_for_runs(client, "turned", count))[-1].state == "succeeded"
+        assert len(read_published_jsonl(node.root / "out/turned")) == 2
 
 
 # ---- the command line

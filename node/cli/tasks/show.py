@@ -25,6 +25,7 @@ from collect_node.schema.tasks import (
     StreamStatus,
     Task,
     TaskPage,
+    describe_steps,
 )
 from collect_node.site_status import format_summary, list_problem_lines
 from node.cli.failures import CommandError, UsageError, sanitize_text
@@ -347,7 +348,7 @@ def build_short_task_row(task: Task) -> dict[str, Any]:
     tenant = None if task.tenant == "default" else task.tenant
     next_run = task.next_run_at and f"{task.next_run_at[:16]}Z"
     note = {"no-node": NO_NODE, QUARANTINED: QUARANTINED}.get(task.reason_code or "")
-    records = task.run.records.written if task.run else None
+    records = task.run.records.written if task.run and not task.has_only_steps else None
     row = {
         "task": task.name or task.id,
         "tenant": tenant,
@@ -390,9 +391,15 @@ def format_progress(run: Run | None) -> str | None:
     return None if run is None or run.progress is None else f"{run.progress:.0%}"
 
 
+_ROW_FACTS = ("mode", "run read", "run written", "run skipped", "run dead", "run rate", "run shards")
+"""The lines of `format_task` that say nothing about a task of steps alone."""
+
+
 def format_task(task: Task, names: NodeNames) -> str:
     """Format a task as lines of names and values. `names`: node id -> name."""
     head = _describe_task(task, names) | _describe_forecast(task) | _describe_changes(task.changes)
+    if task.has_only_steps:
+        head = {name: value for name, value in head.items() if name not in _ROW_FACTS} | {"steps": describe_steps(task)}
     pairs = format_pairs(head, colour=should_use_colour())
     if failures := list_other_host_failures(task):
         pairs = "\n".join([pairs, "", *map(sanitize_text, failures)])

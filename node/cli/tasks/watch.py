@@ -224,7 +224,8 @@ def _describe_run(task: Task) -> list[str]:
     parts = []
     if run.progress is not None:
         parts.append(f"{run.progress:.0%}")
-    parts.append(format_count(run.records.written, "row"))
+    if not task.has_only_steps:
+        parts.append(format_count(run.records.written, "row"))
 
     if task.state not in TERMINAL:
         if run.rate is not None:

@@ -185,7 +185,7 @@ def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) 
         run.advance_phase()
         return
 
-    if loaded := _find_load_to_retry(task, run):
+    if loaded := _find_finished_load(task, run):
         run.begin_steps(loaded)
         return
 
@@ -222,8 +222,14 @@ def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) 
             run.advance_phase()
 
 
-def _find_load_to_retry(task: LiveTask, run: LiveRun) -> FinishedLoad | None:
-    """Return the load of the retried run if only its steps have failed, unless the task has started over since."""
+def _find_finished_load(task: LiveTask, run: LiveRun) -> FinishedLoad | None:
+    """Return the load of a run that begins with its steps; None for other runs.
+
+    A retry does so if only the steps have failed, unless the task has started over since.
+    """
+    if run.effective.spec.steps and run.effective.spec.has_only_steps:
+        return FinishedLoad(run.name, "succeeded", 0)
+
     before = task.facts.runs.get(run.request.origin)
     fact = merge.pick_run_fact(before.facts) if before is not None else None
     if fact is None or fact.generation != run.generation or fact.revision < task.desired.cursor_revision:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from collect_node.plugin import ordering
-from collect_node.schema.spec import TaskSpec
+from collect_node.schema.spec import MANUAL, NO_SOURCE, TaskSpec
 from gossip.identity import NodeId
 from node.core.forecast.past_runs import PastRuns
 from node.core.protocol.jobs import JobKey
@@ -222,7 +222,8 @@ class LiveTask:
     @property
     def scheduled(self) -> bool:
         """Whether the schedule is in force in this mesh."""
-        return self.effective.spec.schedule is not None and self.effective.spec.sites is None and self.recurring
+        spec = self.effective.spec
+        return spec.schedule not in (None, MANUAL) and spec.sites is None and self.recurring
 
     @property
     def recurring(self) -> bool:
@@ -546,6 +547,8 @@ class LiveTask:
 
 def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> TaskRequirements:
     """Return what a node must have to run the task. For a task with `sites`, that is only its sink."""
+    if spec.source == NO_SOURCE:
+        return _derive_sourceless_requirements(spec, roots, origin)
     if spec.sites is not None:
         return derive_sink_requirements(spec, roots, origin)
     if spec.targets is not None:
@@ -571,6 +574,19 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
     )
 
 
+def _derive_sourceless_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> TaskRequirements:
+    """Return what a task of steps alone needs. One node must have all of it."""
+    programs = _derive_program_requirements(spec)
+    databases = spec.step_databases
+    return TaskRequirements(
+        plugins=programs.plugins | {f"sink:{table['plugin']}" for table in databases},
+        secrets=programs.secrets.union(list_connection_keys(replace(spec, sink=databases))),
+        roots=roots,
+        origin=origin,
+        placement=spec.placement,
+    )
+
+
 def _derive_target_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> TaskRequirements:
     """Add what the list needs. Without a secret or a connection that the list names, only that target fails."""
     needs = derive_requirements(replace(spec, targets=None), roots, origin)
@@ -591,13 +607,20 @@ def derive_sink_requirements(spec: TaskSpec, roots: dict[str, str], origin: str)
 def derive_step_requirements(spec: TaskSpec, home: Home) -> TaskRequirements:
     """Return what a node must have to run the steps. Programs need the task's folders only if a sink writes there."""
     needs = derive_requirements(spec, home.roots, home.node)
+    if spec.has_only_steps:
+        return needs
     if not any(step.sql for step in spec.steps):
         writes_files = any("path" in sink or str(sink.get("url")).startswith("sqlite:") for sink in spec.sink)
         needs = replace(needs, plugins=frozenset(), secrets=frozenset(), roots=home.roots if writes_files else {})
+    steps = _derive_program_requirements(spec)
+    return replace(needs, plugins=needs.plugins | steps.plugins, secrets=needs.secrets | steps.secrets, steps=steps)
+
+
+def _derive_program_requirements(spec: TaskSpec) -> TaskRequirements:
+    """Return the programs of the steps, and the secrets in their environment."""
     programs = {PROGRAM_PREFIX + step.program for step in spec.steps if step.program}
     secrets = find_secret_names([value for step in spec.steps for value in step.env.values()])
-    steps = TaskRequirements(plugins=frozenset(programs), secrets=secrets)
-    return replace(needs, plugins=needs.plugins | programs, secrets=needs.secrets | secrets, steps=steps)
+    return TaskRequirements(plugins=frozenset(programs), secrets=secrets)
 
 
 class LiveTaskIndex(dict[TaskKey, LiveTask]):

@@ -188,6 +188,10 @@ class JobPlugins:
         """Create a sink for a block, and shut it down afterwards."""
         return _open_plugin(self.create_sink(index))
 
+    def open_sink_table(self, table: Mapping[str, Any]) -> AbstractAsyncContextManager[Sink]:
+        """Do as `open_sink` for a sink on this node, which need not be one of the task."""
+        return _open_plugin(self.initialize_sink(table))
+
     async def create_source(self) -> Source:
         if self.facts.job.letters:
             return ReplaySource(

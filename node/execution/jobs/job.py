@@ -524,7 +524,7 @@ def _describe_result(result: object) -> dict[str, Any]:
 def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins) -> dict[str, Any]:
     """Return the fields of the final report of a job that raised `error`. Also log an unexpected error."""
     # The error names the side that is down. That may differ from `step`, as when a source asks a sink for a count.
-    if isinstance(error, EndpointUnavailable):
+    if isinstance(error, EndpointUnavailable) and not plugins.facts.spec.has_only_steps:
         endpoint = plugins.facts.spec.source if error.role == "source" else plugins.facts.spec.sink[0]
         step = f"{error.role} {endpoint['plugin']}"
     failure = classify_error(error, step, plugins.credentials.secret_values)

@@ -1,4 +1,4 @@
-"""Runs the `[[steps]]` of a task in order, after its run was published."""
+"""Runs the `[[steps]]` of a task in order, after its run has published its rows, if it has any."""
 
 import asyncio
 import re
@@ -37,7 +37,9 @@ class StepRunner:
         job = self._plugins.facts.job
         steps = self._plugins.facts.spec.steps
         for step in steps[self.done :]:
-            self.label = f"the rows are published, but step {self.done + 1} ({step.program or 'sql'}) failed"
+            self.label = f"step {self.done + 1} ({step.program or 'sql'}) failed"
+            if not self._plugins.facts.spec.has_only_steps:
+                self.label = f"the rows are published, but {self.label}"
             self._emit(
                 JobReport(key=job.key, state="progress", token=job.token, attempt=job.attempt, position=self.done)
             )
@@ -53,14 +55,14 @@ class StepRunner:
 
     async def _run_sql(self, step: StepSpec) -> None:
         plugins = self._plugins
-        (index,) = list_sql_sinks(plugins.facts.spec, plugins.facts.registry)
-        table = plugins.facts.spec.sink[index]
+        spec = plugins.facts.spec
+        table = step.database or spec.sink[list_sql_sinks(spec, plugins.facts.registry)[0]]
         connection = plugins.credentials.read_connection(table)
         allowed = plugins.facts.job.as_caller or (connection is not None and connection.spec.allow_sql)
         if reason := explain_forbidden_sql(table, isolated=plugins.facts.spec.isolated, allowed=allowed):
             raise Permanent(reason, code="permission")
 
-        async with plugins.open_sink(index) as sink, asyncio.timeout(step.timeout):
+        async with plugins.open_sink_table(table) as sink, asyncio.timeout(step.timeout):
             try:
                 await require_capability(sink, RunsSql).execute_sql(step.sql or "", step.timeout)
             except Permanent as error:

@@ -92,7 +92,7 @@ def build_rows(reader: TaskReader, version: int, tables: Sequence[str]) -> Itera
         task,
         lambda: {"spec": task.spec, "errors": reader.list_errors()[:MAX_LISTED_ITEMS]},
         state="deleted" if reader.desired.deleted else task.state,
-        source=task.spec["source"].get("plugin"),
+        source=task.spec.get("source", {}).get("plugin"),
         schedule=task.spec.get("schedule"),
     )
     for run in reader.list_runs():

@@ -8,7 +8,7 @@ import msgspec
 from aiohttp import web
 
 from collect_node.plugin import Source
-from collect_node.schema.spec import NewTask, TaskSpec
+from collect_node.schema.spec import MANUAL, NewTask, TaskSpec
 from collect_node.schema.tasks import TERMINAL, EditPlan, Task
 from node.api.context import Caller
 from node.api.request import decode_task, read_body
@@ -134,5 +134,5 @@ class TaskEdits:
             yield "the task does not run by itself; the change applies when you run it again"
         else:
             yield "the change applies from the next run"
-        if before.schedule and not after.schedule:
+        if before.schedule not in (None, MANUAL) and after.schedule in (None, MANUAL):
             yield "the task no longer runs on a schedule"

@@ -27,6 +27,7 @@ from node.services.tasks.read import ReadPlacement, TaskPlacement
 from node.services.tasks.replicas import CALL_TIMEOUT, READ_TASK, PathTask, Replicas
 from node.services.tasks.site_commands import build_site_refusal
 from node.spec.streams import fill_stream_name, has_placeholder, narrow_spec
+from plugins.no_source import NO_ROWS
 from plugins.registry import Registry
 from state.facts import StreamPlan
 
@@ -64,6 +65,8 @@ class TaskExports:
         placement = await self.replicas.read_about(task, ReadPlacement, home_only=True)
         if "sites" in placement.task.spec:
             raise build_site_refusal("export its rows as one file", "read the sink directly")
+        if placement.task.has_only_steps:
+            raise build_refusal(409, "no-stream", NO_ROWS)
         if placement.task.targets:
             raise build_refusal(409, "targets", "the rows of targets cannot be exported; read the sink directly")
         return await respond_stream(request, stream_export(self.registry, placement, self._fetch_piece, stream), BYTES)

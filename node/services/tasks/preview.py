@@ -8,7 +8,7 @@ from typing import Annotated
 import msgspec
 from aiohttp import web
 
-from collect_node.schema.spec import TaskSpec
+from collect_node.schema.spec import MANUAL, TaskSpec
 from collect_node.schema.tasks import Coverage, SubmitPlan, Task
 from gossip.identity import NodeId
 from node.api.context import Caller, record_change
@@ -33,6 +33,7 @@ from node.spec.effective import compute_lower_bound, find_ranges_to_collect
 from node.spec.problems import diff_specs
 from node.spec.schedule import find_first_start
 from node.spec.sinks import describe_destinations
+from plugins.no_source import NO_ROWS
 from state.commands import Home
 from state.facts import HIDDEN_VALUE
 
@@ -72,6 +73,8 @@ class TaskPreviews:
         async with self._submits.upstream.check_dependencies(specs) as warnings:
             plans = [await self._plan_task(checked, force=force) for checked in specs]
         for plan, checked in zip(plans, specs, strict=True):
+            if checked.spec.schedule == MANUAL:
+                plan.warnings.append("it runs only when asked, with `collect run`")
             if after := checked.spec.after:
                 plan.warnings += [f"it runs only when {', '.join(after)} has succeeded", *warnings.values()]
                 plan.missing_tasks = warnings
@@ -105,7 +108,7 @@ class TaskPreviews:
                 plan.streams = existing.streams
                 collected = await self._replicas.read_about(TaskRef(existing.id), ReadCoverage)
             self._compare_with_existing_task(plan, existing, spec, force=force)
-        elif spec.schedule is not None and spec.sites is None:
+        elif spec.schedule not in (None, MANUAL) and spec.sites is None:
             plan.runs_at = find_first_start(spec, dt.datetime.now(dt.UTC)).isoformat().replace("+00:00", "Z")
 
         if checked.name and plan.does == "create":
@@ -162,6 +165,8 @@ class TaskPreviews:
         """
         specs = await self._submits.check_task_file(decode_task(request, await read_body(request)), caller.tenant)
         first = specs[0]
+        if first.spec.has_only_steps:
+            raise build_refusal(409, "no-stream", NO_ROWS)
         if first.spec.sites is not None:
             raise build_site_refusal("read its source", "remove `sites` from the file, and try it at one of the sites")
 

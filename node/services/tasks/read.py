@@ -437,7 +437,7 @@ def _name_connections(task: Task, errors: list[ErrorEntry]) -> list[str]:
     sides = {error.fault.side for error in errors if error.fault and error.code in _CONNECTION_CODES}
     tenant = "" if task.tenant == "default" else f" --tenant {task.tenant}"
     hints = []
-    for side, tables in (("source", [task.spec["source"]]), ("sink", task.spec["sink"])):
+    for side, tables in (("source", [task.spec.get("source", {})]), ("sink", task.spec.get("sink", []))):
         for table in tables:
             name = table.get("connection")
             if side in sides and name:

@@ -124,7 +124,8 @@ def _measure_targets(task: Task, shards: Sequence[Shard]) -> Iterator[TargetLate
 
     Shards that were retried are left out: their time is that of the last attempt, but their records are of all.
     """
-    assert task.source is not None
+    if task.source is None:  # a task of steps alone
+        return
     measured = [shard for shard in shards if shard.seconds and shard.attempt <= 1 and shard.records.read]
     for stage, endpoints, counts in (
         ("source", [task.source], [shard.records.read for shard in measured]),

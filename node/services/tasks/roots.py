@@ -79,6 +79,8 @@ def list_plugin_paths(registry: Registry, spec: TaskSpec) -> list[str]:
 def list_plugin_tables(spec: TaskSpec) -> list[tuple[str, PluginTable]]:
     """List the role and the table of each plugin that runs in this mesh."""
     tables = {"source": [spec.source], "sink": spec.sink, "transform": list_all_transforms(spec)}
+    if spec.steps and spec.has_only_steps:
+        return [("sink", table) for table in spec.step_databases]
     if spec.targets is not None:
         samples = map(build_sample_source, list_sources(spec))
         tables["source"] = [table for table in samples if "connection" not in table or "connection_url" in table]

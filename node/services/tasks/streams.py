@@ -241,6 +241,8 @@ class StreamLists:
         )
 
     async def _summarize_task(self, reader: TaskReader, differing: list[str] | None) -> list[StreamSummary]:
+        if reader.effective.spec.has_only_steps:
+            return []
         task = describe_with_streams(reader)
         streams = _outline_streams(reader, task, self.host.registry, self.host.settings.get(SLOT_LAG))
         await add_site_summaries([task], self.host.rpc.call_local)

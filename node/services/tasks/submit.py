@@ -11,7 +11,7 @@ import msgspec
 from aiohttp import web
 
 from collect_node.schema.losses import Loss
-from collect_node.schema.spec import DEFAULT_ATTEMPTS, TaskFile, TaskSpec
+from collect_node.schema.spec import DEFAULT_ATTEMPTS, MANUAL, TaskFile, TaskSpec
 from collect_node.schema.tasks import TERMINAL, ProblemItem, Task
 from node.api.context import Caller
 from node.api.request import Confirmed, GivenKey, decode_task, read_body
@@ -576,11 +576,11 @@ class TaskCreator:
             require_confirmation(self._list_losses(reader, submitted, commands), confirmed=False)
 
         start = StartRun(name_run("submit", reader, call.key), force=call.force)
-        if submitted.sites is not None and not deleted:
+        if submitted.sites is not None and not deleted and submitted.schedule != MANUAL:
             commands.append(CommandSites("run"))
         commands.append(start)
-        # With `after` or `sites`, the request only ends a cancel. The run is left to the upstream tasks or the sites.
-        if submitted.after or submitted.sites is not None:
+        # Here the request only ends a cancel. The run is left to the upstream tasks, the sites or `collect run`.
+        if submitted.after or submitted.sites is not None or submitted.schedule == MANUAL:
             commands.append(AbandonRun(start.run))
         return commands
 
@@ -653,6 +653,8 @@ def strip_range(spec: TaskSpec) -> dict[str, Any]:
     fields["retry"] = {"attempts": DEFAULT_ATTEMPTS} | fields.get("retry", {})  # version 3.0.0 did not store this value
     if spec.range is not None:
         fields["range"] = spec.range.field
+    if "source" not in fields:  # a task of steps alone follows its connections too
+        return fields | {"steps": [step | {"database": None} for step in fields["steps"]]}
     for table in (fields["source"], *fields["sink"]):
         if "connection" in table:  # a full task follows its connection to another database
             table.update(strip_connection_url(table) | ({"connection_url": ""} if spec.mode == "full" else {}))

@@ -48,6 +48,8 @@ def _simplify_part(key: str, value: Any) -> Any:
     if key == "sink" and isinstance(value, list):
         sinks = [_simplify_part(key, sink) for sink in value]
         return sinks[0] if len(sinks) == 1 else sinks
+    if key == "steps" and isinstance(value, list) and all(isinstance(step, dict) for step in value):
+        return [{name: part for name, part in step.items() if name != "database"} for step in value]
     if key == "targets" and isinstance(value, dict):
         return {name: _simplify_part(name, part) for name, part in value.items()}
     if key not in ("source", "sink") or not isinstance(value, dict):

@@ -116,7 +116,8 @@ def _list_run_events(reader: TaskReader, only: str | None) -> Iterator[LogEntry]
             anomalies = [anomaly.text for anomaly in run.anomalies]
             changed = [f"{count:,} in {reason}" for reason, count in run.records.changed_values.items()]
             dropped = [f"left out: {count:,} {reason}" for reason, count in run.records.dropped.items()]
-            records = format_count(run.records.written, "row")
+            has_rows = run.records.written or not reader.effective.spec.has_only_steps
+            records = format_count(run.records.written, "row") if has_rows else ""
             details = filter(None, (run.state, records, run.error, *changed, *dropped, *anomalies))
             for change in (*run.schema_changes, *run.warnings):
                 yield LogEntry(run.finished_at, f"run {run.id}: {change}", "warning", run=run.id)

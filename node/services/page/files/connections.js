@@ -51,7 +51,8 @@ async function refreshUsage() {
   ]);
   const tasks = new Map(all.map((each) => [identify(each), new Map(each.tasks.map((name) => [name, { name }]))]));
   for (const task of pages.flatMap(({ items }) => items)) {
-    for (const { connection: name } of [task.spec.source, ...task.spec.sink]) {
+    const { source, sink, steps } = task.spec;
+    for (const { connection: name } of source ? [source, ...sink] : steps) {
       tasks.get(identify({ name, tenant: task.tenant }))?.set(task.name ?? task.id, task);
     }
   }

@@ -47,13 +47,18 @@ export const renderEndpoint = ({ system, place, objects }, more = 0) => {
     renderNote(detail));
 };
 
-/** Show where a task reads and where it writes. */
-export const renderRoute = ({ source, sinks }) =>
-  h('div.route', null,
+/** Name the steps of a task that has nothing else. */
+export const describeSteps = ({ steps }) => steps.map((step) => step.program ?? `SQL on ${step.connection}`).join(', ');
+
+/** Show where a task reads and where it writes, or else its steps. */
+export const renderRoute = ({ source, sinks, spec }) => {
+  if (!source) return renderEndpoint({ system: 'Steps', place: describeSteps(spec) });
+  return h('div.route', null,
     renderEndpoint(source),
     icon('arrow'),
     h('span.hidden', null, 'to'),
     renderEndpoint(sinks[0], sinks.length - 1));
+};
 
 /** Put the common cron expressions into words. Returns null for the others. */
 const describeCron = (cron, timezone) => {
@@ -68,13 +73,14 @@ const describeCron = (cron, timezone) => {
 };
 
 // A stored spec has the option's former name.
-const isContinuous = ({ source }) => source.idle_timeout === 'never';
+const isContinuous = ({ source }) => source?.idle_timeout === 'never';
 
 /** Whether a continuous task is running. That run never ends, so it counts instead of the last one that has ended. */
 export const isStreaming = (task) => task.state === 'running' && isContinuous(task.spec);
 
 const describeSchedule = ({ spec }) => {
   const { schedule, after, timezone = 'UTC' } = spec;
+  if (schedule === 'manual') return 'Manual';
   if (schedule?.startsWith('every ')) {
     return capitalize(schedule).replace(/(\d) ?([smhdw])\b/g, (_, digit, unit) => `${digit} ${INTERVAL_UNITS[unit]}`);
   }
@@ -155,7 +161,8 @@ export const renderFreshness = (task) => {
 const describeRun = ({ state: outcome, finished_at: end, written }) =>
   `${outcome}, ${count(written, 'row')}, ${formatExactTime(end)}`;
 
-const renderRunNote = ({ state: taskState, run, recent_runs: runs }) => {
+const renderRunNote = ({ state: taskState, run, recent_runs: runs, source }) => {
+  if (!source) return null;
   if (taskState !== 'running' || !run) return runs.length > 0 && renderNote(count(runs.at(-1).written, 'row'));
   return renderNote(run.progress ? bar(run.progress) : count(run.records.written, 'row'));
 };

@@ -94,7 +94,7 @@ function showContent(session, ...content) {
 
 async function readText(session) {
   if (session.textarea) return session.textarea.value;
-  const task = session.data.buildTask();
+  const task = session.data?.buildTask() ?? session.draft;
   await storeSecrets(task, session.mesh.tenant);
   const isUnused = ([name, value]) => name === 'limits' && Object.keys(value).length === 0;
   return (await formatTask(Object.fromEntries(Object.entries(task).filter((pair) => !isUnused(pair))))).toml;
@@ -115,9 +115,16 @@ async function switchToForm(session) {
 function showForm(session) {
   const { draft } = session;
   const drawOwn = (properties, values, pointer) => drawFields({ properties }, values, { pointer });
+  session.textarea = null;
+  if (!draft.source) {
+    session.data = null;
+    const hint = h('p.quiet', null, 'Choose TOML to edit the steps.');
+    showContent(session, card('Schedule', drawOwn(SCHEDULE_OPTIONS, draft, '')), hint);
+    return;
+  }
+
   const sinks = [draft.sink ?? []].flat();
   draft.limits ??= {};
-  session.textarea = null;
   session.data = new DataEditor(draft, session.plugins, session.mesh.tenant, () => resetReview(session));
   showContent(session,
     session.data.root,
@@ -144,7 +151,7 @@ function renderPlugin({ plugins, data }, kind, values, pointer) {
 }
 
 async function reviewChange(session) {
-  if (!session.textarea) await session.data.check();
+  if (!session.textarea) await session.data?.check();
   const toml = await readText(session);
   const plan = await ask('POST', taskPath(session.task.id, 'plan'), toml, TOML);
   const latest = await get(taskPath(session.task.id));

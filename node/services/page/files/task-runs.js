@@ -50,8 +50,8 @@ export function renderRunFacts(task, run) {
       ['Started', run.started_at && localTime(run.started_at)],
       ['Duration', run.started_at && [duration(measureSeconds(run)), speed]],
       ['Time left', run.eta_s !== null && duration(run.eta_s)],
-      ['Read', [count(read, 'row'), run.bytes > 0 && h('small.below', null, bytes(run.bytes))]],
-      ['Written', count(written, 'row')],
+      ['Read', task.source && [count(read, 'row'), run.bytes > 0 && h('small.below', null, bytes(run.bytes))]],
+      ['Written', task.source && count(written, 'row')],
       ['Filtered out', skipped > 0 && count(skipped, 'row')],
       ['Rejected', dead > 0 && count(dead, 'row')],
     ]),
@@ -114,7 +114,8 @@ export function renderRunCharts(task, allRuns) {
   const legend = LEGEND.map(([word, label]) => h('span.key', { 'data-state': word }, label));
   return [
     h('div.lanes', null,
-      renderLane(task, runs, axis, { title: 'Rows read', measure: (run) => run.records.read, format: amount }),
+      task.source
+        && renderLane(task, runs, axis, { title: 'Rows read', measure: (run) => run.records.read, format: amount }),
       renderLane(task, runs, axis, { title: 'Duration', measure: measureSeconds, format: duration }),
       h('span'),
       renderAxis(axis.ticks)),

@@ -26,7 +26,7 @@ export async function renderSummary({ task, nameNode }) {
   ]);
   return [
     renderNotices(task, why, comparison),
-    task.targets ? renderTargetsCard(task) : renderStreamsCard(task, streams, comparison),
+    task.targets ? renderTargetsCard(task) : task.source && renderStreamsCard(task, streams, comparison),
     coverage && renderCoverage(task, coverage),
     task.run && renderLatestRun(task),
     runs.length > 1 && card('Runs', renderRunCharts(task, runs)),
@@ -85,7 +85,7 @@ function renderStoppedTables(task) {
 
 /** Link to the connection of the source or the sink that has failed. It can be tested and repaired there. */
 function linkCulprit({ spec, tenant }, side) {
-  const { connection } = { source: spec.source, sink: spec.sink.length === 1 && spec.sink[0] }[side] || {};
+  const { connection } = { source: spec.source, sink: spec.sink?.length === 1 && spec.sink[0] }[side] || {};
   const href = `#/connections/${connection}?tenant=${tenant}`;
   return connection && h('p', null, h('a', { href }, `Check the connection ${connection}`));
 }
@@ -116,7 +116,7 @@ function renderLatestRun(task) {
 function renderDetails({ spec, changes, ...task }, nameNode) {
   const formatBytes = (value) => typeof value === 'number' && bytes(value);
   return card('Details', facts([
-    ['Reads', changes ? 'The change log' : MODES[task.mode]],
+    ['Reads', changes ? 'The change log' : task.source && MODES[task.mode]],
     ['Replication slot', changes?.slot],
     ['Log not yet read', formatBytes(changes?.lag_bytes)],
     ['Log kept by the source', formatBytes(changes?.retained_bytes)],

@@ -7,7 +7,7 @@ import { h } from './dom.js';
 import { readDefinition } from './form.js';
 import { capitalize, card, facts, localTime, number, prose, state, table, tabs, when } from './show.js';
 import { renderTaskSites } from './sites.js';
-import { renderSchedule, renderStatus } from './task-cells.js';
+import { describeSteps, renderSchedule, renderStatus } from './task-cells.js';
 import { renderComparison } from './task-compare.js';
 import { renderEditor } from './task-edit.js';
 import { hasEnded, saveFile, taskAddress } from './task-parts.js';
@@ -35,8 +35,9 @@ export async function task({ ref, part, query, mesh, refresh }) {
   return tabs(renderHead(current, mesh), address, part, listParts(current), context);
 }
 
-function listParts({ dead_letters: letters, sites, targets }) {
+function listParts({ dead_letters: letters, sites, targets, source }) {
   const common = [['log', 'Log', renderLog], ['definition', 'Definition', renderDefinition]];
+  if (!source) return [['', 'Summary', renderSummary], ['runs', 'Runs', renderRuns], ...common];
   if (sites) return [['', 'Sites', renderTaskSites], ['compare', 'Compare', renderComparison], ...common];
   return [
     ['', 'Summary', renderSummary],
@@ -58,11 +59,18 @@ function renderHead(current, mesh) {
       h('div.task-name', null, h('h1', null, current.name ?? current.id), badges),
       h('div.actions', null, hasRole('operator') && [renderAcceptButton(current), renderButtons(current)])),
     facts([
-      ['Source', renderEndpoint(current.source, current.spec.source, current.sites)],
-      ['Sink', current.sinks.map((sink, index) => renderEndpoint(sink, current.spec.sink[index]))],
+      ...listWorkFacts(current),
       ['Schedule', schedule],
       ['Next run', current.next_run_at && when(current.next_run_at)],
     ]));
+}
+
+function listWorkFacts({ source, sinks, spec, sites }) {
+  if (!source) return [['Steps', describeSteps(spec)]];
+  return [
+    ['Source', renderEndpoint(source, spec.source, sites)],
+    ['Sink', sinks.map((sink, index) => renderEndpoint(sink, spec.sink[index]))],
+  ];
 }
 
 function renderEndpoint({ system, place, objects }, { connection }, isAtSites = false) {
@@ -101,7 +109,7 @@ function renderButtons(current) {
     current.state === 'paused' ? act('resume', 'Resume', 'primary') : act('pause', 'Pause'),
     isWaiting && current.sites?.statuses.paused > 0 && act('resume', 'Resume all'),
     edit,
-    button('Slow down', () => slowDown([current])),
+    current.source && button('Slow down', () => slowDown([current])),
     isRecurring && hasOpenRun && button('Cancel run', () => cancelRun(current.id, openRun)),
     act('cancel', 'Cancel task', 'danger'),
   ];

@@ -1,0 +1,57 @@
+"""The checks of a task of steps alone, and of a manual schedule."""
+
+import json
+from typing import Any
+
+import pytest
+
+from collect_node.schema.connections import ConnectionInfo
+from node.spec.check import CheckedSpec, SpecChecker
+from node.spec.problems import InvalidSpec
+from plugins.registry import Registry
+from tests.node.fake_plugins import make_spec_context
+
+REGISTRY = Registry.from_entry_points()
+DWH = ConnectionInfo(name="dwh", tenant="default", url="postgresql://me@db/dwh", plugin="sql", allow_sql=True)
+STEPS = {"steps": [{"connection": "dwh", "sql": "ANALYZE"}]}
+LOAD = {"name": "load", "source": {"plugin": "bench"}, "sink": {"connection": "dwh", "table": "t"}}
+MANUAL = LOAD | {"schedule": "manual"}
+
+
+def check_task(task: dict[str, Any], **context: Any) -> CheckedSpec:
+    checker = SpecChecker(REGISTRY, make_spec_context(connections={"dwh@default": DWH}, **context))
+    return checker.check_line(json.dumps(task).encode())
+
+
+def test_only_the_steps_are_stored_and_their_address_cannot_be_forged() -> None:
+    data = check_task(STEPS).data
+    stored = json.loads(data)
+    assert list(stored) == ["steps"]
+    stored["steps"][0]["database"]["url"] = "postgresql://me@elsewhere/dwh"
+    assert check_task(stored).data == data
+
+
+@pytest.mark.parametrize(
+    ("task", "pointers"),
+    [
+        ({"steps": []}, ["/sink", "/source"]),
+        ({"steps": [{"sql": "ANALYZE"}]}, ["/steps/0/connection"]),
+        ({"steps": [{"sql": "ANALYZE", "timeot": 1}]}, ["/steps/0/timeot"]),
+        (STEPS | {"tenant": "other"}, ["/steps/0/connection"]),
+        (STEPS | {"sites": {}, "expect": {"records": 1}}, ["/expect/records", "/sites"]),
+        (STEPS | LOAD, ["/steps/0/connection"]),
+        (LOAD | {"steps": [{"sql": "ANALYZE", "database": {"path": "other.db"}}]}, ["/steps/0/database"]),
+        (MANUAL | {"after": ["orders"], "spread": "1m"}, ["/after", "/spread"]),
+    ],
+)
+def test_a_mistake_is_refused_at_its_field(task: dict[str, Any], pointers: list[str]) -> None:
+    with pytest.raises(InvalidSpec) as refused:
+        check_task(task)
+    assert sorted(item.pointer for item in refused.value.items) == pointers
+
+
+@pytest.mark.parametrize("task", [STEPS, MANUAL])
+def test_an_outdated_node_is_named(task: dict[str, Any]) -> None:
+    with pytest.raises(InvalidSpec) as refused:
+        check_task(task, outdated_nodes=["berlin"])
+    assert [item.remedy for item in refused.value.items] == ["upgrade berlin"]

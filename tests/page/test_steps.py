@@ -1,0 +1,32 @@
+"""How the page shows and edits a task of steps alone."""
+
+from pathlib import Path
+
+import pytest
+
+from collect_node.schema.connections import ConnectionSpec
+from tests.page.browser import NEEDS_BROWSER, launch_chromium, new_tab
+from tests.scenarios.mesh import Mesh
+
+pytestmark = [pytest.mark.slow, NEEDS_BROWSER]
+
+
+async def test_the_views_name_the_steps_instead_of_a_source(tmp_path: Path) -> None:
+    async with Mesh(tmp_path) as mesh, mesh.nodes[0].open_client() as client:
+        await client.add_connection("dwh", ConnectionSpec(url="sqlite:dwh.db", allow_sql=True))
+        await client.run({"name": "models", "schedule": "manual", "steps": [{"connection": "dwh", "sql": "ANALYZE"}]})
+
+        async with launch_chromium() as browser, new_tab(browser) as tab:
+            await tab.sign_in(mesh.nodes[0].url, client)
+            for view in ("tasks", "tasks/models", "tasks/models/runs", "tasks/models/log", "tasks/models/definition"):
+                await tab.visit(f"#/{view}")
+                await tab.wait_for_text("SQL on dwh")
+                await tab.wait_for_text("Manual")
+                assert "0 rows" not in await tab.read_text()
+            await tab.visit("#/connections/dwh")
+            await tab.wait_for_text("models")
+
+            await tab.visit("#/tasks/models/edit")
+            await tab.click("Review the change")
+            await tab.wait_for_text("already has this definition")
+            assert tab.complaints == []
