@@ -83,6 +83,7 @@ nav:
           - Scheduling: scheduling.md
           - Read here, write there: placement.md
           - Dependencies and steps: orchestration.md
+          - Control tasks with curl: curl.md
           - Rate and concurrency limits: rates.md
       - Examples: repository/examples/README.md
       - Troubleshooting: troubleshooting.md

@@ -53,7 +53,7 @@ async def poll_mesh(read: Callable[[], Awaitable[T]], last: T) -> AsyncGenerator
         delay = min(2 * delay, POLL_INTERVAL)
 
 
-class _AwaitedRun:
+class AwaitedRun:
     """The run that counts for one task. `view` is the task, with the state of that run in place of its own."""
 
     def __init__(self, task: Task) -> None:
@@ -118,7 +118,7 @@ async def wait_for_runs(
             f"{names[0]} runs at its sites, each at its own pace, so there is no run to wait for; "
             f"`collect show {names[0]}` shows how far each site is"
         )
-    runs = [_AwaitedRun(task) for task in tasks]
+    runs = [AwaitedRun(task) for task in tasks]
 
     async def read_runs() -> list[Task]:
         return [await run.refresh(read) for run in runs]

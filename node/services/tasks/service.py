@@ -40,6 +40,7 @@ from node.services.tasks.takeover import CopyTakeovers
 from node.services.tasks.targets import TaskTargets
 from node.services.tasks.task_text import TaskTexts
 from node.services.tasks.transfer import HistoryTransfer
+from node.services.tasks.waiting import RunWaits
 from node.source_slots import SourceReleases
 
 RETRY = Setting(
@@ -93,6 +94,7 @@ class TaskService(Service):
             self.submits,
             self.submits.upstream,
             self.reads,
+            RunWaits(replicas),
             LogReads(host, replicas, store, self.reads),
             self._log_expiry,
             self.lists,
