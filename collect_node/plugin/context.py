@@ -13,7 +13,6 @@ import msgspec
 from collect_node.plugin.faults import NO_FAULT, Fault
 from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.tree import Tree
-from collect_node.schema.code import CodeBundle
 
 ValueT_co = TypeVar("ValueT_co", covariant=True)
 
@@ -294,7 +293,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         network: These rules, for other connections.
         programs: The programs that the plugin may start, by name.
         functions: The Python functions that the plugin may run, each with the folder in which its path begins.
-        sent_code: The code that was sent with the task for the plugin's function, if any.
+        sent_code: The encoded `CodeBundle` that was sent with the task for the plugin's function, if any.
         hides_values: For transforms and functions: this step or a later one hides a field, so errors show no value.
         task_key: For transforms: the key by which a sink upserts, if the task names it.
         needs_source_key: For transforms: a sink upserts by the primary key of the source, as `trace_key` has traced it.
@@ -353,7 +352,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     cache: Cache = NO_CACHE
     programs: Mapping[str, Program] = {}
     functions: Mapping[str, str] = {}
-    sent_code: CodeBundle | None = None
+    sent_code: bytes = b""
     hides_values: bool = False
     task_key: Sequence[str] = ()
     needs_source_key: bool = False

@@ -18,6 +18,8 @@ from pathlib import PurePosixPath, PureWindowsPath
 from types import ModuleType
 from typing import Any
 
+import msgspec
+
 from collect_node.launcher import INTERNAL_PACKAGES
 from collect_node.plugin import PluginContext
 from collect_node.plugin.functions import InvalidFunction
@@ -163,6 +165,6 @@ class SentCode:
 
 def find_code(reference: str, digest: str, context: PluginContext) -> FunctionCode | SentCode:
     """Return the code that a task was submitted with, sent or allowed. Raises Retryable and InvalidFunction."""
-    if context.sent_code is not None:
-        return SentCode(context.sent_code)
+    if context.sent_code:
+        return SentCode(msgspec.json.decode(context.sent_code, type=CodeBundle))
     return read_pinned_code(reference, digest, context.functions)

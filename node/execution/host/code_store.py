@@ -44,17 +44,17 @@ class CodeStore:
         """Raise MissingCode if the bundle is absent or damaged."""
         return _read_checked_file(self._locate_bundle(code_id))
 
-    def find_task_bundle(self, table: PluginTable, tenant: str) -> CodeBundle | None:
-        """Return the bundle that a plugin names, if any. Raises CollectError unless it was sent for this very use."""
+    def read_task_code(self, table: PluginTable, tenant: str) -> bytes:
+        """Return `PluginContext.sent_code` for a plugin. Raises CollectError unless it was sent for this very use."""
         if not (table.get("code") and get_function_name(table)):
-            return None
+            return b""
         try:
             bundle = self.read_bundle(str(table["code"]))
         except MissingCode as error:
             raise Retryable(str(error), code="function") from None
         if (bundle.function, bundle.digest, bundle.tenant) != (table["function"], table.get("digest"), tenant):
             raise Permanent(f"the code was sent for another function or tenant; {SEND_REMEDY}", code="permission")
-        return bundle
+        return bundle.encode()
 
     def remove_bundle(self, code_id: str) -> None:
         self._locate_bundle(code_id).unlink(missing_ok=True)

@@ -349,7 +349,7 @@ class JobPlugins:
         task_key, needs_source_key = _find_upsert_key(self.facts, stream or self.facts.stream_name)
         named = [step.get("function") for step in self.facts.spec.transform]
         functions = {name: folder for name, folder in context.functions.items() if name in named}
-        if context.sent_code is not None:  # it needs no folder, but shares a thread with these functions
+        if context.sent_code:  # it needs no folder, but shares a thread with these functions
             functions = dict.fromkeys(filter(None, named), "")
         context = msgspec.structs.replace(
             context,
@@ -524,7 +524,7 @@ class JobPlugins:
             cache=cache,
             programs=host.programs,
             functions=host.functions,
-            sent_code=host.code.find_task_bundle(dict(table), job.tenant),
+            sent_code=host.code.read_task_code(dict(table), job.tenant),
             # A pooled connection would pass the test although a new firewall rule or password refuses the next one.
             shared=None if self.facts.job.key.shard == CONNECTION_TEST else host.shared,
             scope=scope,

@@ -226,12 +226,12 @@ async def test_a_job_checks_the_code_again(host: RunningNode) -> None:
     table = {"plugin": "python", **SENT}
     for forged, tenant in ((table | {"function": "feed.py:double"}, "default"), (table, "sales")):
         with pytest.raises(CollectError, match="another function or tenant"):
-            store.find_task_bundle(forged, tenant)
+            store.read_task_code(forged, tenant)
 
     (file,) = (file for file in list_stored(host) if file.stem == SENT["code"])
     file.write_text(file.read_text().replace("RATE = 1", "RATE = 9"))
     with pytest.raises(CollectError, match="damaged"):
-        store.find_task_bundle(table, "default")
+        store.read_task_code(table, "default")
 
 
 async def test_no_task_reads_or_writes_the_code(host: RunningNode, admin: AsyncClient) -> None:
@@ -240,8 +240,8 @@ async def test_no_task_reads_or_writes_the_code(host: RunningNode, admin: AsyncC
     writer = {"source": {"plugin": "python", **SENT}, "sink": {"plugin": "sql", "url": "sqlite:.first/code/x.json"}}
     writer["sink"]["table"] = "rows"
     for task in (reader, writer):
-        with pytest.raises(Exception, match="data directory"):
-            await admin.wait(await admin.submit(task), timeout=60)
+        with pytest.raises(ProblemError, match="belongs to a node"):
+            await admin.submit(task)
     assert list_stored(host) == stored
 
 
