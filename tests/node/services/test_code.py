@@ -270,3 +270,44 @@ async def test_an_upload_is_checked_and_audited(admin: AsyncClient) -> None:
     assert await admin.request("PUT", f"/v1/code/{digest}", list[str], json=largest) == ["first"]
     log = await admin.read_audit_log(operation="send_code")
     assert [entry for entry in log.entries if digest in entry.on and entry.who and entry.status == 200]
+
+
+def test_an_edit_during_a_run_mixes_no_versions(host: RunningNode, folder: Path, capsys: Capture) -> None:
+    gate, begun = folder / "gate", folder / "begun"
+    (folder / "feed.py").write_text(f"""
+import pathlib, time
+def read():
+    for number in range(3):
+        import rates
+        yield dict(id=number, rate=rates.RATE)
+        pathlib.Path({str(begun)!r}).touch()
+        while not pathlib.Path({str(gate)!r}).exists():
+            time.sleep(0.05)
+""")
+    run_cli(capsys, "task", "apply", write_task("busy"))
+    run_cli(capsys, "run", "busy")
+    try:
+        block_until(begun.exists)
+        (folder / "rates.py").write_text("RATE = 2")
+        run_cli(capsys, "task", "apply", ".")
+    finally:
+        gate.touch()
+
+    block_until(lambda: "ended: succeeded" in run_cli(capsys, "logs", "busy")[0])
+    with closing(sqlite3.connect(host.root / "busy.db")) as db:
+        assert db.execute("SELECT id, rate FROM rows ORDER BY id").fetchall() == [(0, 2), (1, 2), (2, 2)]
+
+
+def test_an_edited_transform_reloads_a_plain_copy_without_a_question(
+    host: RunningNode, folder: Path, capsys: Capture
+) -> None:
+    """The sink is inspected before the new code is sent."""
+    with closing(sqlite3.connect(host.root / "shop.db")) as db:
+        db.executescript("CREATE TABLE t (id integer PRIMARY KEY, rate integer); INSERT INTO t VALUES (1, 10)")
+    task = build_task("copy", {"plugin": "sql", "url": "sqlite:shop.db", "table": "t"})
+    task["transform"] = [{"plugin": "python", "function": "feed.py:double"}]
+    (folder / "copy.json").write_text(json.dumps(task))
+    for factor in (2, 3):
+        (folder / "feed.py").write_text(FEED.replace("* 2", f"* {factor}"))
+        run_cli(capsys, "task", "apply", ".")
+        assert run_task(capsys, host, "copy") == [10 * factor]
