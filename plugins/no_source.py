@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginOptions, Source
 
-NO_ROWS = "the task has only steps, so it has no rows; `collect run TASK` runs its steps"
+NO_ROWS = "the task has only steps, so it has no rows"
 
 
 class NoSource(Source[PluginOptions]):

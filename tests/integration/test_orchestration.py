@@ -23,6 +23,7 @@ from tests.plugins.databases import ScratchDatabase
 from tests.plugins.sample_data import read_published_jsonl
 from tests.scenarios.mesh import COMMAND, Mesh, fetch_task, submit_task, wait_for_end, wait_until
 from tests.support.waiting import HANG_TIMEOUT
+from tui.view import build_task_row
 
 pytestmark = [pytest.mark.slow, pytest.mark.core, pytest.mark.processes]
 
@@ -381,11 +382,13 @@ async def test_manual_steps_run_only_when_asked_and_show_no_source(
 
     task = await client.get_task("mark")
     assert (task.status, task.warnings, task.next_run_at, task.source) == ("healthy", [], None, None)
+    row = build_task_row(task, {})
+    assert (row.route, row.records) == ("SQL on marks", "-")
     assert "SQL on marks" in await collect("show mark")
     for line in ("list", "show mark --spec --runs --shards", "why mark", "logs mark", "task report mark", "alert list"):
         await collect(line)
     await collect(f"submit {file} --plan")
-    for line in ("task export mark", "diff mark"):
+    for line in (f"task export mark {node.root}/mark.csv", "diff mark"):
         assert "only steps" in await collect(line, 1)
     await collect("task delete mark --yes")
 

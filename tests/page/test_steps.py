@@ -23,7 +23,8 @@ async def test_the_views_name_the_steps_instead_of_a_source(tmp_path: Path) -> N
                 await tab.wait_for_text("SQL on dwh")
                 await tab.wait_for_text("Manual")
                 assert "0 rows" not in await tab.read_text()
-            await tab.visit("#/connections/dwh")
+            for view in ("", "tables", "connections/dwh"):
+                await tab.visit(f"#/{view}")
             await tab.wait_for_text("models")
 
             await tab.visit("#/tasks/models/edit")

@@ -197,8 +197,9 @@ function drawTasks(connection, tasks) {
       hasRole('operator') && h('a.button', { href: '#/new' }, 'New task'));
   }
   const describeUse = ({ source, sink }) => [
-    source.connection === connection.name && 'Source',
-    sink.some((each) => each.connection === connection.name) && 'Sink',
+    !source && 'SQL steps',
+    source?.connection === connection.name && 'Source',
+    sink?.some((each) => each.connection === connection.name) && 'Sink',
   ].filter(Boolean).join(', ');
   return table([['Task'], ['Used as'], ['State'], ['Last error', 'wide']], tasks.map((task) => ({
     key: task.id ?? task.name,
