@@ -36,7 +36,7 @@ export const renderCardTitle = (title, description, ...actions) =>
     h('div.actions', null, actions));
 
 /** Return what to call a stream. The only stream of a task has no name of its own. */
-export function nameStream({ spec: { source } }, name) {
+export function nameStream({ spec: { source = {} } }, name) {
   const schema = source.schema && !source.query && `schema ${source.schema}`;
   const names = [name, source.table, source.collection, source.stream, source.path, schema, 'rows'];
   return names.find((each) => each && typeof each === 'string');
