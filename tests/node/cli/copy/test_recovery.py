@@ -1,13 +1,16 @@
 """A nightly job goes on after a failed refresh, and an append without a cursor is told where to start."""
 
+import os
 import re
 import shlex
+import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.node.cli.copy.conftest import read_error, read_result, run_copy
-from tests.node.cli.copy.test_cursors import APPEND, add_row, copy_in_container, expect_rows, read_ids, run_sql
+from tests.node.cli.copy.conftest import COMMAND, read_error, read_result, run_copy
+from tests.node.cli.copy.test_cursors import APPEND, GATE, add_row, copy_in_container, expect_rows, read_ids, run_sql
+from tests.node.cli.copy.test_follow import wait_for
 
 pytestmark = pytest.mark.slow
 FAILS = ("--set", "expect.records=1000")
@@ -41,6 +44,23 @@ def test_the_history_outlasts_a_failed_refresh(job: tuple[str, ...], failing: tu
 
     read_result(*job, *REFRESH)
     assert read_ids() == [2, 3, 4]
+
+
+def test_a_call_during_a_refresh_loses_and_doubles_no_row(tmp_path: Path) -> None:
+    Path("gate.py").write_text(GATE)
+    job = (*APPEND, "--transform", "gate.py:wait")
+    read_result(*job)
+    other_host = os.environ | {"HOME": str(tmp_path / "other"), "GATE": str(tmp_path)}
+    with subprocess.Popen([*COMMAND, *job, *REFRESH], env=other_host):
+        try:
+            wait_for((tmp_path / "waiting").exists)
+            add_row(4)
+            read_result(*job)
+        finally:
+            (tmp_path / "open").touch()
+
+    read_result(*job)
+    assert read_ids() == [1, 2, 3, 4]
 
 
 def test_an_append_without_a_cursor_is_offered_a_start() -> None:
