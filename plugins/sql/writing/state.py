@@ -113,7 +113,7 @@ class StateTables:
                         await self._db.editor.ensure_state_schema()
                     for name, columns in _COLUMNS.items():
                         definition = f"{self.quoted_names[name]} ({columns.format_map(self._db.types)})"
-                        await self._db.execute(f"CREATE TABLE IF NOT EXISTS {definition}")
+                        await self._db.execute(f"CREATE TABLE IF NOT EXISTS {definition}{self._db.table_options}")
             except CollectError as error:
                 refusal = error
 
