@@ -65,9 +65,12 @@ class CollectionMarks:
             stored_value = await find_present_maximum(target, self._match_key(marks[0]), marks[0].field, time.time())
 
         has_other_writer = await verify.has_other_writer(target, self.task)
+        counted = state.get("min_documents", MAX_VERIFIED_ROWS)
+        has_added_rows = counted < MAX_VERIFIED_ROWS and await target.estimated_document_count() > counted
         return RowCheck(
             loss=await verify.verify_published(target, self.task, NO_SCOPE, accept=False),
             has_rows=await target.find_one({}, {"_id": 1}) is not None,
+            has_added_rows=has_added_rows,
             marks=tuple(states),
             marked_value=marks[0].value if marks else None,
             stored_value=stored_value,

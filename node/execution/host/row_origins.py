@@ -5,8 +5,9 @@ from typing import Any, Literal
 
 import msgspec
 
-Doubt = Literal["went-back", "other-source", "history"]
-"""`history`: version 3.1.0 has filled the table. It kept deleted rows even with `on_delete`."""
+Doubt = Literal["went-back", "other-source", "added-rows", "history"]
+"""`history`: version 3.1.0 has filled the table. It kept deleted rows even with `on_delete`.
+`added-rows`: somebody has inserted rows before the sink began to record the keys of the job."""
 
 
 @dataclass

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 _REASONS: dict[Doubt, str] = {
     "went-back": "the source went back, so it may have lost them in a restore",
     "other-source": "they may be from another server, table, filter or transform",
+    "added-rows": "somebody else has added rows, which may be among them",
     "history": "earlier versions kept them, so they may be a history",
 }
 

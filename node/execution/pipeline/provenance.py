@@ -116,6 +116,13 @@ def infer_provenance(
     return provenance
 
 
+def suspect_added_rows(before: Provenance, history: SinkHistory) -> Provenance:
+    """Add the doubt that somebody has inserted rows since the last run, even if that was a full refresh."""
+    doubts = {} if history.generation > before.generation else dict(before.doubts)
+    doubts["added-rows"] = build_dismissal_id(history.run)
+    return replace(before, generation=history.generation, doubts=doubts)
+
+
 def _describe_source(facts: JobFacts) -> dict[str, str]:
     """Return `Provenance.source`. A task with other transforms is still the same job, but a command may not be."""
     spec = facts.spec

@@ -61,11 +61,14 @@ from node.execution.pipeline.other_writers import (
 )
 from node.execution.pipeline.provenance import (
     advance_provenance,
+    can_delete_by_key,
     compare_highest_values,
     infer_provenance,
     needs_provenance,
     start_tracking_keys,
+    suspect_added_rows,
 )
+from node.spec.effective import deletes_rows
 from node.spec.streams import has_several_streams
 from node.spec.write_modes import hash_filter
 from plugins.capabilities import TracksNewestRows, require_capability
@@ -432,7 +435,7 @@ async def verify_sink(
         await _bind_mask_keys(plugins, index, sink, state, past)
     if state.history.run and isinstance(sink, Sink):
         await compare_highest_values(plugins, index, sink)
-    _trace_provenance(plugins, index, state)
+    _trace_provenance(plugins, index, state, has_added_rows=await _has_untracked_additions(facts, index, sink, state))
     identity = msgspec.structs.replace(build_identity(plugins, index, past), reread=reread)
     if state.identity and facts.spec.sink[index].get("mode") != "upsert":  # the rows stay until the run is published
         known = state.identity
@@ -494,7 +497,23 @@ def _find_pending_reread(job: Job, history: SinkHistory, identity: TaskIdentity 
     return reread if reread and reread.run != history.run else None
 
 
-def _trace_provenance(plugins: JobPlugins, index: int, sink: SinkFacts) -> Provenance | None:
+async def _has_untracked_additions(facts: JobFacts, index: int, sink: Verifiable, state: SinkFacts) -> bool:
+    """Check whether rows were inserted by hand since the last run, which a first `on_delete` would take for its own."""
+    identity = state.identity
+    is_between_runs = identity and identity.run and identity.run == state.history.run
+    is_tracked = identity and identity.provenance and identity.provenance.tracks_keys
+    if is_tracked or not (is_between_runs and isinstance(sink, TracksNewestRows)):
+        return False
+
+    rows = state.rows
+    if rows is None and deletes_rows(facts.spec.sink[index]) and can_delete_by_key(facts, index):
+        rows = await sink.check_rows(facts.job.key.task, facts.job.generation)
+    return rows is not None and rows.has_added_rows and not rows.has_other_writer
+
+
+def _trace_provenance(
+    plugins: JobPlugins, index: int, sink: SinkFacts, *, has_added_rows: bool = False
+) -> Provenance | None:
     """Continue the provenance in a sink, and keep it for `build_identity`. None: the job needs none."""
     facts = plugins.facts
     history = sink.history
@@ -510,6 +529,9 @@ def _trace_provenance(plugins: JobPlugins, index: int, sink: SinkFacts) -> Prove
         copied = {bookmark.rows for bookmark in decode_bookmarks(history.bookmarks).values()}
         is_same = identity.transforms == hash_transforms(facts.spec) and (not draft or copied <= {"", draft.rows})
         before = infer_provenance(facts, index, history, had_cursor=bool(identity.run), is_same_source=is_same)
+
+    if before and has_added_rows:
+        before = suspect_added_rows(before, history)
 
     findings = plugins.source_findings
     plugins.provenances[index] = advance_provenance(

@@ -109,6 +109,11 @@ def _may_store(
     if commit.plugin.scope and not is_open_to_scopes:
         return False
 
+    # An incremental upsert must remember that somebody has added rows, for a later run with `on_delete`.
+    has_added_rows = state.min_rows is not None and rows > state.min_rows and not state.has_other_writer
+    if has_added_rows and run.key and not run.replaces:
+        return False
+
     has_lost_rows = rows < (state.min_rows or 0)
     return commit.accepts_history(state.history, has_lost_rows)
 

@@ -166,6 +166,37 @@ def test_a_weekly_run_removes_what_the_nights_wrote(weekly: tuple[str, ...]) -> 
     assert read_numbers() == [0, 1, 3, 4, 5, 7]
 
 
+@pytest.mark.parametrize("nights", [0, 1])
+def test_a_row_from_before_the_first_weekly_run_is_not_taken_for_a_copy(nights: int) -> None:
+    create_shop()
+    job = ("shop.db", "copy.db", *UPSERT)
+    run_night(*job, *CURSOR)
+    change("INSERT INTO t VALUES (0, 0)", "copy.db")
+    for _ in range(nights):
+        assert run_night(*job, *CURSOR) == []
+    assert "somebody else has added rows" in run_night(*job, *DELETE)[0]
+    assert read_numbers() == [0, 1, 2, 3, 4, 5]
+
+
+def test_a_weekly_run_follows_nights_that_copied_tables_in_groups() -> None:
+    create_shop()
+    job = ("shop.db", "copy.db", *UPSERT)
+    for key in (6, 7, 8):
+        change(f"INSERT INTO t VALUES ({key}, {key}); DELETE FROM t WHERE id = {key - 5}")
+        run_night(*job, *CURSOR)
+    assert (run_night(*job, *DELETE), read_numbers()) == ([], [4, 5, 6, 7, 8])
+
+
+@pytest.mark.parametrize("job", [FULL, NIGHTLY])
+def test_a_moving_window_deletes_no_history(job: tuple[str, ...]) -> None:
+    create_shop()
+    change("ALTER TABLE t ADD expires timestamp DEFAULT '2999-01-01T00:00:00Z'")
+    window = ("--where", "expires > now()")
+    run_night(*NIGHTLY, *window)
+    change("UPDATE t SET expires = '2000-01-01T00:00:00Z' WHERE id = 1; DELETE FROM t WHERE id = 2")
+    assert (run_night(*job, *window, *DELETE), read_numbers()) == ([], [1, 3, 4, 5])
+
+
 def test_the_nights_may_follow_a_full_load() -> None:
     create_shop()
     run_night(*FULL)
