@@ -16,10 +16,12 @@ from collect_node.plugin.exact_json import from_json, to_json
 from collect_node.plugin.values import to_json_value
 from plugins.diff.comparison import MAX_LEVELS
 from plugins.diff.layout import RowLayout
-from plugins.diff.spill import MAX_HELD_BYTES, PARTITIONS, Spill
+from plugins.diff.spill import PARTITIONS, Spill
 
 KEYS_PER_CHUNK = 500
 """The keys that a sink looks up or deletes with one statement."""
+MAX_HELD_BYTES = 2 << 20
+"""Bytes of one set in memory. Hashing narrow keys needs about ten times as much; see tests/bench/growth.py."""
 _SPELLING = "spelling"
 
 
@@ -56,7 +58,7 @@ class KeySets(contextlib.ExitStack):
         return len(kinds) == len(compared) and {*kinds, *compared} <= {*types.INTEGER_RANGES, "uuid"}
 
     def create_set(self) -> Spill:
-        return self.enter_context(contextlib.closing(Spill(self._layout.spell_keys)))
+        return self.enter_context(contextlib.closing(Spill(self._layout.spell_keys, max_bytes=MAX_HELD_BYTES)))
 
     def add_batch(self, keys: Spill, batch: Batch, *, is_source: bool) -> None:
         rows = self._layout.convert_batch(batch, is_source=is_source)
@@ -105,7 +107,7 @@ class KeySets(contextlib.ExitStack):
 
     @contextlib.contextmanager
     def _divide(self, keys: Spill, partition: int, level: int) -> Iterator[Spill]:
-        with contextlib.closing(Spill(self._layout.spell_keys, level)) as parts:
+        with contextlib.closing(Spill(self._layout.spell_keys, level, max_bytes=MAX_HELD_BYTES)) as parts:
             for rows in keys.read_rows(partition):
                 parts.add_rows(rows)
             yield parts

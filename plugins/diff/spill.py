@@ -18,7 +18,10 @@ PARTITIONS = 1 << PARTITION_BITS
 class Spill:
     """Tables of one schema. `level`: which bits of the hash of `spell_keys` choose the partition of a row."""
 
-    def __init__(self, spell_keys: Callable[[pa.Table], pa.Array] | None, level: int = 0) -> None:
+    def __init__(
+        self, spell_keys: Callable[[pa.Table], pa.Array] | None, level: int = 0, *, max_bytes: int = 0
+    ) -> None:
+        self._max_bytes = max_bytes or MAX_HELD_BYTES
         self._spell_keys = spell_keys
         self._level = level
         self._held: list[pa.Table] = []
@@ -34,7 +37,7 @@ class Spill:
         self._held.append(rows)
         self._held_bytes += rows.nbytes
         self.rows += rows.num_rows
-        if self._held_bytes > MAX_HELD_BYTES:
+        if self._held_bytes > self._max_bytes:
             self.write_rows()
 
     def write_rows(self) -> None:

@@ -4,7 +4,7 @@ Each call of `collect copy` has a fresh home folder, and a checksum compares its
 
 - the server reads more rows in an ordinary night of the large table than of the small one;
 - in the large table, a night with `on_delete` takes more CPU time than the first load, with that of the server;
-- that night needs more than 400 MB.
+- that night needs more than 400 MB in all its processes. Shared pages count once (PSS), which needs Linux.
 """
 
 import argparse
@@ -73,7 +73,8 @@ def measure_copy(server: str, *arguments: str) -> Cost:
         process = psutil.Popen([*COMMAND, *arguments], stdin=subprocess.DEVNULL, env={**os.environ, "HOME": home})
         while process.poll() is None:
             with contextlib.suppress(psutil.Error):
-                peak = max(peak, sum(each.memory_info().rss for each in (process, *process.children(recursive=True))))
+                processes = [process, *process.children(recursive=True)]
+                peak = max(peak, sum(each.memory_full_info().pss for each in processes))
             time.sleep(POLL_INTERVAL)
     assert process.wait() == 0
     after = read_counters(server)

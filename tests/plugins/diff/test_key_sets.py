@@ -6,14 +6,13 @@ import pytest
 
 from collect_node.plugin import Batch
 from collect_node.plugin.copies import StoredCopy
-from plugins.diff import key_sets, spill
+from plugins.diff import key_sets
 
 
 @pytest.mark.costly
 @pytest.mark.parametrize("held_bytes", [1 << 20, 30_000, 3500])
 async def test_the_difference_is_the_same_in_any_memory(held_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (key_sets, spill):
-        monkeypatch.setattr(module, "MAX_HELD_BYTES", held_bytes)
+    monkeypatch.setattr(key_sets, "MAX_HELD_BYTES", held_bytes)
     chance = random.Random(1)
     sides = [[(chance.randrange(2000), chance.choice(["", "a", "A", "a,"])) for _ in range(6000)] for _ in range(2)]
     batches = [Batch("", [{"id": number, "code": code} for number, code in keys], None, None) for keys in sides]
