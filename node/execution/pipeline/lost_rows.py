@@ -165,7 +165,7 @@ class TableReview:
 
     @property
     def _has_marks(self) -> bool:
-        return bool(self.check.marks) and self.check.marks[0] != "unknown"
+        return self.keeps_marks and bool(self.check.marks) and self.check.marks[0] != "unknown"
 
     @property
     def _is_unsure(self) -> bool:
