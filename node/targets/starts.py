@@ -26,8 +26,6 @@ from node.spec.write_modes import find_stated_mode, hash_filter
 from node.targets.states import TargetTableState
 from state.facts import StreamPlan
 
-_RELOAD_CAUSES = {StartReason.NO_CURSOR: "its cursor was encrypted with another key"}
-
 
 async def read_valid_history(plugins: JobPlugins, *, refreshes: bool) -> SinkHistory:
     """Read the history of a table, after withdrawing a failed refresh that this run does not repeat.
@@ -121,7 +119,7 @@ class KnownTable:
         )
         past = dataclasses.replace(
             facts.past,
-            is_cursor_lost=bool(self.before.sealed),
+            is_cursor_lost=bool(self._explain_lost_cursor()),
             has_moved=has_other_rules or (has_cursor and self._has_other_address()),
             is_same_database=self._is_same_database() and not has_other_rules,
             has_lost_key_or_cursor=False,  # the plan would have failed
@@ -132,6 +130,18 @@ class KnownTable:
             is_other_copy=bool(self._name_other_copy()),
         )
         return StartFacts(intent=intent, past=past, table=table)
+
+    def _explain_lost_cursor(self) -> str:
+        """Say why the stored cursor counts as missing; "" if it does not."""
+        if self.before.sealed:
+            return "its cursor was encrypted with another key"
+
+        # The cursor of a command belongs to its server, as it does without targets. See `replaced_server` for appends.
+        ids = (self.before.database, self.now.database)
+        has_other_server = all(ids) and ids[0] != ids[1]
+        if has_other_server and self._facts.job.is_command and self._upserts:
+            return "another server answers at its address"
+        return ""
 
     def _has_other_address(self) -> bool:
         """If an edit of the task has changed the source, the user has decided then whether the cursors stay."""
@@ -166,7 +176,7 @@ class KnownTable:
     def _plan_reload(self, start: TableStart) -> StreamPlan:
         stream = replace(self._stream, generation=start.generation)
         if stream.reload <= self.before.stream.plan.reload:  # nobody has asked for it
-            self._warn(f"{_RELOAD_CAUSES[start.reason]}, so all rows are read and updated by key")
+            self._warn(f"{self._explain_lost_cursor()}, so all rows are read and updated by key")
             stream = replace(stream, reload=self.before.stream.plan.reload + 1)
         if stream.cursor_field:  # the plan has kept the earlier column, but a command may name another one now
             spec = self._facts.spec
@@ -198,7 +208,7 @@ class KnownTable:
                 problem = "it was written by a later version of this task, or by another task with the same name"
                 return Permanent(problem, remedy=refresh, code="sink-ahead", fault=Fault(cause=OTHER_WRITER))
             case _:
-                return Permanent(_RELOAD_CAUSES.get(reason, reason.value), remedy=refresh, code="checkpoint")
+                return Permanent(self._explain_lost_cursor() or reason.value, remedy=refresh, code="checkpoint")
 
     def _refuse_move(self, refresh: tuple[RemedyPart, ...]) -> Permanent:
         facts = self._facts

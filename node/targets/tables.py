@@ -108,6 +108,7 @@ class TablePlanner(planning.RunPlanner):
         async with self._plugins.open_source() as source:
             if isinstance(source, IdentifiesServer) and self._spec.mode == "incremental":
                 self._server = await source.identify_server()
+                self._server_id = self._server.database
 
             if not planning.collects_several_streams(self._facts, source):
                 await self._read_states({"": ""})

@@ -104,6 +104,10 @@ class Shops:
             rows = self.query("out", statement)
         return " ".join(f"{name}{key}" for name, key in sorted(rows))
 
+    def delete_copied_row(self, key: int) -> None:
+        assert self._server is not None
+        self._server.run(f"DELETE FROM orders WHERE id = {key}")
+
     async def plan(self, **fields: Any) -> Job:
         """Plan a new run, and return the job of its only shard."""
         self._runs += 1
@@ -255,6 +259,28 @@ async def test_a_reload_neither_doubles_nor_stops_a_table_without_a_key(shops: S
     assert all(part in warning for part in ("not reloaded", "--target a", "--target b"))
     assert not (await shops.run_job(await shops.plan(reload=3))).counts.warnings
     assert shops.read_copy() == "a1 a8 a9 b1"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sink", ["postgresql", "mariadb"])
+async def test_a_target_recovers_alone(shops: Shops, request: pytest.FixtureRequest, sink: str) -> None:
+    async def count_warnings(**fields: Any) -> int:
+        counts = (await shops.run_job(await shops.plan(**fields))).counts
+        assert counts.targets is not None
+        assert not counts.targets.errors
+        return len(counts.warnings)
+
+    shops.spec |= INCREMENTAL
+    shops.use_sink(request, sink, on_delete="delete")
+    shops.add_rows("a", 2, 3)
+    assert await count_warnings() == 0
+    shops.query("a", "DELETE FROM orders WHERE id = 1")
+    assert (await count_warnings(), shops.read_copy()) == (0, "a2 a3 a8 b1")
+
+    for key in (2, 8):  # an old row was erased, but the newest one was lost in a restore
+        shops.delete_copied_row(key)
+        assert (await count_warnings(), await count_warnings(), shops.read_copy()) == (1, 0, "a3 a8 b1")
+    assert (await count_warnings(target_reloads={"a": 2}), shops.read_copy()) == (0, "a2 a3 a8 b1")
 
 
 @pytest.mark.costly
