@@ -68,7 +68,7 @@ from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.site_commands import build_site_command, build_site_refusal, require_same_kind
 from node.services.tasks.store import TaskStore, describe_changed_task, explain_acceptance, name_run
 from node.services.tasks.submit import TaskSubmits, refuse_invalid_spec
-from node.services.tasks.target_commands import CheckTargets, check_target_action
+from node.services.tasks.target_commands import CheckTargets, check_target_action, require_target_reloads
 from node.sites.protocol.service_calls import CheckSiteRunsTask, ListSites
 from node.source_slots import SourceReleases
 from node.spec import credentials
@@ -707,6 +707,8 @@ class TaskChanger:
         options = call.arguments
         state = reader.get_state()[0]
         check_target_action(reader.effective.spec, call.action, options)
+        if options.targets and options.reload:
+            require_target_reloads(self._store.health.build_spec_context().outdated_nodes)
         if options.spec:
             _require_comparable_rules(reader.effective.spec, decode_spec(options.spec), self._registry)
 
