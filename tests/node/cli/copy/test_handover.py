@@ -151,6 +151,7 @@ def test_a_task_takes_over_a_refreshed_copy_that_appends() -> None:
 
 def test_a_task_shows_the_warning_of_its_copy_with_its_own_remedy() -> None:
     change_shop("wide.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY, version); INSERT INTO orders VALUES (1, 1)")
+    change_shop("wide.db", "INSERT INTO orders VALUES (0, 0)")  # unlike the row at the cursor, it is not read again
     copy = ("wide.db", "wide-copy.db", "--table", "orders", "--incremental", "id")
     read_result(*copy)
     change_shop("wide.db", "ALTER TABLE orders ADD note text DEFAULT 'x'; INSERT INTO orders VALUES (2, 2, 'y')")
