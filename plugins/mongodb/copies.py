@@ -101,8 +101,8 @@ class CollectionCopy:
 
     async def find_document(self, key: Sequence[Any]) -> RawBSONDocument | None:
         """Return the document with a key in JSON form. None: there is none, or that form stands for several keys."""
-        found = await self._find_documents(key, None) or await self._find_documents(key, None, numbers=True)
-        return found[0] if len(found) == 1 else None
+        stored = await self._find_documents(key, None) or await self._find_documents(key, None, numbers=True)
+        return stored[0] if len(stored) == 1 else None
 
     def _drop_other_fields(self, record: Record) -> Record:
         if self.written is None or record.keys() <= self.written:

@@ -252,8 +252,8 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
         """Use the UUID of the collection, which mongorestore does not keep. A view has none."""
         with contextlib.suppress(Permanent), translate_mongo_errors(self.options):  # the user may lack the privilege
             collection = await self._mongo.get_collection(stream)
-            async with await collection.database.list_collections(filter={"name": collection.name}) as found:
-                async for described in found:
+            async with await collection.database.list_collections(filter={"name": collection.name}) as cursor:
+                async for described in cursor:
                     return ServerIdentity(str(described.get("info", {}).get("uuid", "")))
         return ServerIdentity()
 

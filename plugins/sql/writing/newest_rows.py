@@ -69,8 +69,8 @@ async def look_up_marks(db: Database, tables: Sequence[MarkedRows]) -> list[list
     for chunk in chunk_by_count(selects, LOOKUPS_PER_STATEMENT):
         statement = " UNION ALL ".join(select.text for select in chunk)
         values = [value for select in chunk for value in select.values]
-        for table_index, mark_index, found in await db.fetch_rows(statement, *values):
-            states[table_index][mark_index] = _ROW_STATES[found]
+        for table_index, mark_index, matched in await db.fetch_rows(statement, *values):
+            states[table_index][mark_index] = _ROW_STATES[matched]
     return states
 
 
