@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from collect_node.plugin import ShardPlan
 from collect_node.plugin.notices import ADDED_COLUMN
-from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.tables import DELETED_AT
 from node.core.protocol.empty_fields import EMPTY
 from node.core.protocol.jobs import hash_position
@@ -98,7 +97,7 @@ def warn_of_shared_cursor(facts: JobFacts, notices: JobNotices) -> None:
             facts,
             notices,
             "all parents share one cursor, so the older rows of a new parent are left out",
-            f" ([targets] has one for each); to copy them, {_suggest_reload(facts)}",
+            f" ([targets] has one for each); to copy them, {facts.suggest_reload()}",
         )
 
 
@@ -116,17 +115,10 @@ def _describe_new_columns(plugins: JobPlugins, names: Sequence[str]) -> list[str
 
 
 def _suggest_filling(facts: JobFacts) -> str:
-    return f"; to fill them, {_suggest_reload(facts)}"
+    return f"; to fill them, {facts.suggest_reload()}"
 
 
 def _copies_new_columns(plugins: JobPlugins) -> bool:
     """Check whether new columns reach the sinks. A mask or a schema policy that leaves them out reports that itself."""
     has_policy = plugins.binder.hides or any(get_traits(step).limits_fields for step in plugins.facts.spec.transform)
     return not has_policy or plugins.binder.describe_stream(plugins.facts.stream_name).evolves
-
-
-def _suggest_reload(facts: JobFacts) -> Rerun:
-    """Return the remedy that reads all rows again. A sink that appends would get each row twice from --reload."""
-    if all(sink.get("mode") == "upsert" for sink in facts.spec.sink):
-        return facts.suggest_rerun("reload")
-    return facts.suggest_rerun(stream=facts.stream_name)

@@ -175,6 +175,12 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         at_site = spec.tenant == UPSTREAM and action != "accept-new"
         return Rerun(action, f"{task}{tenant}", (stream,) if stream else (), at_site)
 
+    def suggest_reload(self) -> Rerun:
+        """Return the remedy that reads all rows again. A sink that appends would get each row twice from --reload."""
+        if all(sink.get("mode") == "upsert" for sink in self.spec.sink):
+            return self.suggest_rerun("reload")
+        return self.suggest_rerun(stream=self.stream_name)
+
     def get_sink_traits(self, index: int) -> SinkTraits:
         return self.registry.get_sink_traits(self.spec.sink[index])
 
