@@ -5,8 +5,9 @@ from typing import Any, Literal
 
 import msgspec
 
-Doubt = Literal["went-back", "other-source", "added-rows", "history"]
+Doubt = Literal["went-back", "other-source", "added-rows", "emptied", "history"]
 """`history`: version 3.1.0 has filled the table. It kept deleted rows even with `on_delete`.
+`emptied`: a run has found none of the copy's keys in the source, which may still be filling up again.
 `added-rows`: somebody has inserted rows before the sink began to record the keys of the job."""
 
 

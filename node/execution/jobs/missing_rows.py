@@ -37,6 +37,7 @@ _REASONS: dict[Doubt, str] = {
     "went-back": "the source went back, so it may have lost them in a restore",
     "other-source": "they may be from another server, table, filter or transform",
     "added-rows": "somebody else has added rows, which may be among them",
+    "emptied": "the source was emptied, and may not be complete again",
     "history": "earlier versions kept them, so they may be a history",
 }
 
@@ -142,8 +143,8 @@ class _KeySweep:
 
                 missing = await self._find_missing_keys(sets, stored, present)
                 if not missing.rows:
-                    await self._forget_doubts()
-                elif self._may_delete(missing.rows, stored.rows):
+                    await self._store_doubts({})
+                elif await self._may_delete(missing.rows, stored.rows):
                     await self._delete_rows(sets, missing)
 
     async def _find_missing_keys(self, sets: "KeySets", stored: "Spill", present: "Spill") -> "Spill":
@@ -162,7 +163,7 @@ class _KeySweep:
         scope = self._facts.scope
         return [(scope.value, *key) for key in keys] if scope else keys
 
-    def _may_delete(self, missing: int, stored: int) -> bool:
+    async def _may_delete(self, missing: int, stored: int) -> bool:
         """Decide whether `missing` of the `stored` rows may go, and warn if not."""
         rows = format_count(missing, "row")
         if self._provenance.doubts:
@@ -173,6 +174,7 @@ class _KeySweep:
         name = build_dismissal_id([self._place, stored])
         is_confirmed = name in list_dismissed(self._facts) or self._facts.spec.expect.records == 0
         if missing == stored and not is_confirmed:
+            await self._store_doubts({"emptied": name})
             self._warn_of_held_rows(rows, "no row would be left", [name])
             return False
         return True
@@ -194,14 +196,14 @@ class _KeySweep:
                 "the first run after those are gone removes them"
             )
 
-    async def _forget_doubts(self) -> None:
-        if not self._provenance.doubts:
+    async def _store_doubts(self, doubts: dict[Doubt, str]) -> None:
+        if doubts == self._provenance.doubts:
             return
         sink = require_capability(self._sink, Verifiable)
         identity = decode_identity((await sink.read_history(self._copy.task)).identity)
         if identity and identity.run == self._facts.job.sink_run:  # a newer run may have doubts of its own
-            cleared = replace(identity, provenance=replace(self._provenance, doubts={}))
-            await sink.write_identity(self._copy.task, encode_identity(cleared))
+            updated = replace(identity, provenance=replace(self._provenance, doubts=doubts))
+            await sink.write_identity(self._copy.task, encode_identity(updated))
 
     def _warn_of_doubts(self, rows: str = "the rows") -> None:
         doubts = self._provenance.doubts

@@ -89,6 +89,8 @@ def advance_provenance(
     dismissed = list_dismissed(facts)
     if ALL_REWINDS in dismissed:
         doubts.pop("went-back", None)
+    if facts.spec.expect.records == 0:
+        doubts.pop("emptied", None)
 
     deletes = deletes_rows(facts.spec.sink[index])
     return Provenance(

@@ -259,6 +259,18 @@ def test_an_emptied_source_deletes_nothing_until_it_is_confirmed() -> None:
     assert (run_night(*NIGHTLY, *DELETE, *remedy), read_numbers()) == ([], [])
 
 
+def test_an_emptied_source_that_gets_a_row_still_deletes_nothing() -> None:
+    create_shop()
+    run_night(*NIGHTLY, *DELETE)
+    change("DELETE FROM t")
+    run_night(*NIGHTLY, *DELETE)
+    change("INSERT INTO t VALUES (6, 6)")
+    assert follow_remedy(run_night(*FULL, *DELETE))
+    remedy = follow_remedy(run_night(*NIGHTLY, *DELETE))
+    assert read_numbers() == [1, 2, 3, 4, 5, 6]
+    assert (run_night(*NIGHTLY, *DELETE, *remedy), read_numbers()) == ([], [6])
+
+
 def test_a_replaced_collection_deletes_nothing_until_it_is_confirmed(request: pytest.FixtureRequest) -> None:
     source, shop = open_mongodb(request)
     job = (source, *NIGHTLY[1:], *DELETE)
