@@ -418,6 +418,10 @@ class DeletesByKey(Capability):
         """
 
     @abstractmethod
+    async def adopt_rows(self, copy: CopyContext) -> None:
+        """Make all present rows the task's, except those that another task has overwritten."""
+
+    @abstractmethod
     def read_keys(self, copy: CopyContext, among: RowKeys | None = None) -> AsyncGenerator[Batch, None]:
         """Yield the key fields of the copy's rows. `among`: only of those that an upsert of these keys would update."""
 

@@ -138,10 +138,10 @@ class SeenKeys:
         has_written = await tasks.find_one({**_match_task(self._target, task), "opened": {"$exists": True}})
         is_incomplete = has_untracked_rows or not await self._keys.find_one(self._owner)
         if has_written and is_incomplete and (scope or not await is_collection_shared(self._target, task)):
-            await self._adopt_documents(scope)
+            await self.adopt_documents(scope)
         await tasks.update_one(_match_task(self._target, task), {"$set": {"always_tracks": True}})
 
-    async def _adopt_documents(self, scope: Scope) -> None:
+    async def adopt_documents(self, scope: Scope) -> None:
         raw: Any = self._target.with_options(codec_options=RAW_OPTIONS)
         has_key = {field: {"$exists": True} for field in self._key}
         async with raw.find({"$and": [has_key, match_scope(scope), {DELETED_AT: None}]}, list(self._key)) as cursor:

@@ -435,6 +435,11 @@ class MongoSink(
             seen_keys = runs.SeenKeys(await self._mongo.get_collection(), copy.task, self._list_key_fields(copy.key))
             await seen_keys.track_all_runs(self.context.scope, has_untracked_rows=has_untracked_rows)
 
+    async def adopt_rows(self, copy: CopyContext) -> None:
+        with translate_mongo_errors(self.options):
+            seen_keys = runs.SeenKeys(await self._mongo.get_collection(), copy.task, self._list_key_fields(copy.key))
+            await seen_keys.adopt_documents(self.context.scope)
+
     async def read_keys(self, copy: CopyContext, among: RowKeys | None = None) -> AsyncGenerator[Batch, None]:
         with translate_mongo_errors(self.options):
             async with contextlib.aclosing((await self._open_copy(copy)).read_keys(among)) as batches:

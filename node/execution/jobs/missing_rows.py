@@ -3,14 +3,16 @@
 The job that publishes the run lists the keys of the source and those of the copy, and subtracts them in temporary
 files. So neither database needs a temporary table, and an unchanged row is not written.
 
-Invariant: a row is removed only if the job wrote it last, a complete list of the source's keys lacks it, and the table
-has no doubt (see `provenance`). The list is read after the run's last commit, and the sink refuses the deletes once a
+Invariant: a row is removed only if the job wrote it last or the user confirms it, a complete list of the source's keys
+lacks it, and the table has no doubt (see `provenance`).
+The list is read after the run's last commit, and the sink refuses the deletes once a
 newer run has begun. So a row that is inserted meanwhile stays.
 
 Nothing is saved for a retry. After an error the run warns and is published, and the next one finds the same rows.
 """
 
 import contextlib
+import zlib
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -27,7 +29,7 @@ from node.execution.pipeline.provenance import build_dismissal_id, can_delete_by
 from node.execution.pipeline.sink_check import decode_identity, encode_identity
 from node.spec.kept_history import HISTORY_ID, HISTORY_NOTICE
 from node.spec.streams import find_time_filter
-from plugins.capabilities import DeletesByKey, KeptRows, ListsKeys, RowKeys, require_capability
+from plugins.capabilities import DeletesByKey, KeptRows, ListsKeys, RowKeys, TracksNewestRows, require_capability
 
 if TYPE_CHECKING:
     from plugins.diff.key_sets import KeySets
@@ -180,21 +182,55 @@ class _KeySweep:
         return True
 
     async def _delete_rows(self, sets: "KeySets", missing: "Spill") -> None:
-        sink = require_capability(self._sink, DeletesByKey)
-        run = self._facts.build_sink_context(self._index)
-        kept = KeptRows()
-        for keys in sets.list_chunks(missing):
-            kept = kept.add(await sink.delete_keys(self._copy, run, self._add_scope(keys)))
-
         notices = self._plugins.notices
-        notices.log_event("on_delete has removed rows", stream=self._facts.stream, rows=missing.rows - sum(kept))
-        if kept.foreign:
+        kept = await self._delete_own_rows(sets, missing)
+        if kept.foreign and await self._has_other_writer():
             notices.warn(explain_kept_rows(self._place))
+        elif kept.foreign:
+            kept = await self._offer_unknown_rows(sets, missing, kept)
+
+        notices.log_event("on_delete has removed rows", stream=self._facts.stream, rows=missing.rows - sum(kept))
         if kept.referenced:
             notices.warn(
                 f"{self._place} keeps {format_count(kept.referenced, 'deleted row')} to which other rows refer; "
                 "the first run after those are gone removes them"
             )
+
+    async def _delete_own_rows(self, sets: "KeySets", missing: "Spill") -> KeptRows:
+        sink = require_capability(self._sink, DeletesByKey)
+        run = self._facts.build_sink_context(self._index)
+        kept = KeptRows()
+        for keys in sets.list_chunks(missing):
+            kept = kept.add(await sink.delete_keys(self._copy, run, self._add_scope(keys)))
+        return kept
+
+    async def _has_other_writer(self) -> bool:
+        sink = require_capability(self._sink, TracksNewestRows)
+        return (await sink.check_rows(self._copy.task, self._facts.job.generation)).has_other_writer
+
+    async def _offer_unknown_rows(self, sets: "KeySets", missing: "Spill", kept: KeptRows) -> KeptRows:
+        """Warn of the `kept` rows that no job has written, or delete them if that is confirmed. Returns what stays.
+
+        The sink forgets the key of a deleted row. So one that a restore brings back looks like one inserted by hand.
+        """
+        sink = require_capability(self._sink, DeletesByKey)
+        left = sets.create_set()
+        for keys in sets.list_chunks(missing):
+            await sets.add_batches(left, sink.read_keys(self._copy, self._add_scope(keys)), is_source=False)
+
+        # The id stands for these very rows, so a dismissal that is left in a script deletes no others.
+        checksum = sum(zlib.crc32(repr(key).encode()) for keys in sets.list_chunks(left) for key in keys)
+        name = build_dismissal_id([self._place, self._facts.job.target, checksum])
+        if name not in list_dismissed(self._facts):
+            reason = "somebody else has added them, or a restore has brought them back"
+            self._warn_of_held_rows(format_count(kept.foreign, "row"), reason, [name])
+            return kept
+
+        await sink.adopt_rows(self._copy)
+        kept = await self._delete_own_rows(sets, left)
+        if kept.foreign:  # a job that is gone has written them last
+            self._plugins.notices.warn(explain_kept_rows(self._place))
+        return kept
 
     async def _store_doubts(self, doubts: dict[Doubt, str]) -> None:
         if doubts == self._provenance.doubts:

@@ -39,16 +39,23 @@ class OwnRows(TableCopy):
             await self.schemas.ensure_key_table(self._key_table, self.name, self.copy.key, RUN_COLUMN)
         async with self.db.transaction():
             if adopts:
-                await self._adopt_rows(key)
+                await self._record_keys(key)
             await ownership.add_claim(self.name, TableClaim.ALWAYS_TRACKS)
         await ownership.refresh_claims(self.name)
+
+    async def adopt_rows(self) -> None:
+        """See `DeletesByKey.adopt_rows`."""
+        key = await self._find_key_columns()
+        await self.schemas.ensure_key_table(self._key_table, self.name, self.copy.key, RUN_COLUMN)
+        async with self.db.transaction():
+            await self._record_keys(key)
 
     async def _is_only_writer(self) -> bool:
         ownership = self.ownership
         has_written = ownership.has_claim(self.name, TableClaim.OPENED)
         return has_written and not await ownership.is_table_shared(self.name)
 
-    async def _adopt_rows(self, key: Sequence[Column]) -> None:
+    async def _record_keys(self, key: Sequence[Column]) -> None:
         listed = ", ".join(column.quoted for column in key)
         untracked = SqlCondition(f"NOT EXISTS ({self._select_tracked_key(key)})")
         filled = [SqlCondition(f"{column.quoted} IS NOT NULL") for column in key]  # the sink rejects other keys

@@ -574,6 +574,9 @@ class SqlSink(
     async def track_keys(self, copy: CopyContext, *, has_untracked_rows: bool) -> None:
         await (await self._open_own_rows(copy)).track_keys(has_untracked_rows=has_untracked_rows)
 
+    async def adopt_rows(self, copy: CopyContext) -> None:
+        await (await self._open_own_rows(copy)).adopt_rows()
+
     async def read_keys(self, copy: CopyContext, among: RowKeys | None = None) -> AsyncGenerator[Batch, None]:
         rows = await self._open_own_rows(copy)
         async with contextlib.aclosing(rows.read_rows(RowSelection(keys=among), only_keys=True)) as batches:

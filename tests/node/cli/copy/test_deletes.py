@@ -242,6 +242,32 @@ def test_a_restored_source_deletes_nothing_until_it_is_confirmed() -> None:
     assert (run_night(*NIGHTLY, *DELETE, *remedy), read_numbers()) == ([], [1, 2, 3, 6])
 
 
+@pytest.mark.parametrize("sink", ["copy.db", "mongodb"])
+def test_deleted_rows_that_a_restore_brings_back_can_be_removed(sink: str, request: pytest.FixtureRequest) -> None:
+    create_shop()
+    url, read_table = open_sink(sink, request)
+
+    def insert_row(key: int) -> None:
+        if sink == "mongodb":
+            with MongoClient[Any](url) as client:
+                client.get_database().t.insert_one({"id": key, "n": key})
+        else:
+            change(f"INSERT INTO t VALUES ({key}, {key})", sink)
+
+    job = ("shop.db", url, *NIGHTLY[2:], *DELETE)
+    run_night(*job)
+    change("DELETE FROM t WHERE id = 2")
+    run_night(*job)
+    insert_row(2)
+    remedy = follow_remedy(run_night(*job))
+    change("DELETE FROM t WHERE id = 3")
+    assert (run_night(*job, *remedy), read_table("t")) == ([], [1, 4, 5])
+
+    insert_row(0)
+    assert follow_remedy(run_night(*job, *remedy)) != remedy
+    assert read_table("t") == [0, 1, 4, 5]
+
+
 def test_a_reload_notices_a_restored_source() -> None:
     create_shop()
     run_night(*NIGHTLY, *DELETE)
