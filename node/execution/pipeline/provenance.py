@@ -89,6 +89,8 @@ def advance_provenance(
     dismissed = list_dismissed(facts)
     if ALL_REWINDS in dismissed:
         doubts.pop("went-back", None)
+    if facts.spec.expect.records == 0:
+        doubts.pop("emptied", None)
 
     deletes = deletes_rows(facts.spec.sink[index])
     return Provenance(
@@ -114,6 +116,13 @@ def infer_provenance(
     if had_cursor and deletes_rows(facts.spec.sink[index]):
         return replace(provenance, doubts={"history": HISTORY_ID})
     return provenance
+
+
+def suspect_added_rows(before: Provenance, history: SinkHistory) -> Provenance:
+    """Add the doubt that somebody has inserted rows since the last run, even if that was a full refresh."""
+    doubts = {} if history.generation > before.generation else dict(before.doubts)
+    doubts["added-rows"] = build_dismissal_id(history.run)
+    return replace(before, generation=history.generation, doubts=doubts)
 
 
 def _describe_source(facts: JobFacts) -> dict[str, str]:

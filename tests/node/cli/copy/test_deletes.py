@@ -166,6 +166,37 @@ def test_a_weekly_run_removes_what_the_nights_wrote(weekly: tuple[str, ...]) -> 
     assert read_numbers() == [0, 1, 3, 4, 5, 7]
 
 
+@pytest.mark.parametrize("nights", [0, 1])
+def test_a_row_from_before_the_first_weekly_run_is_not_taken_for_a_copy(nights: int) -> None:
+    create_shop()
+    job = ("shop.db", "copy.db", *UPSERT)
+    run_night(*job, *CURSOR)
+    change("INSERT INTO t VALUES (0, 0)", "copy.db")
+    for _ in range(nights):
+        assert run_night(*job, *CURSOR) == []
+    assert "somebody else has added rows" in run_night(*job, *DELETE)[0]
+    assert read_numbers() == [0, 1, 2, 3, 4, 5]
+
+
+def test_a_weekly_run_follows_nights_that_copied_tables_in_groups() -> None:
+    create_shop()
+    job = ("shop.db", "copy.db", *UPSERT)
+    for key in (6, 7, 8):
+        change(f"INSERT INTO t VALUES ({key}, {key}); DELETE FROM t WHERE id = {key - 5}")
+        run_night(*job, *CURSOR)
+    assert (run_night(*job, *DELETE), read_numbers()) == ([], [4, 5, 6, 7, 8])
+
+
+@pytest.mark.parametrize("job", [FULL, NIGHTLY])
+def test_a_moving_window_deletes_no_history(job: tuple[str, ...]) -> None:
+    create_shop()
+    change("ALTER TABLE t ADD expires timestamp DEFAULT '2999-01-01T00:00:00Z'")
+    window = ("--where", "expires > now()")
+    run_night(*NIGHTLY, *window)
+    change("UPDATE t SET expires = '2000-01-01T00:00:00Z' WHERE id = 1; DELETE FROM t WHERE id = 2")
+    assert (run_night(*job, *window, *DELETE), read_numbers()) == ([], [1, 3, 4, 5])
+
+
 def test_the_nights_may_follow_a_full_load() -> None:
     create_shop()
     run_night(*FULL)
@@ -211,6 +242,32 @@ def test_a_restored_source_deletes_nothing_until_it_is_confirmed() -> None:
     assert (run_night(*NIGHTLY, *DELETE, *remedy), read_numbers()) == ([], [1, 2, 3, 6])
 
 
+@pytest.mark.parametrize("sink", ["copy.db", "mongodb"])
+def test_deleted_rows_that_a_restore_brings_back_can_be_removed(sink: str, request: pytest.FixtureRequest) -> None:
+    create_shop()
+    url, read_table = open_sink(sink, request)
+
+    def insert_row(key: int) -> None:
+        if sink == "mongodb":
+            with MongoClient[Any](url) as client:
+                client.get_database().t.insert_one({"id": key, "n": key})
+        else:
+            change(f"INSERT INTO t VALUES ({key}, {key})", sink)
+
+    job = ("shop.db", url, *NIGHTLY[2:], *DELETE)
+    run_night(*job)
+    change("DELETE FROM t WHERE id = 2")
+    run_night(*job)
+    insert_row(2)
+    remedy = follow_remedy(run_night(*job))
+    change("DELETE FROM t WHERE id = 3")
+    assert (run_night(*job, *remedy), read_table("t")) == ([], [1, 4, 5])
+
+    insert_row(0)
+    assert follow_remedy(run_night(*job, *remedy)) != remedy
+    assert read_table("t") == [0, 1, 4, 5]
+
+
 def test_a_reload_notices_a_restored_source() -> None:
     create_shop()
     run_night(*NIGHTLY, *DELETE)
@@ -226,6 +283,18 @@ def test_an_emptied_source_deletes_nothing_until_it_is_confirmed() -> None:
     remedy = follow_remedy(run_night(*NIGHTLY, *DELETE))
     assert read_numbers() == [1, 2, 3, 4, 5]
     assert (run_night(*NIGHTLY, *DELETE, *remedy), read_numbers()) == ([], [])
+
+
+def test_an_emptied_source_that_gets_a_row_still_deletes_nothing() -> None:
+    create_shop()
+    run_night(*NIGHTLY, *DELETE)
+    change("DELETE FROM t")
+    run_night(*NIGHTLY, *DELETE)
+    change("INSERT INTO t VALUES (6, 6)")
+    assert follow_remedy(run_night(*FULL, *DELETE))
+    remedy = follow_remedy(run_night(*NIGHTLY, *DELETE))
+    assert read_numbers() == [1, 2, 3, 4, 5, 6]
+    assert (run_night(*NIGHTLY, *DELETE, *remedy), read_numbers()) == ([], [6])
 
 
 def test_a_replaced_collection_deletes_nothing_until_it_is_confirmed(request: pytest.FixtureRequest) -> None:
