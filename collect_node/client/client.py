@@ -14,7 +14,7 @@ import msgspec
 from collect_node.client import runs
 from collect_node.client.connection import NDJSON, Connection, Query, QueryValue, RequestOptions, T
 from collect_node.client.errors import InvalidInput, ProblemError, RunFailed, Unconfirmed, Unreachable, WaitTimeout
-from collect_node.client.task_files import TaskInput, list_sink_tasks, load_tasks
+from collect_node.client.task_files import TaskInput, keep_project, list_sink_tasks, load_tasks
 from collect_node.schema.access import (
     AccessToken,
     AuditCheck,
@@ -354,6 +354,7 @@ class AsyncClient(Connection):
     ) -> tuple[Task | None, Task]:
         """Replace the task that has the name of `spec`, or submit it. Return it before and after the change."""
         if before := await self.find_task_by_spec(spec):
+            spec = keep_project(spec, before.spec)
             return before, await self.replace_task(before.id, spec, if_match=before.revision, reload=reload, yes=yes)
         return None, await self.submit_task(spec, yes=yes)
 

@@ -95,6 +95,11 @@ def parse_task_file(name: str, text: str) -> list[dict[str, Any]]:
     return [_embed_manifest(fill_variables(task, os.environ, name), Path(name).parent) for task in tasks]
 
 
+def keep_project(spec: dict[str, Any], stored: dict[str, Any]) -> dict[str, Any]:
+    """Return the spec with the project of the `stored` spec, unless it names one itself."""
+    return {"project": stored["project"], **spec} if "project" in stored else spec
+
+
 def list_sink_tasks(table: dict[str, Any]) -> list[dict[str, Any]]:
     """Return the tasks that a valid task file stands for: itself, or one task NAME.SINK for each of its `sinks`."""
     if "sinks" not in table:

@@ -444,6 +444,9 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
         ),
     ] = None
     targets: TargetsSpec | None = None
+    project: Annotated[
+        Name | None, about("The project whose `collect task apply --prune` may delete the task.", "shop")
+    ] = None
 
     @property
     def has_only_steps(self) -> bool:

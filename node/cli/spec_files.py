@@ -56,17 +56,17 @@ def _list_task_files(name: str) -> list[str]:
 def _sort_by_dependencies(specs: Specs) -> Specs:
     """Put upstream tasks first. Raises UsageError for a cycle, before any of its tasks is sent."""
     ranks: dict[tuple[str, str], int] = {}
-    for tenant in {_get_tenant(spec) for _, spec in specs if spec.get("after")}:
-        own = [spec for _, spec in specs if _get_tenant(spec) == tenant]
+    for tenant in {get_tenant(spec) for _, spec in specs if spec.get("after")}:
+        own = [spec for _, spec in specs if get_tenant(spec) == tenant]
         edges = {name: _list_upstream_names(spec) for spec in own for name in _list_task_names(spec)}
         if cycle := describe_cycle(edges):
             raise UsageError(f"after: {cycle}; remove one link")
         ranks |= {(tenant, name): rank for rank, name in enumerate(sort_tasks(edges))}
 
-    return sorted(specs, key=lambda item: ranks.get((_get_tenant(item[1]), _list_task_names(item[1])[0]), 0))
+    return sorted(specs, key=lambda item: ranks.get((get_tenant(item[1]), _list_task_names(item[1])[0]), 0))
 
 
-def _get_tenant(spec: dict[str, Any]) -> str:
+def get_tenant(spec: dict[str, Any]) -> str:
     return str(spec.get("tenant", "default"))
 
 

@@ -42,6 +42,8 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
     if is_companion_name(spec.name):
         problems.add("/name", "is reserved for the comparisons of a task", value=spec.name, remedy="choose another")
 
+    if spec.project is not None:  # version 3.1.0 lists a task without its project, so pruning would miss it
+        require_upgraded_mesh("a project", "/project", context(), problems)
     if spec.diff is not None:
         _check_diff(spec, spec.diff, problems)
     if spec.range is not None:

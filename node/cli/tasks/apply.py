@@ -11,9 +11,10 @@ import msgspec
 from cyclopts import Parameter
 
 from collect_node import AsyncClient, ProblemError
+from collect_node.client.task_files import keep_project
 from collect_node.plurals import abbreviate_names
 from collect_node.schema.losses import Loss, describe_losses
-from collect_node.schema.tasks import explain_ended_schedule
+from collect_node.schema.tasks import Task, explain_ended_schedule
 from collect_node.site_status import format_summary
 from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError, build_refusal_error, sanitize_text
 from node.cli.inputs import confirm_losses
@@ -28,9 +29,11 @@ from node.cli.session import (
     report_refusals,
     send_confirmed,
 )
-from node.cli.spec_files import Specs, is_folder, read_spec_files
+from node.cli.spec_files import Specs, get_tenant, is_folder, read_spec_files
 from node.cli.tasks.change import expand_sinks, print_task_changes, print_task_warnings, send_each_spec
 from node.cli.tasks.code import Bundles, list_unsent_functions, pin_code, send_bundles
+from node.cli.tasks.projects import assign_project, list_named_tasks
+from node.cli.tasks.pruning import Deletion, plan_deletions, prune_tasks
 from node.cli.tasks.sites import confirm_unassignment, fetch_site_summaries
 
 
@@ -42,7 +45,7 @@ class TaskPlan(msgspec.Struct, kw_only=True):
 
     name: str
     tenant: str
-    action: Literal["create", "change", "none"]
+    action: Literal["create", "change", "delete", "none"]
     changes: dict[str, tuple[Any, Any]] = {}
     effects: list[str] = []
     warnings: list[str] = []
@@ -53,6 +56,8 @@ class TaskPlan(msgspec.Struct, kw_only=True):
 
 def apply_files(
     *files: Annotated[str, Parameter(name="file", allow_leading_hyphen=True)],
+    project: str | None = None,
+    prune: Flag = False,
     plan: Flag = False,
     check: Flag = False,
     reload: Flag = False,
@@ -62,7 +67,7 @@ def apply_files(
 ) -> int:
     """Make tasks match their files: submit new tasks, and change those that exist.
 
-    All files are checked first, and one error changes nothing. A task without a file is never deleted.
+    All files are checked first, and one error changes nothing. Only --prune deletes tasks.
     A changed task keeps its cursor and what it has collected, unless you change what it collects. It then starts
     over, and you are asked first if that would drop rows which the source may no longer have.
     The changes apply from its next run; `collect run` starts one.
@@ -70,19 +75,32 @@ def apply_files(
 
         collect task apply weather.toml
         collect task apply tasks/ --plan
+        collect task apply tasks/ --project shop --prune
 
     Args:
         files: Task files, or folders of them. Each task needs a name. Use - for standard input.
+        project: Mark the tasks as part of the project with this name. Tasks of another project are refused.
+        prune: Ask, then delete the tasks of the project that have no file, in the tenants that the files name.
+            Their rows stay. A renamed task takes over the table or folder of the deleted one.
         plan: Show what would change, and change nothing. Exit code 1: a change would need --yes.
-        check: As --plan, but with exit code 3 if a task would be created or changed, or its schedule is cancelled.
+        check: As --plan, but with exit code 3 if the mesh differs from the files, or a schedule is cancelled.
         reload: Instead of starting over, read all rows again and update them by key. Other rows stay as they are.
     """
     if output != "table" and not (plan or check):
         raise UsageError(f"--output {output} prints a plan; add --plan, or leave it out")
+    if prune and not project:
+        raise UsageError("--prune deletes only tasks of one project; name it with --project, such as --project shop")
+    if prune and not any(map(is_folder, files)):
+        raise UsageError("--prune deletes the project's tasks that you do not give; name the folder with all its files")
 
     specs = read_spec_files(files, "task apply")
     unsent = pin_code(specs, files, endpoint)
     tasks = _list_named_tasks(specs)
+    stored: list[Task] = []
+    if project is not None:
+        stored = call_mesh(endpoint, lambda client: list_named_tasks(client, tasks))
+        assign_project(tasks, project, stored)
+
     plans, refused = call_mesh(endpoint, partial(_plan_tasks, tasks, reload=reload))
     if refused:
         code = report_refusals(refused, len(refused))
@@ -90,26 +108,58 @@ def apply_files(
         return code
 
     _add_unsent_code(plans, tasks, unsent)
-    losses = [loss for task in plans for loss in task.losses]
+    lossy = {(task.tenant, task.name) for task in plans if task.losses}
+    deletions: list[Deletion] = []
+    if prune and project:
+        planner = partial(plan_deletions, tasks=tasks, project=project, stored=stored, restarted=lossy)
+        deletions = call_mesh(endpoint, planner)
+        plans += map(_describe_deletion, deletions)
+
     if plan or check:
         _print_plans(plans, output)
-        code = _judge_plans(plans, needs_confirmation=bool(losses) and not yes, check=check)
+        _refuse_obstacles(deletions)
+        code = _judge_plans(plans, yes=yes, check=check)
     else:
-        for task in plans:
-            if task.lost_sites:
-                confirm_unassignment([task.name], task.lost_sites, yes=yes)
-        confirm_losses(losses, yes=yes)
+        _refuse_obstacles(deletions)
+        _confirm_plans(plans, yes=yes)
         send_bundles(unsent, endpoint)
-        confirmed = {(task.tenant, task.name) for task in plans if yes or task.losses}
-        refused = call_mesh(endpoint, lambda client: _apply_tasks(client, tasks, confirmed, reload=reload))
-        code = report_refusals(refused, len(tasks))
+        apply = partial(_apply_tasks, tasks=tasks, deletions=deletions, confirmed=lossy, reload=reload, yes=yes)
+        code = report_refusals(call_mesh(endpoint, apply), len(plans))
 
-    call_mesh(endpoint, lambda client: _report_other_tasks(client, specs, has_folder=any(map(is_folder, files))))
+    if not prune:
+        call_mesh(endpoint, lambda client: _report_other_tasks(client, specs, has_folder=any(map(is_folder, files))))
     return code
 
 
+def _describe_deletion(deletion: Deletion) -> TaskPlan:
+    return TaskPlan(
+        name=deletion.task.name or "",
+        tenant=deletion.task.tenant,
+        action="delete",
+        warnings=deletion.warnings,
+        losses=deletion.list_questions(),
+    )
+
+
+def _refuse_obstacles(deletions: list[Deletion]) -> None:
+    lines = [
+        f"{deletion.task.name} has no file, but {deletion.obstacle}" for deletion in deletions if deletion.obstacle
+    ]
+    if lines:
+        raise CommandError("\n".join([*map(sanitize_text, lines), "nothing was changed"]))
+
+
+def _confirm_plans(plans: list[TaskPlan], *, yes: bool) -> None:
+    for task in plans:
+        if task.lost_sites:
+            confirm_unassignment([task.name], task.lost_sites, yes=yes)
+        if task.action == "delete":  # the warnings of other tasks are printed when they are applied
+            print_warnings([f"{task.name}: {warning}" for warning in task.warnings])
+    confirm_losses([loss for task in plans for loss in task.losses], yes=yes)
+
+
 def _identify_task(spec: dict[str, Any]) -> tuple[str, str]:
-    return str(spec.get("tenant", "default")), spec["name"]
+    return get_tenant(spec), spec["name"]
 
 
 def _list_named_tasks(specs: Specs) -> Specs:
@@ -157,6 +207,7 @@ async def _plan_task(client: AsyncClient, spec: dict[str, Any], earlier: list[Ta
             losses=new.losses,
         )
 
+    spec = keep_project(spec, stored.spec)
     if "after" in spec and any(pointer.startswith("/after") for task in earlier for pointer in task.changes):
         # A reversed link would look like a cycle. The files have none, and the change itself is checked again.
         unlinked = {key: value for key, value in spec.items() if key != "after"}
@@ -196,7 +247,7 @@ def _print_plans(plans: list[TaskPlan], output: Output) -> None:
     if output != "table":
         print_items(plans, lambda task: {"name": task.name, "tenant": task.tenant, "action": task.action}, output)
         return
-    verdicts = {"create": "would be submitted", "change": "would change", "none": "unchanged"}
+    verdicts = {"create": "would be submitted", "change": "would change", "delete": "has no file", "none": "unchanged"}
     for task in plans:
         details = [*format_changes(task.changes), *task.effects]
         if task.losses:
@@ -209,20 +260,35 @@ def _print_plans(plans: list[TaskPlan], output: Output) -> None:
             print_warning(f"{task.name}: {warning}")
 
 
-def _judge_plans(plans: list[TaskPlan], *, needs_confirmation: bool, check: bool) -> int:
+def _judge_plans(plans: list[TaskPlan], *, yes: bool, check: bool) -> int:
     """Return the exit code of a dry run."""
-    if needs_confirmation:
+    # For --check, a task without a file is a difference like any other.
+    judged = [task for task in plans if not (check and task.action == "delete")]
+    if not yes and any(task.losses for task in judged):
         print("these changes destroy data, so they need --yes, or a confirmation in a terminal", file=sys.stderr)
         return FAILED
     return PARTLY if check and any(task.action != "none" or task.cancelled for task in plans) else OK
 
 
 async def _apply_tasks(
-    client: AsyncClient, tasks: Specs, confirmed: set[tuple[str, str]], *, reload: bool
+    client: AsyncClient,
+    *,
+    tasks: Specs,
+    deletions: list[Deletion],
+    confirmed: set[tuple[str, str]],
+    reload: bool,
+    yes: bool,
 ) -> list[CommandError]:
+    """Apply the tasks, and prune only if the mesh has accepted all of them. Returns the refusals."""
+    waiting = {
+        _identify_task(deletion.rename.spec): deletion.rename.build_waiting_spec()
+        for deletion in deletions
+        if deletion.rename
+    }
+
     async def apply_task(spec: dict[str, Any]) -> None:
-        send = partial(client.apply_task, spec, reload=reload)
-        before, after = await send_confirmed(send, yes=_identify_task(spec) in confirmed)
+        send = partial(client.apply_task, waiting.get(_identify_task(spec), spec), reload=reload)
+        before, after = await send_confirmed(send, yes=yes or _identify_task(spec) in confirmed)
         await fetch_site_summaries(client, [after])
         name = sanitize_text(after.name or after.id)
         if before:
@@ -234,6 +300,10 @@ async def _apply_tasks(
             print(f"{name}: runs at {format_summary(after.sites)}")
 
     _, refused = await send_each_spec(tasks, apply_task)
+    if not refused:
+        return await prune_tasks(client, deletions, yes=yes)
+    if deletions:
+        print("no task was deleted or renamed; correct the following, and apply again with --prune", file=sys.stderr)
     return refused
 
 

@@ -108,7 +108,7 @@ def print_task_changes(before: Task, after: Task) -> None:
 
     if after.state == "cancelled" and (ended := explain_ended_schedule(after)):
         print_warning(f"{name}: {ended}")
-    elif changes and after.state in TERMINAL:
+    elif changes.keys() - {"/project"} and after.state in TERMINAL:
         print(f"{name} is {after.state}; `collect run {name}` runs it again", file=sys.stderr)
     print_task_warnings(after)
 

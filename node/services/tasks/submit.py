@@ -648,8 +648,9 @@ def needs_no_run(spec: TaskSpec, state: str, *, force: bool) -> bool:
 
 
 def strip_range(spec: TaskSpec) -> dict[str, Any]:
-    """Return the spec for comparison: the same name with another range is the same task."""
+    """Return the spec for comparison: the same name with another range or project is the same task."""
     fields: dict[str, Any] = msgspec.to_builtins(spec)
+    fields.pop("project", None)
     fields["retry"] = {"attempts": DEFAULT_ATTEMPTS} | fields.get("retry", {})  # version 3.0.0 did not store this value
     if spec.range is not None:
         fields["range"] = spec.range.field

@@ -1,0 +1,218 @@
+"""Lets a new task continue the copy of a task that `collect task apply --prune` deletes.
+
+The id of a task derives from its name, so a rename makes a new task. How it continues depends on the table:
+
+    a plain full copy            a full refresh takes it over, which loses nothing
+    an upsert, or a full append  the new task joins the table, and all rows stay
+    an incremental append        the new task also gets the cursor, so that no row is stored twice
+
+A rename that would drop, repeat or expose rows is refused before anything changes. The new task has a manual schedule
+until the old one is deleted, so the two never run together, and an interrupted command can be repeated.
+"""
+
+import sys
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from collect_node import AsyncClient, ProblemError
+from collect_node.plugin.faults import OTHER_WRITER
+from collect_node.schema.losses import Loss
+from collect_node.schema.spec import MANUAL, TaskSpec
+from collect_node.schema.tasks import EditPlan, StreamDetail, Task
+from node.cli.failures import CommandError, sanitize_text
+from node.spec.sinks import DESTINATION_OPTIONS
+from node.spec.write_modes import find_stated_mode
+from state.facts import HIDDEN_VALUE
+
+_TIMING_KEYS = ("after", "timezone", "spread", "overlap", "catch_up", "diff")
+_PLACE_OPTIONS = frozenset({"plugin", "connection", "database", "topic", *DESTINATION_OPTIONS})
+_CODE_POINTERS = ("/source/digest", "/source/code")
+
+
+@dataclass(frozen=True)
+class Rename:
+    """An `old` task, its `streams`, and the `spec` of a new task with its sink. `edit`: how the two differ."""
+
+    old: Task
+    streams: list[StreamDetail]
+    spec: dict[str, Any]
+    edit: EditPlan
+
+    @property
+    def has_same_source(self) -> bool:
+        return not any(key.startswith("/source") and key not in _CODE_POINTERS for key in self.edit.changes)
+
+    @property
+    def is_certain(self) -> bool:
+        """Whether the new task stands for the old one. With another source, it may be meant to share the sink."""
+        names_tables = all(sink.objects and "{" not in sink.objects for sink in self.old.sinks)
+        return self.has_same_source or (self._replaces_all and names_tables)
+
+    @property
+    def _replaced_streams(self) -> list[str]:
+        """The plain full copies. They have no history, because each run replaces them."""
+        if any(sink.get("replace_by") for sink in self.old.spec["sink"]):
+            return []
+        return [
+            stream.name for stream in self.streams if stream.mode == "full" and set(stream.write_modes) == {"replace"}
+        ]
+
+    @property
+    def _replaces_all(self) -> bool:
+        return 0 < len(self._replaced_streams) == len(self.streams)
+
+    @property
+    def _needs_cursor(self) -> bool:
+        return any(stream.mode != "full" and set(stream.write_modes) != {"upsert"} for stream in self.streams)
+
+    def describe_takeover(self) -> Loss:
+        """Say what the user confirms."""
+        how = "keep its rows"
+        if self._replaces_all:
+            how = "run now to replace its rows with a new full copy"
+        elif self._replaced_streams:
+            how = "run now to replace the tables that are copied in full; the others keep their rows"
+        elif self._needs_cursor:
+            how = "keep its rows and its cursor"
+        effect = f"{self.spec['name']} would take over the sink of {self.old.name}, and {how}"
+        return Loss(effect=effect, tables=tuple(filter(None, self._replaced_streams)), rows=0)
+
+    def explain_obstacle(self, *, starts_over: bool) -> str:
+        """Say why the copy cannot be continued; "" if it can. `starts_over`: the new name has rows of its own there."""
+        old = self.old
+        by_hand = f"keep the name, choose another sink, or run `collect task delete {old.name}` first"
+        has_mixed_sinks = any({"replace"} < set(stream.write_modes) for stream in self.streams)
+        follows_log = any(stream.mode == "changes" for stream in self.streams)
+
+        if follows_log or old.spec.keys() & {"sites", "targets", "range"}:
+            return f"the state of change data capture, sites, targets or a range cannot be passed on; {by_hand}"
+        if any(stream.status == "held back" for stream in self.streams):  # a new task would copy them unmasked
+            return f"new tables or columns are held back; first run `collect run {old.name} --accept-new`"
+        if self._replaces_all:
+            return ""
+
+        if has_mixed_sinks:
+            return f"one of its sinks is replaced, while another keeps its rows; {by_hand}"
+        if starts_over:
+            return "a deleted task of the new name has written there, and would start over; choose another name"
+        if self.edit.starts_over or any(stream.status == "outdated" for stream in self.streams):
+            return "an edit also makes the copy start over; first apply and run that edit under the old name"
+        if not self._needs_cursor:
+            return ""
+
+        first = self.streams[0]
+        if first.name or first.cursor in (None, HIDDEN_VALUE):
+            return f"it appends, and has no single cursor to pass on, so rows would be stored twice; {by_hand}"
+        return _explain_unsettled_cursor(old)
+
+    def build_waiting_spec(self) -> dict[str, Any]:
+        """Return the spec with which the new task does not run by itself."""
+        return {key: value for key, value in self.spec.items() if key not in _TIMING_KEYS} | {"schedule": MANUAL}
+
+    async def pass_cursor(self, client: AsyncClient) -> None:
+        """Stop the old task, and give its cursor to the new one if that needs it. Raises CommandError."""
+        if not self._needs_cursor:
+            return
+
+        # The old task may have run while the user was asked.
+        old = await client.get_task(self.old.id)
+        pauses = old.state == "scheduled"
+        if pauses:
+            old = await client.control_task(old.id, "pause")
+        try:
+            if obstacle := _explain_unsettled_cursor(old):
+                raise CommandError(f"{old.name} was not deleted: {obstacle}")
+            (stream,) = await client.get_streams(old.id)
+            await client.set_cursor(self.spec["name"], stream.cursor, tenant=old.tenant)
+        except (CommandError, ProblemError):
+            if pauses:
+                await client.control_task(old.id, "resume")
+            raise
+
+    async def start_new_task(self, client: AsyncClient) -> None:
+        """Take over from the deleted task, and give the new one its own schedule. Raises CommandError."""
+        name = self.spec["name"]
+        try:
+            if self._replaced_streams:
+                print(f"{name}: waiting for its first run", file=sys.stderr)
+                await self._replace_copies(client)
+            elif not (self.spec.get("schedule") or self.spec.get("after")):  # such a task runs once, at its submit
+                await client.control_task(name, "run", tenant=self.old.tenant)
+        finally:
+            await client.apply_task(self.spec)
+        print(f"{name}: took over from {self.old.name}")
+
+    async def _replace_copies(self, client: AsyncClient) -> None:
+        task = await self._run_new_task(client, full_refresh=self._replaces_all)
+
+        # Only a run tells the new task its tables, and the generation that a refresh must exceed in a folder.
+        blocked = [
+            stream.name
+            for stream in await client.get_streams(task.id)
+            if stream.fault and stream.fault.cause == OTHER_WRITER
+        ]
+        if refreshed := [name for name in blocked if name in self._replaced_streams]:
+            task = await self._run_new_task(client, full_refresh=True, streams=list(filter(None, refreshed)))
+
+        if task.last_run != "succeeded":
+            cause = task.last_error or f"its run is {task.last_run}"
+            text = f"{task.name} has not taken over: {cause}; `collect run {task.name} --wait` says how to continue"
+            raise CommandError(sanitize_text(text))
+
+    async def _run_new_task(self, client: AsyncClient, **options: Any) -> Task:
+        task = await client.control_task(self.spec["name"], "run", options, tenant=self.old.tenant, yes=True)
+        await client.wait(task, check=False)
+        return await client.get_task(task.id)
+
+
+def _explain_unsettled_cursor(task: Task) -> str:
+    """Say why the sink may have rows beyond the cursor; "" if it has none."""
+    if task.run is not None and task.run.state == "succeeded":
+        return ""
+    return f"it appends, and its last run is open or has failed; apply again after `collect run {task.name} --wait`"
+
+
+async def list_renames(client: AsyncClient, old: Task, new_specs: list[dict[str, Any]]) -> list[Rename]:
+    """List the new tasks that have the sink of `old`, first those that also have its source."""
+    may_have_written = old.run is not None or "sites" in old.spec
+    if not (may_have_written and old.spec.get("sink")):
+        return []
+
+    renames = []
+    for spec in new_specs:
+        if not spec.get("sink") or _get_scopes(spec) != _get_scopes(old.spec):
+            continue
+        # The node compares the two as if it were an edit, so that defaults and connections are resolved.
+        edit = await client.plan_edit(old.id, spec | {"name": old.name, "after": []})
+        if not any(map(_moves_sink, edit.changes)):
+            renames.append(Rename(old, await _fetch_streams(client, old), spec, edit))
+    return sorted(renames, key=lambda rename: (not rename.has_same_source, len(rename.edit.changes)))
+
+
+async def _fetch_streams(client: AsyncClient, task: Task) -> list[StreamDetail]:
+    """Return the streams that a task collects. If no plan has recorded their modes, the spec gives them."""
+    spec = msgspec.convert(task.spec, TaskSpec)
+    streams = await client.get_streams(task.id) or [StreamDetail(name="", state="pending")]
+    for stream in streams:
+        stream.mode = stream.mode or spec.mode
+        if not stream.write_modes:
+            default = "replace" if stream.mode == "full" else "append"
+            stream.write_modes = [
+                find_stated_mode(spec, stream.name, index) or default for index in range(len(spec.sink))
+            ]
+    return [stream for stream in streams if stream.state != "skipped"]
+
+
+def _get_scopes(spec: dict[str, Any]) -> tuple[bool, str | None]:
+    """Return whether a task has sites, and the key of its targets. No edit can change these, nor can a rename."""
+    targets = spec.get("targets")
+    return spec.get("sites") is not None, targets.get("key", "id") if targets else None
+
+
+def _moves_sink(pointer: str) -> bool:
+    """Check whether a change at a pointer such as /sink/0/table adds a sink, removes one, or changes its place."""
+    section, *path = pointer.split("/")[1:]
+    options = path[1:]
+    return section == "sink" and (not options or options[0] in _PLACE_OPTIONS)
