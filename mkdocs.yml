@@ -68,6 +68,7 @@ nav:
           - Many customer databases: guides/many-databases.md
           - Many hosts: guides/many-hosts.md
           - Sites behind firewalls: sites.md
+          - Deploy a folder from git: guides/tasks-in-git.md
           - Airflow and dbt: guides/airflow-and-dbt.md
           - Load a warehouse: guides/warehouses.md
       - Topics:

@@ -21,6 +21,7 @@ TUTORIALS = [
     *([page] for page in ("README.md", "docs/tutorial.md", "examples/README.md", "docs/sites.md")),
     ["docs/guides/filter-compute-mask.md"],
     ["docs/guides/python-source.md"],
+    ["docs/guides/tasks-in-git.md"],
     ["docs/guides/cron-and-containers.md"],
     *([f"docs/guides/{job}.md" for job in ("setup", *jobs)] for jobs in JOBS),
 ]

@@ -42,6 +42,7 @@ BLOCKS = {
     ("sink-state.md", "sh state"): 3,  # test_sink_state.py
     ("sink-state.md", "sql"): 3,  # test_sink_state.py
     ("stores.md", "sql"): 1,  # test_tasks.py
+    ("tasks-in-git.md", "python"): 1,  # test_tutorials.py
     ("warehouses.md", "sql untested"): 3,  # the page says that nothing runs them
     ("warehouses.md", "toml dlt"): 2,  # tests/interop/check_dlt.py
     ("writing-plugins.md", "python"): 12,  # test_pages.py
@@ -69,7 +70,9 @@ def test_each_block_is_run() -> None:
 
 def test_each_task_of_a_tutorial_is_run() -> None:
     for text in (text for page in ALL_PAGES if page not in GUIDES for text in read_blocks(page, "toml")):
-        assert any(f"collect {command} {text.split()[1]}" in TUTORIAL_COMMANDS for command in ("submit", "copy"))
+        file = text.split()[1]
+        commands = (f"submit {file}", f"copy {file}", f"task apply {file.partition('/')[0]} ")
+        assert any(f"collect {command}" in TUTORIAL_COMMANDS for command in commands)
 
 
 def test_the_groups_of_entry_points_are_those_of_the_example_packages() -> None:
