@@ -2,7 +2,7 @@
 
 The id of a task derives from its name, so a rename makes a new task. How it continues depends on the table:
 
-    a plain full copy            a full refresh takes it over, which loses nothing
+    a full copy, or a mirror     a full refresh takes it over, which loses nothing
     an upsert, or a full append  the new task joins the table, and all rows stay
     an incremental append        the new task also gets the cursor, so that no row is stored twice
 
@@ -24,7 +24,6 @@ from collect_node.schema.tasks import EditPlan, StreamDetail, Task
 from node.cli.failures import CommandError, sanitize_text
 from node.spec.sinks import DESTINATION_OPTIONS
 from node.spec.write_modes import find_stated_mode
-from state.facts import HIDDEN_VALUE
 
 _TIMING_KEYS = ("after", "timezone", "spread", "overlap", "catch_up", "diff")
 _PLACE_OPTIONS = frozenset({"plugin", "connection", "database", "topic", *DESTINATION_OPTIONS})
@@ -52,12 +51,18 @@ class Rename:
 
     @property
     def _replaced_streams(self) -> list[str]:
-        """The plain full copies. They have no history, because each run replaces them."""
+        """The copies without a history: each run replaces them, or deletes the rows that the source has lost."""
         if any(sink.get("replace_by") for sink in self.old.spec["sink"]):
             return []
+        if self._on_delete == {"delete"} and not any("append" in stream.write_modes for stream in self.streams):
+            return [stream.name for stream in self.streams]
         return [
             stream.name for stream in self.streams if stream.mode == "full" and set(stream.write_modes) == {"replace"}
         ]
+
+    @property
+    def _on_delete(self) -> set[str | None]:
+        return {sink.get("on_delete") for sink in self.old.spec["sink"]}
 
     @property
     def _replaces_all(self) -> bool:
@@ -93,40 +98,36 @@ class Rename:
         if self._replaces_all:
             return ""
 
+        if self._on_delete & {"delete", "mark"}:
+            return f"`on_delete` would miss the rows that the old task has written; {by_hand}"
         if has_mixed_sinks:
             return f"one of its sinks is replaced, while another keeps its rows; {by_hand}"
         if starts_over:
             return "a deleted task of the new name has written there, and would start over; choose another name"
-        if self.edit.starts_over or any(stream.status == "outdated" for stream in self.streams):
-            return "an edit also makes the copy start over; first apply and run that edit under the old name"
-        if not self._needs_cursor:
-            return ""
-
-        first = self.streams[0]
-        if first.name or first.cursor in (None, HIDDEN_VALUE):
-            return f"it appends, and has no single cursor to pass on, so rows would be stored twice; {by_hand}"
-        return _explain_unsettled_cursor(old)
+        has_other_rules = any(pointer.startswith(("/streams", "/transform")) for pointer in self.edit.changes)
+        if self.edit.starts_over or has_other_rules or any(stream.status == "outdated" for stream in self.streams):
+            return "an edit may also make the copy start over; first apply and run that edit under the old name"
+        if self._needs_cursor and not (old.run and old.run.state == "succeeded"):  # rows may lie beyond the cursor
+            return f"it appends, and its last run is open or has failed; first run `collect run {old.name} --wait`"
+        return ""
 
     def build_waiting_spec(self) -> dict[str, Any]:
         """Return the spec with which the new task does not run by itself."""
         return {key: value for key, value in self.spec.items() if key not in _TIMING_KEYS} | {"schedule": MANUAL}
 
     async def pass_cursor(self, client: AsyncClient) -> None:
-        """Stop the old task, and give its cursor to the new one if that needs it. Raises CommandError."""
+        """Stop the old task, and give its cursor to the new one if that needs it. Raises ProblemError."""
         if not self._needs_cursor:
             return
 
-        # The old task may have run while the user was asked.
         old = await client.get_task(self.old.id)
         pauses = old.state == "scheduled"
         if pauses:
-            old = await client.control_task(old.id, "pause")
+            await client.control_task(old.id, "pause")
         try:
-            if obstacle := _explain_unsettled_cursor(old):
-                raise CommandError(f"{old.name} was not deleted: {obstacle}")
-            (stream,) = await client.get_streams(old.id)
-            await client.set_cursor(self.spec["name"], stream.cursor, tenant=old.tenant)
-        except (CommandError, ProblemError):
+            path = f"/v1/tasks/{self.spec['name']}/state"
+            await client.request("PUT", path, Task, json={"from_task": old.id}, query={"tenant": old.tenant})
+        except ProblemError:
             if pauses:
                 await client.control_task(old.id, "resume")
             raise
@@ -165,13 +166,6 @@ class Rename:
         task = await client.control_task(self.spec["name"], "run", options, tenant=self.old.tenant, yes=True)
         await client.wait(task, check=False)
         return await client.get_task(task.id)
-
-
-def _explain_unsettled_cursor(task: Task) -> str:
-    """Say why the sink may have rows beyond the cursor; "" if it has none."""
-    if task.run is not None and task.run.state == "succeeded":
-        return ""
-    return f"it appends, and its last run is open or has failed; apply again after `collect run {task.name} --wait`"
 
 
 async def list_renames(client: AsyncClient, old: Task, new_specs: list[dict[str, Any]]) -> list[Rename]:

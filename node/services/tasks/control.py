@@ -59,6 +59,7 @@ from node.services.tasks.backfill import choose_backfill_range
 from node.services.tasks.cancelling import list_cancel_commands, list_cancel_warnings
 from node.services.tasks.companions import update_companions
 from node.services.tasks.control_options import ControlOptions
+from node.services.tasks.inheritance import ReadInheritance, WriteInheritance
 from node.services.tasks.letter_causes import explain_letters
 from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
 from node.services.tasks.local_paths import HomeChange, PathLocator
@@ -170,10 +171,13 @@ class StateBody(RequestBody):
     `cursor`: a value of the incremental field, or a position of the source.
 
     `streams`: in its place, the cursors of some streams by their name. The other streams keep theirs.
+
+    `from_task`: in place of both, the name or id of a task whose cursors this one continues. It must not have run yet.
     """
 
     cursor: Any = msgspec.UNSET
     streams: dict[str, Any] = {}
+    from_task: str = ""
 
 
 class BackfillBody(RequestBody):
@@ -379,6 +383,11 @@ class TaskControls:
     @put("/v1/tasks/{id}/state", **_CHANGE)
     async def set_state(self, change: Change, body: StateBody) -> Reply[Task]:
         """Move the cursor. The next run continues from there."""
+        if body.from_task:
+            if body.streams or body.cursor is not msgspec.UNSET or change.if_match is not None:
+                raise build_refusal(409, "cursor", "give `from_task` without `cursor`, `streams` and If-Match")
+            return await self._inherit_state(change, body.from_task)
+
         if (body.cursor is msgspec.UNSET) != bool(body.streams):
             raise build_refusal(409, "cursor", "give either `cursor`, or `streams` for a task with several tables")
         options = ControlOptions(cursor=ENCODER.encode(body.streams or body.cursor), streams=list(body.streams))
@@ -460,6 +469,14 @@ class TaskControls:
         if task.started_run and action in ("run", "retry", "backfill"):
             return Reply(task, {**headers, "Location": f"/v1/tasks/{task.id}?run={task.started_run}"}, status=202)
         return Reply(task, headers)
+
+    async def _inherit_state(self, change: _Change, predecessor: str) -> Reply[Task]:
+        task = await self._replicas.read_about(change.task, ReadTask)
+        inheritance = await self._replicas.read_about(TaskRef(predecessor, task.tenant), ReadInheritance)
+        task_id = await self._replicas.find_task_id(change.task)
+        task = await self._replicas.write(task_id.slot, WriteInheritance(task.id, inheritance))
+        record_change(change.request, None, {"from_task": predecessor})
+        return Reply(task, {"ETag": f'"{task.revision}"', "Idempotency-Key": change.key})
 
     async def _require_free_name(self, task: Task) -> None:
         """Raise Refused if a task that is not superseded has the name of this superseded one."""

@@ -21,6 +21,7 @@ from node.services.tasks.editing import TaskEdits
 from node.services.tasks.export import Exporter, TaskExports
 from node.services.tasks.home_node import TaskHomes
 from node.services.tasks.home_region import HomeRegions, LatencyProbe, NearestRegions
+from node.services.tasks.inheritance import Inheritances
 from node.services.tasks.listing import SlotSearch, TaskLists
 from node.services.tasks.local_paths import PathLocator
 from node.services.tasks.log_expiry import LogExpiry
@@ -122,6 +123,7 @@ class TaskService(Service):
             StreamLists(host, self.lists, search, diffs.list_differing_streams),
             Exporter(host.registry, host.roots, host.quotas.get_policy),
             CopyTakeovers(replicas, store),
+            Inheritances(store),
             LetterWrites(host, store),
             LatencyProbe(host.rules),
         )

@@ -55,7 +55,7 @@ class Project:
             query_sqlite(self.mesh.root / f"{self.name}-in.db", "; ".join(script))
 
     def make_copy(self, sink: str, **selection: str) -> dict[str, Any]:
-        place = {"path": f"{self.name}.db", "table": "{stream}"} if sink == "sql" else {"path": self.name}
+        place = {"path": f"{self.name}.db", "table": "{stream}"} if sink == "sql" else {"path": self.name + "/{stream}"}
         return {
             "source": {"plugin": "sql", "path": f"{self.name}-in.db", **selection},
             "sink": {"plugin": sink, **place},
@@ -63,7 +63,7 @@ class Project:
 
     def read_keys(self, sink: str, table: str = "t") -> list[int]:
         if sink == "jsonl":
-            return sorted(row["id"] for row in read_published_jsonl(self.mesh.root / self.name))
+            return sorted(row["id"] for row in read_published_jsonl(self.mesh.root / self.name / table))
         return sorted(key for (key,) in query_sqlite(self.mesh.root / f"{self.name}.db", f"SELECT id FROM {table}"))
 
 
@@ -177,10 +177,14 @@ def test_a_renamed_task_continues(project: Project, sink: str, schedule: Any, mo
     assert not show_task(project.capsys, f"{project.name}-new")["run"]["warnings"]
 
 
-def test_a_renamed_append_repeats_no_row_at_or_without_a_cursor(project: Project) -> None:
+@pytest.mark.parametrize("sink", ["sql", "jsonl"])
+@pytest.mark.parametrize("selection", [{"table": "t"}, {}])
+@pytest.mark.parametrize("transform", [[], [{"plugin": "fields", "drop": ["n"]}]])
+def test_a_renamed_append_stores_each_row_once(project: Project, sink: str, selection: Any, transform: Any) -> None:
     source = project.mesh.root / f"{project.name}-in.db"
     query_sqlite(source, "CREATE TABLE t (id INTEGER PRIMARY KEY, n INTEGER); INSERT INTO t VALUES (1, NULL), (2, 5)")
-    task = project.make_copy("jsonl", table="t") | INCREMENTAL | {"incremental": {"field": "n"}}
+    task = project.make_copy(sink, **selection) | INCREMENTAL | {"incremental": {"field": "n"}, "transform": transform}
+    task["sink"]["mode"] = "append"
     project.write(old=task)
     project.prune()
     project.run("old")
@@ -189,7 +193,9 @@ def test_a_renamed_append_repeats_no_row_at_or_without_a_cursor(project: Project
     project.write(new=task)
     project.prune("--yes")
     project.run("new")
-    assert project.read_keys("jsonl") == [1, 2, 3, 4, 5]
+    query_sqlite(source, "INSERT INTO t VALUES (6, 6)")
+    project.run("new")
+    assert project.read_keys(sink) == [1, 2, 3, 4, 5, 6]
 
 
 def test_a_rename_replaces_only_the_tables_without_a_history(project: Project) -> None:
@@ -206,13 +212,32 @@ def test_a_rename_replaces_only_the_tables_without_a_history(project: Project) -
     assert [project.read_keys("sql", table) for table in "tu"] == [[1, 2, 3], [2, 3]]
 
 
-@pytest.mark.parametrize(("sink", "mode", "cause"), [("sql", {}, "start over"), ("jsonl", INCREMENTAL, "stored twice")])
-def test_a_rename_that_would_drop_or_repeat_rows_is_refused(project: Project, sink: str, mode: Any, cause: str) -> None:
+def test_a_rename_that_would_drop_a_history_is_refused(project: Project) -> None:
     project.fill_source(1)
-    project.write(old=project.make_copy(sink) | INCREMENTAL)
+    project.write(old=project.make_copy("sql") | INCREMENTAL)
     project.prune()
     project.run("old")
 
-    project.write(new=project.make_copy(sink) | mode)
-    assert cause in project.prune("--yes", code=1)
+    project.write(new=project.make_copy("sql"))
+    assert "start over" in project.prune("--yes", code=1)
     assert project.list_names() == ["old"]
+
+
+@pytest.mark.parametrize(
+    ("mode", "sink", "names", "keys"),
+    [
+        ({}, {}, "aba", [3]),
+        (INCREMENTAL, {"mode": "append"}, "abc", [1, 2, 3]),
+        (INCREMENTAL, {}, "abc", [1, 2, 3]),
+        (INCREMENTAL, {"on_delete": "delete"}, "abc", [3]),
+    ],
+)
+def test_a_task_is_renamed_twice(project: Project, mode: Any, sink: Any, names: str, keys: list[int]) -> None:
+    task = project.make_copy("sql", table="t") | mode
+    task["sink"] |= sink
+    for key, name in enumerate(names, 1):
+        project.fill_source(key)
+        project.write(**{name: task})
+        project.prune("--yes")
+        project.run(name)
+    assert project.read_keys("sql") == keys
