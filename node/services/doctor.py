@@ -21,6 +21,7 @@ from node.calls import Call, handles
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import Service
+from node.spec.functions import CODE_OFFER, is_sent_offer
 from plugins.extras import find_missing_modules
 
 MAX_CLOCK_SKEW = 1.0
@@ -234,7 +235,8 @@ class DoctorService(Service):
             most_files=read_open_file_limits()[0] or 0,
             certificate_days=_count_days_left(host.config.http.tls_cert),
             finds_others=host.config.mesh.mdns or bool(host.config.mesh.seeds),
-            plugins=frozenset(facts.plugins),
+            # Each node decides for itself whether it accepts code, and then fetches it.
+            plugins=frozenset(name for name in facts.plugins if not (name.endswith(CODE_OFFER) or is_sent_offer(name))),
             secrets=unlimited_secrets,
             shared_roots=shared_roots,
             root_errors=facts.root_errors,

@@ -62,6 +62,7 @@ def submit_tasks(
 ) -> int:
     """Submit tasks: files in TOML, YAML or JSON, or many tasks from one file.
 
+    The code of their Python functions is sent to nodes with --accept-code, except with --bulk.
     For example:
 
         collect submit weather.toml --wait
