@@ -98,7 +98,7 @@ class Rename:
         if self._replaces_all:
             return ""
 
-        if self._on_delete & {"delete", "mark"}:
+        if self._on_delete & {"delete", "soft_delete"}:
             return f"`on_delete` would miss the rows that the old task has written; {by_hand}"
         if has_mixed_sinks:
             return f"one of its sinks is replaced, while another keeps its rows; {by_hand}"

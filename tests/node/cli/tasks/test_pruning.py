@@ -212,14 +212,19 @@ def test_a_rename_replaces_only_the_tables_without_a_history(project: Project) -
     assert [project.read_keys("sql", table) for table in "tu"] == [[1, 2, 3], [2, 3]]
 
 
-def test_a_rename_that_would_drop_a_history_is_refused(project: Project) -> None:
+@pytest.mark.parametrize(
+    ("on_delete", "mode", "cause"), [("keep", {}, "start over"), ("soft_delete", INCREMENTAL, "miss")]
+)
+def test_a_rename_that_would_harm_a_history_is_refused(project: Project, on_delete: str, mode: Any, cause: str) -> None:
+    task = project.make_copy("sql")
+    task["sink"] |= {"on_delete": on_delete, "mode": "upsert"}
     project.fill_source(1)
-    project.write(old=project.make_copy("sql") | INCREMENTAL)
+    project.write(old=task | INCREMENTAL)
     project.prune()
     project.run("old")
 
-    project.write(new=project.make_copy("sql"))
-    assert "start over" in project.prune("--yes", code=1)
+    project.write(new=task | mode)
+    assert cause in project.prune("--yes", code=1)
     assert project.list_names() == ["old"]
 
 
