@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, CollectError, Comparable, Sink, Source, Verifiable
 from collect_node.plugin.notices import Notice
 from collect_node.plugin.remedies import SetOption
-from collect_node.plugin.tables import explain_kept_rows
 from collect_node.plurals import format_count
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.row_origins import Doubt, Provenance
@@ -39,7 +38,7 @@ _REASONS: dict[Doubt, str] = {
     "went-back": "the source went back, so it may have lost them in a restore",
     "other-source": "they may be from another server, table, filter or transform",
     "added-rows": "somebody else has added rows, which may be among them",
-    "emptied": "the source was emptied, and may not be complete again",
+    "emptied": "a run found none of the table's rows in the source",
     "history": "earlier versions kept them, so they may be a history",
 }
 
@@ -167,25 +166,21 @@ class _KeySweep:
 
     async def _may_delete(self, missing: int, stored: int) -> bool:
         """Decide whether `missing` of the `stored` rows may go, and warn if not."""
-        rows = format_count(missing, "row")
-        if self._provenance.doubts:
-            self._warn_of_doubts(rows)
-            return False
-
         # The source may be in the middle of a reload, or spell its keys in a way that the comparison does not know.
         name = build_dismissal_id([self._place, stored])
         is_confirmed = name in list_dismissed(self._facts) or self._facts.spec.expect.records == 0
         if missing == stored and not is_confirmed:
-            await self._store_doubts({"emptied": name})
-            self._warn_of_held_rows(rows, "no row would be left", [name])
-            return False
-        return True
+            await self._store_doubts(self._provenance.doubts | {"emptied": name})
+
+        if self._provenance.doubts:
+            self._warn_of_doubts(format_count(missing, "row"))
+        return not self._provenance.doubts
 
     async def _delete_rows(self, sets: "KeySets", missing: "Spill") -> None:
         notices = self._plugins.notices
         kept = await self._delete_own_rows(sets, missing)
         if kept.foreign and await self._has_other_writer():
-            notices.warn(explain_kept_rows(self._place))
+            self._warn_of_foreign_rows(kept.foreign)
         elif kept.foreign:
             kept = await self._offer_unknown_rows(sets, missing, kept)
 
@@ -229,21 +224,31 @@ class _KeySweep:
         await sink.adopt_rows(self._copy)
         kept = await self._delete_own_rows(sets, left)
         if kept.foreign:  # a job that is gone has written them last
-            self._plugins.notices.warn(explain_kept_rows(self._place))
+            self._warn_of_foreign_rows(kept.foreign)
         return kept
 
     async def _store_doubts(self, doubts: dict[Doubt, str]) -> None:
         if doubts == self._provenance.doubts:
             return
+        self._provenance = replace(self._provenance, doubts=doubts)
         sink = require_capability(self._sink, Verifiable)
         identity = decode_identity((await sink.read_history(self._copy.task)).identity)
         if identity and identity.run == self._facts.job.sink_run:  # a newer run may have doubts of its own
-            updated = replace(identity, provenance=replace(self._provenance, doubts=doubts))
+            updated = replace(identity, provenance=self._provenance)
             await sink.write_identity(self._copy.task, encode_identity(updated))
+
+    def _warn_of_foreign_rows(self, count: int) -> None:
+        """Jobs that share a table on purpose have such rows in every run, so the warning can be turned off."""
+        name = build_dismissal_id("foreign rows")
+        if name not in list_dismissed(self._facts):
+            self._plugins.notices.warn(
+                f"{self._place} keeps {format_count(count, 'row')} that the source lacks, because another job may have "
+                f"written them; if that is intended, {SetOption('expect.dismiss', name)}"
+            )
 
     def _warn_of_doubts(self, rows: str = "the rows") -> None:
         doubts = self._provenance.doubts
-        self._warn_of_held_rows(rows, _REASONS[next(iter(doubts))], list(doubts.values()))
+        self._warn_of_held_rows(rows, "; also, ".join(_REASONS[doubt] for doubt in doubts), list(doubts.values()))
 
     def _warn_of_held_rows(self, rows: str, reason: str, names: list[str]) -> None:
         dismiss = SetOption("expect.dismiss", names[0] if len(names) == 1 else names)

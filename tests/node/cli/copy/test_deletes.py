@@ -225,7 +225,8 @@ def test_the_rows_of_another_source_stay(first: tuple[str, ...]) -> None:
     run_night(*NIGHTLY, *first)
     run_night("west.db", *NIGHTLY[1:])
     change("DELETE FROM t WHERE id IN (1, 4)")
-    assert "keeps" in run_night(*NIGHTLY, *DELETE)[-1]
+    [dismiss] = re.findall(r"keeps .* if that is intended, add --set (.*)", run_night(*NIGHTLY, *DELETE)[-1])
+    assert run_night(*NIGHTLY, *DELETE, "--set", dismiss) == []
     assert read_numbers() == list(range(2 if first else 1, 8))
 
 
@@ -295,6 +296,18 @@ def test_an_emptied_source_that_gets_a_row_still_deletes_nothing() -> None:
     remedy = follow_remedy(run_night(*NIGHTLY, *DELETE))
     assert read_numbers() == [1, 2, 3, 4, 5, 6]
     assert (run_night(*NIGHTLY, *DELETE, *remedy), read_numbers()) == ([], [6])
+
+
+def test_confirming_one_delete_does_not_confirm_an_emptied_source() -> None:
+    create_shop()
+    run_night(*NIGHTLY, *DELETE)
+    change("DELETE FROM t WHERE id = 5")
+    remedy = follow_remedy(run_night(*NIGHTLY, *DELETE))
+    change("DELETE FROM t")
+    assert re.search(r"went back.*also.*none of", run_night(*NIGHTLY, *DELETE)[-1])
+    change("INSERT INTO t VALUES (6, 6)")
+    assert follow_remedy(run_night(*NIGHTLY, *DELETE, *remedy))
+    assert read_numbers() == [1, 2, 3, 4, 5, 6]
 
 
 def test_a_replaced_collection_deletes_nothing_until_it_is_confirmed(request: pytest.FixtureRequest) -> None:
