@@ -81,6 +81,7 @@ class TableReview:
         went_back: The sink's own state is older than the last run, so the whole database was restored.
         has_begun: The run may have stored its plan or its rows, so it can no longer begin elsewhere.
         keeps_marks: The last run has marked its newest rows. Version 3.1.0 has not.
+        has_deleted: An earlier run, such as a weekly one without a cursor, has had `on_delete`.
         is_settled: No run has written since the last publish.
 
     """
@@ -93,6 +94,7 @@ class TableReview:
     went_back: bool
     has_begun: bool
     keeps_marks: bool
+    has_deleted: bool
     is_settled: bool
 
     def __post_init__(self) -> None:
@@ -170,8 +172,8 @@ class TableReview:
     @property
     def _is_unsure(self) -> bool:
         spec = self._facts.spec
-        has_evidence = self.went_back or self._has_marks or self.check.loss
-        return not has_evidence and bool(spec.transform or deletes_rows(spec.sink[self.index]))
+        has_evidence = self.went_back or self._has_marks or self.check.loss or self._has_lost_marked_row()
+        return not has_evidence and bool(spec.transform or self.has_deleted or deletes_rows(spec.sink[self.index]))
 
     def _has_lost_marked_row(self) -> bool:
         check = self.check

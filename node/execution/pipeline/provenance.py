@@ -71,6 +71,18 @@ async def compare_highest_values(plugins: JobPlugins, index: int, sink: Sink) ->
             findings.rewind = build_dismissal_id([plugins.facts.stream_name, stored])
 
 
+async def clear_settled_rewind(plugins: JobPlugins, index: int, sink: Sink, before: Provenance | None) -> None:
+    """Raise no doubt if the source is below the cursor only by rows that a weekly run has already deleted."""
+    facts = plugins.facts
+    findings = plugins.source_findings
+    # A run that compares keys sees for itself that no row is at stake. Several sinks share the findings.
+    is_nightly = before and before.has_deleted and not sweeps_by_keys(facts, index) and len(facts.spec.sink) == 1
+    if is_nightly and findings.rewind and findings.highest is not None:
+        stored = await find_highest_value(plugins, sink)
+        if ordering.to_sort_key(stored) is not None and not is_below(findings.highest, stored):
+            findings.rewind = ""
+
+
 def advance_provenance(
     before: Provenance, facts: JobFacts, index: int, *, history: SinkHistory, findings: SourceFindings
 ) -> Provenance:

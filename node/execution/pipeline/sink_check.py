@@ -62,6 +62,7 @@ from node.execution.pipeline.other_writers import (
 from node.execution.pipeline.provenance import (
     advance_provenance,
     can_delete_by_key,
+    clear_settled_rewind,
     compare_highest_values,
     infer_provenance,
     needs_provenance,
@@ -257,6 +258,14 @@ async def _meet_other_writers(
         raise SinkConflict(str(taken), code=taken.code, generation=generation, fault=taken.fault) from None
 
 
+def _has_namesakes(history: SinkHistory) -> bool:
+    """Check whether jobs with one name, and so one id, fill the table. A full run of the same rows does not count."""
+    bookmarks = decode_bookmarks(history.bookmarks).values()
+    sources = {(bookmark.rows or bookmark.source, bookmark.transforms) for bookmark in bookmarks}
+    cursors = sum(bookmark.after is not None for bookmark in bookmarks)
+    return len(sources) > 1 or cursors > 1
+
+
 def _joins_mirror(history: SinkHistory) -> bool:
     """Check whether another task applies the deletes of a log to the table."""
     others = filter(None, map(decode_identity, history.others.values()))
@@ -435,6 +444,7 @@ async def verify_sink(
         await _bind_mask_keys(plugins, index, sink, state, past)
     if state.history.run and isinstance(sink, Sink):
         await compare_highest_values(plugins, index, sink)
+        await clear_settled_rewind(plugins, index, sink, state.identity.provenance if state.identity else None)
     _trace_provenance(plugins, index, state, has_added_rows=await _has_untracked_additions(facts, index, sink, state))
     identity = msgspec.structs.replace(build_identity(plugins, index, past), reread=reread)
     if state.identity and facts.spec.sink[index].get("mode") != "upsert":  # the rows stay until the run is published
@@ -479,6 +489,7 @@ async def _resolve_conflict(
             went_back=_lacks_last_run(job, job.past, state.history),
             has_begun=not may_rewind or bool(job.letters) or begun_run == job.sink_run,
             keeps_marks=bool(identity and identity.keeps_marks),
+            has_deleted=bool(identity and identity.provenance and identity.provenance.has_deleted),
             is_settled=begun_run == state.history.run,
         ).choose_recovery()
 
@@ -649,7 +660,7 @@ async def _read_sink_facts(
         accepts = past.accept_sink or spec.expect.consumed or bool(job.bookmarks and not past.last_run)
         if not accepts and isinstance(sink, TracksNewestRows) and facts.choose_marked_field(index):
             rows = await sink.check_rows(task, job.generation)
-            if len(decode_bookmarks(history.bookmarks)) > 1:  # jobs with one name share their id
+            if _has_namesakes(history):
                 rows = msgspec.structs.replace(rows, is_shared=True)
             missing = rows.loss
         else:

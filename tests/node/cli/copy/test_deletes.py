@@ -178,6 +178,29 @@ def test_a_row_from_before_the_first_weekly_run_is_not_taken_for_a_copy(nights: 
     assert read_numbers() == [0, 1, 2, 3, 4, 5]
 
 
+@pytest.mark.parametrize("sink", ["copy.db", "postgresql"])
+def test_a_weekly_run_that_deletes_the_newest_row_is_no_restore(sink: str, request: pytest.FixtureRequest) -> None:
+    create_shop()
+    url, read_table = open_sink(sink, request)
+    job = ("shop.db", url, *FULL[2:])
+    run_night(*job, *CURSOR)
+    change("DELETE FROM t WHERE id = 5")
+    run_night(*job, *DELETE)
+    assert "lacked its newest rows" not in str(run_night(*job, *CURSOR))
+    change("INSERT INTO t VALUES (6, 6); DELETE FROM t WHERE id = 2")
+    assert run_night(*job, *CURSOR) == []
+    assert (run_night(*job, *DELETE), read_table("t")) == ([], [1, 3, 4, 6])
+
+
+def test_a_restore_after_a_weekly_run_is_read_from_the_highest_value() -> None:
+    create_shop()
+    run_night(*NIGHTLY)
+    run_night(*FULL, *DELETE)
+    change("UPDATE t SET n = 0 WHERE id = 5", "copy.db")
+    assert "again from n = 4" in run_night(*NIGHTLY)[0]
+    assert read_numbers() == [1, 2, 3, 4, 5]
+
+
 def test_a_weekly_run_follows_nights_that_copied_tables_in_groups() -> None:
     create_shop()
     job = ("shop.db", "copy.db", *UPSERT)
