@@ -388,6 +388,13 @@ class ListsKeys(Capability):
         """Yield all rows, whatever the source's filter, with at least those of the `fields` that exist. None: all."""
 
     @abstractmethod
+    async def find_highest_cursor(self, stream: str, field: str) -> Any:
+        """Return the highest value of a field as a cursor, whatever the filter; None if it is missing or has none.
+
+        Times in the future are ignored. It may scan the table.
+        """
+
+    @abstractmethod
     async def identify_origin(self, stream: str) -> ServerIdentity:
         """Return what differs if the table is read from another server."""
 

@@ -38,7 +38,13 @@ from collect_node.plugin.options import OptionProblem, PluginUsage, about, repor
 from collect_node.plugin.remedies import THE_URL
 from plugins.capabilities import HandlesFutureTimes, ListsKeys, ServerIdentity
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
-from plugins.mongodb.incremental import CursorWindow, WindowFilter, find_boundary_documents, find_highest_value
+from plugins.mongodb.incremental import (
+    CursorWindow,
+    WindowFilter,
+    find_boundary_documents,
+    find_highest_value,
+    find_present_maximum,
+)
 from plugins.mongodb.queries import MongoFilter, match_id_range, match_range_superset
 from plugins.mongodb.snapshot import open_session, plan_snapshot, read_cluster_time, read_version
 from plugins.mongodb.types import TYPED_OPTIONS, infer_schema, mark_native_fields
@@ -247,6 +253,11 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
                 collection, lambda low: match_id_range(low, None), None, context, fields=names
             ):
                 yield decoder.build_batch(page, last, None, None)
+
+    async def find_highest_cursor(self, stream: str, field: str) -> Any:
+        with translate_mongo_errors(self.options):
+            collection = await self._mongo.require_collection(stream)
+            return await find_present_maximum(collection, {}, field, self.context.clock())
 
     async def identify_origin(self, stream: str) -> ServerIdentity:
         """Use the UUID of the collection, which mongorestore does not keep. A view has none."""

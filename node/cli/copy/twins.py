@@ -7,8 +7,7 @@ the name of the first. Otherwise a weekly run with `on_delete` would spare the r
 import re
 
 from node.cli.copy.call import CopyCall
-from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, hash_transforms
-from node.spec.write_modes import hash_filter
+from node.execution.pipeline.sink_check import TaskIdentity, decode_identity
 from plugins.capabilities import DeletesByKey
 
 
@@ -22,15 +21,10 @@ def find_twin_name(call: CopyCall) -> str:
     for sink in sinks:
         if sink.upserts and issubclass(call.registry.get_sink(str(sink.table["plugin"])), DeletesByKey):
             others = filter(None, map(decode_identity, sink.content.history.others.values()))
-            names.update(_name_twin(call, other) for other in others if _copies_same_rows(call, other))
+            twins = [other for other in others if other.copies_same_rows(call.node.request, call.job.task.spec)]
+            names.update(_name_twin(call, twin) for twin in twins)
     names -= {"", call.job.task.name}
     return names.pop() if len(names) == 1 else ""
-
-
-def _copies_same_rows(call: CopyCall, other: TaskIdentity) -> bool:
-    spec = call.job.task.spec
-    own = (call.node.request, hash_filter(spec), hash_transforms(spec))
-    return other.is_command and not other.is_exclusive and (other.request, other.row_filter, other.transforms) == own
 
 
 def _name_twin(call: CopyCall, other: TaskIdentity) -> str:

@@ -21,6 +21,7 @@ from collect_node.plugin.notices import REWIND, Notice
 from collect_node.plugin.remedies import SetOption
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.facts import JobFacts
+from node.execution.pipeline.bookmarks import SavedState
 from node.execution.pipeline.provenance import ALL_REWINDS, build_dismissal_id, is_below, list_dismissed
 
 STATE_KEY = "\nrewind"
@@ -48,6 +49,16 @@ def check_planned_rewind(run: PlannedRun) -> None:
     if rewind is not None:
         name = _name_warning(rewind, facts.stream_name)
         run.plugins.source_findings.rewind = "" if name == rewind.dismissed else name
+
+
+def name_rewind(saved: SavedState, highest: Any, stream: str) -> str:
+    """Return the id of the warning that a run from this state would give; "" if there is none, or it was dismissed."""
+    last = msgspec.convert(saved.notes.get(STATE_KEY), Rewind | None)
+    rewind = _find_rewind(saved.cursor, highest, last, stream)
+    if rewind is None:
+        return ""
+    name = _name_warning(rewind, stream)
+    return "" if name == rewind.dismissed else name
 
 
 def check_rewind(facts: JobFacts, highest: Any, warn: Callable[[str], None]) -> dict[str, Any]:

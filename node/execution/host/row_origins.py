@@ -17,9 +17,11 @@ class SourceFindings:
 
     `rewind`: the id of the warning that it went back. `server`: digests of the id of its database, of its address and
     of the running server; each is "" if it is unknown. `highest`: its `highest_cursor`.
+    `emptied`: the id of the doubt of that name, if a full run has found no value in the cursor field.
     """
 
     rewind: str = ""
+    emptied: str = ""
     highest: Any = None
     server: tuple[str, ...] = ()
 

@@ -14,6 +14,7 @@
     diff_subject, diff_rows, diff_recheck
                        the state of the compared task; both sides of a stream; which differences last, and their repair
     missing_rows       applies `on_delete` to a run with a cursor, by comparing keys
+    weekly_runs        checks a full run with `on_delete` against the command that fills its table with a cursor
     source_keys        lists the keys of a source, as they are after the transforms
     steps              runs SQL and programs after a run was published
     sink_server        runs a sink for a job on another node

@@ -64,6 +64,7 @@ from node.execution.jobs.restoring import take_over_copy
 from node.execution.jobs.small_runs import DeferredSinks, may_commit_at_once, queue_commit
 from node.execution.jobs.steps import StepRunner
 from node.execution.jobs.trial import read_short_sample
+from node.execution.jobs.weekly_runs import warn_of_separate_twin
 from node.execution.pipeline.bookmarks import build_bookmark
 from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
 from node.execution.pipeline.pipeline import Pipeline
@@ -415,6 +416,7 @@ class JobRun:
                 await sink.publish(summary)
             if needs_fingerprint(self.plugins.facts, index):
                 await store_fingerprint(self.plugins, index, sink)
+            await warn_of_separate_twin(self.plugins, index, sink, summary)
 
     async def _summarize_related_runs(self, index: int) -> dict[str, RunSummary]:
         """Check the related streams as their own jobs do. One that fails is left out, and its own job reports why."""

@@ -21,6 +21,7 @@ from collect_node.plugin import Batch, CollectError, Comparable, Sink, Source, V
 from collect_node.plugin.notices import Notice
 from collect_node.plugin.remedies import SetOption
 from collect_node.plurals import format_count
+from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.row_origins import Doubt, Provenance
 from node.execution.jobs.source_keys import read_source_keys
@@ -66,6 +67,12 @@ async def remove_missing_rows(plugins: JobPlugins, index: int, sink: Sink) -> No
         await _KeySweep(plugins, index, sink).run()
 
 
+def describe_table(facts: JobFacts, index: int) -> str:
+    table = facts.spec.sink[index]
+    name = table.get("table") or table.get("collection") or facts.stream_name
+    return f"table {name!r}" if name else "the copy"
+
+
 class _KeySweep:
     """The deletes of one run in one sink."""
 
@@ -76,9 +83,7 @@ class _KeySweep:
         self._sink = sink
         self._provenance = plugins.provenances.get(index) or Provenance()
         self._copy = facts.build_copy_context(index)
-        table = facts.spec.sink[index]
-        name = table.get("table") or table.get("collection") or facts.stream_name
-        self._place = f"table {name!r}" if name else "the copy"
+        self._place = describe_table(facts, index)
 
     async def run(self) -> None:
         if obstacle := self._explain_obstacle():

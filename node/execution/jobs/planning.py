@@ -43,6 +43,7 @@ from node.execution.jobs.small_streams import SmallStreamCopier, adopt_copied_st
 from node.execution.jobs.source_keys import identify_source_server
 from node.execution.jobs.stream_order import order_by_references
 from node.execution.jobs.stream_starts import continue_only_stream, plan_stream_start
+from node.execution.jobs.weekly_runs import compare_with_nightly_cursor
 from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
 from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
@@ -303,7 +304,7 @@ class RunPlanner:
 
         async with contextlib.AsyncExitStack() as stack:
             sinks = [
-                await stack.enter_async_context(self._verify_sink(plugins, sink_index))
+                await stack.enter_async_context(self._verify_sink(plugins, sink_index, source))
                 for sink_index in range(len(facts.spec.sink))
             ]
             bind_table_keys(plugins)  # only now, because a sink may know the keys of its rows
@@ -359,12 +360,13 @@ class RunPlanner:
         )
 
     @contextlib.asynccontextmanager
-    async def _verify_sink(self, plugins: JobPlugins, index: int) -> AsyncIterator[Sink]:
+    async def _verify_sink(self, plugins: JobPlugins, index: int, source: Source) -> AsyncIterator[Sink]:
         """Create a sink, and compare it with what the mesh knows."""
         self.step = f"sink {plugins.facts.spec.sink[index]['plugin']}"
         sink = await plugins.create_sink(index)
         try:
             if isinstance(sink, Verifiable):
+                await compare_with_nightly_cursor(plugins, index, source, sink)
                 await verify_sink(plugins, index, sink, may_rewind=True)
                 self._plugins.notices.pending.add_notices(plugins.notices.pending.select_warnings())
             if plugins.facts.stream_name and isinstance(sink, HasReferences):

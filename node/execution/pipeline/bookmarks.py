@@ -187,19 +187,34 @@ def read_saved_state(plugins: JobPlugins, history: SinkHistory, source: str) -> 
     if bookmark is None or bookmark.generation != history.generation:
         return None
 
-    state = SavedState(is_lost=True)
-    with contextlib.suppress(msgspec.DecodeError, CollectError):
-        state = msgspec.json.decode(bookmark.state, type=SavedState)
-        if state.sealed:
-            cursor, notes = create_mask_cipher(plugins).decrypt(state.sealed)
-            state = replace(state, cursor=cursor, notes=notes, sealed=None, is_lost=False)
-
+    state = _decode_state(plugins, bookmark)
     settings = state.settings
     if settings and (state.rules != _hash_rules(plugins.facts) or replaces_copy(settings)):  # they no longer bind
         if settings.mode != plugins.facts.spec.mode:
             state = state.drop_cursor()
         state = replace(state, settings=None)
     return replace(state, run=bookmark.run, generation=bookmark.generation)
+
+
+def read_incremental_state(plugins: JobPlugins, history: SinkHistory) -> SavedState | None:
+    """Return the state of the last run that has upserted the same rows as this command, but with a cursor."""
+    draft = get_draft(plugins.facts.job)
+    if draft is None:
+        return None
+    for bookmark in sorted(decode_bookmarks(history.bookmarks).values(), key=lambda saved: saved.run, reverse=True):
+        if bookmark.after is not None and (bookmark.rows, bookmark.generation) == (draft.rows, history.generation):
+            return _decode_state(plugins, bookmark)
+    return None
+
+
+def _decode_state(plugins: JobPlugins, bookmark: Bookmark) -> SavedState:
+    state = SavedState(is_lost=True)
+    with contextlib.suppress(msgspec.DecodeError, CollectError):
+        state = msgspec.json.decode(bookmark.state, type=SavedState)
+        if state.sealed:
+            cursor, notes = create_mask_cipher(plugins).decrypt(state.sealed)
+            state = replace(state, cursor=cursor, notes=notes, sealed=None, is_lost=False)
+    return state
 
 
 def read_empty_fields(history: SinkHistory) -> tuple[str, ...]:

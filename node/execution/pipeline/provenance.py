@@ -97,6 +97,8 @@ def advance_provenance(
         doubts["other-source"] = build_dismissal_id(job.load_ms or job.sink_run)
     if findings.rewind:
         doubts["went-back"] = findings.rewind
+    if findings.emptied:
+        doubts["emptied"] = findings.emptied
 
     dismissed = list_dismissed(facts)
     if ALL_REWINDS in dismissed:

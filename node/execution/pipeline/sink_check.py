@@ -131,6 +131,11 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         is_exclusive = self.is_exclusive if self.tenant else not self.keeps_rows
         return is_exclusive and not (self.is_command or self.fingerprint)
 
+    def copies_same_rows(self, request: str, spec: TaskSpec) -> bool:
+        """Check whether it is a command that can share its table, and has this source, filter and transforms."""
+        wanted = (request, hash_filter(spec), hash_transforms(spec))
+        return self.is_command and not self.is_exclusive and (self.request, self.row_filter, self.transforms) == wanted
+
     def belongs_to_task(self, past: TaskPast) -> bool:
         """Tell whether the task stored this identity. A submit that a client repeats after a crash gets a new time."""
         repeated = abs(self.created_ms - past.created_ms[0]) < RESUBMIT_WINDOW_MS

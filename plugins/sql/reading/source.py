@@ -55,10 +55,10 @@ from plugins.reading.row_security import HIDDEN_ROWS
 from plugins.reading.snapshots import SnapshotOption, hash_columns, read_shard, require_planned_columns, wants_snapshot
 from plugins.sql.catalog import read_selected_definitions
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlTableOptions, connect_database, list_database_files
-from plugins.sql.database import ALIAS, PLACEHOLDER, TIME_KINDS, Database, TableSchema, TableSurvey
+from plugins.sql.database import ALIAS, EVERY_ROW, PLACEHOLDER, TIME_KINDS, Database, TableSchema, TableSurvey
 from plugins.sql.reading import relation, small_tables
 from plugins.sql.reading.batches import BatchReader
-from plugins.sql.reading.cursor_boundary import find_max_value
+from plugins.sql.reading.cursor_boundary import find_max_value, find_present_maximum
 from plugins.sql.reading.horizon import OpenWriters
 from plugins.sql.reading.incremental import IncrementalPlanner
 from plugins.sql.reading.key_lookup import count_rows, read_selection, split_integer_key
@@ -399,8 +399,7 @@ class SqlSource(
         max_time = find_future_limit(self.context.clock())
         values = []
         for table in relations:
-            paged = not is_natively_ordered(table.get_column(planner.since.field))  # the search then pages by the key
-            adapted = table.adapt_order(irregular=paged and await has_irregular_key(db, table), index_order=True)
+            adapted = await _adapt_to_cursor_search(db, table, planner.since.field)
             values.append(await find_max_value(db, adapted, planner.request, max_time, self.context.clock))
         highest = HighestValue(
             functools.reduce(ordering.pick_higher, (maximum.value for maximum in values)),
@@ -462,6 +461,16 @@ class SqlSource(
             async with contextlib.aclosing(read_selection(db, table, ALL_ROWS, context, empty)) as batches:
                 async for batch in batches:
                     yield batch
+
+    async def find_highest_cursor(self, stream: str, field: str) -> Any:
+        db = await self._ensure_connected()
+        highest = None
+        for table in await self._describe_relations(stream):
+            if column := table.columns.get(field):
+                adapted = await _adapt_to_cursor_search(db, table, field)
+                value = await find_present_maximum(db, adapted, column, EVERY_ROW, self.context.clock())
+                highest = ordering.pick_higher(highest, value)
+        return highest
 
     async def identify_origin(self, stream: str) -> ServerIdentity:  # noqa: ARG002 -- all tables have the same
         self._origin = self._origin or await self.identify_server()
@@ -548,3 +557,8 @@ def _check_multi_table_request(relations: list[Relation], request: CollectReques
 def _make_table_label(table: str) -> str:
     """Return the text that names a table in the key of a shard."""
     return table if _SAFE_NAME.fullmatch(table) else hashlib.blake2b(table.encode(), digest_size=8).hexdigest()
+
+
+async def _adapt_to_cursor_search(db: Database, table: Relation, field: str) -> Relation:
+    paged = not is_natively_ordered(table.get_column(field))  # the search then pages by the key
+    return table.adapt_order(irregular=paged and await has_irregular_key(db, table), index_order=True)

@@ -292,6 +292,72 @@ def test_deleted_rows_that_a_restore_brings_back_can_be_removed(sink: str, reque
     assert read_table("t") == [0, 1, 4, 5]
 
 
+@pytest.mark.parametrize("job", [FULL, ("shop.db", "copy.db", *UPSERT)])
+def test_a_weekly_run_is_the_first_to_see_a_restored_source(job: tuple[str, ...]) -> None:
+    create_shop()
+    run_night(*job, *CURSOR)
+    change("DELETE FROM t WHERE id > 3")
+    remedy = follow_remedy(run_night(*job, *DELETE))
+    assert read_numbers() == [1, 2, 3, 4, 5]
+    assert (run_night(*job, *DELETE, *remedy), read_numbers()) == ([], [1, 2, 3])
+    change("DELETE FROM t WHERE id = 1")
+    assert (run_night(*job, *DELETE), read_numbers()) == ([], [2, 3])
+
+
+def test_a_weekly_run_is_the_first_to_see_an_emptied_source() -> None:
+    create_shop()
+    run_night(*NIGHTLY)
+    change("DELETE FROM t")
+    remedy = follow_remedy(run_night(*FULL, *DELETE))
+    assert read_numbers() == [1, 2, 3, 4, 5]
+    assert (run_night(*FULL, *DELETE, *remedy), read_numbers()) == ([], [])
+
+
+def test_twins_share_a_collection(request: pytest.FixtureRequest) -> None:
+    create_shop()
+    url, read_table = open_sink("mongodb", request)
+    job = ("shop.db", url, *FULL[2:])
+    for key in (6, 8):
+        change(f"INSERT INTO t VALUES ({key}, {key}), ({key + 1}, {key + 1})")
+        run_night(*job, *CURSOR)
+        change(f"DELETE FROM t WHERE id = {key}")
+        assert run_night(*job, *DELETE) == []
+    assert read_table("t") == [1, 2, 3, 4, 5, 7, 9]
+
+
+def test_a_weekly_run_remembers_a_restored_collection(request: pytest.FixtureRequest) -> None:
+    source, shop = open_mongodb(request)
+    job = (source, *FULL[1:])
+    shop.t.insert_many([{"_id": number, "n": number} for number in (1, 2)])
+    run_night(*job, *CURSOR)
+    shop.t.delete_one({"n": 2})
+    remedy = follow_remedy(run_night(*job, *DELETE))
+    shop.t.insert_one({"_id": 3, "n": 3})
+    assert (follow_remedy(run_night(*job, *DELETE)), read_numbers()) == (remedy, [1, 2, 3])
+
+
+def test_twins_that_are_separate_writers_warn_until_they_are_joined() -> None:
+    create_shop()
+    run_night(*NIGHTLY)
+    # This hides the twin for one run. Version 3.1.0 does not look for it.
+    change("UPDATE _collect_identities SET identity = json_remove(identity, '$.row_filter')", "copy.db")
+    run_night(*FULL, *DELETE)
+    run_night(*NIGHTLY)
+    assert run_night(*FULL, *DELETE) == []
+
+    def run_week(key: int) -> list[str]:
+        change(f"INSERT INTO t VALUES ({key}, {key}), ({key + 1}, {key + 1})")
+        run_night(*NIGHTLY)
+        change(f"DELETE FROM t WHERE id = {key}")
+        return run_night(*FULL, *DELETE)
+
+    [warning] = run_week(6)
+    assert re.search(r"keeps 1 row .* empty the table", warning)
+    change("DELETE FROM t", "copy.db")
+    run_night(*FULL, *DELETE)
+    assert (run_week(8), read_numbers()) == ([], [1, 2, 3, 4, 5, 7, 9])
+
+
 def test_a_reload_notices_a_restored_source() -> None:
     create_shop()
     run_night(*NIGHTLY, *DELETE)

@@ -1,0 +1,107 @@
+"""Checks a full command with `on_delete` (the *weekly* one) against its twin with a cursor (the *nightly* one).
+
+See `node.cli.copy.twins` for how the two become one writer, and `provenance` for what keeps them from deleting.
+"""
+
+from typing import Any
+
+from collect_node.plugin import Comparable, RunSummary, Sink, Source, Verifiable, ordering, types
+from collect_node.plugin.remedies import SetOption
+from collect_node.plurals import format_count
+from node.execution.checks.rewinds import name_rewind
+from node.execution.host.facts import JobFacts
+from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.missing_rows import describe_table
+from node.execution.pipeline.bookmarks import read_incremental_state
+from node.execution.pipeline.provenance import build_dismissal_id, can_delete_by_key, is_below, list_dismissed
+from node.execution.pipeline.sink_check import decode_identity
+from node.spec.streams import trace_key_field
+from plugins.capabilities import ListsKeys, RunsSql, TracksNewestRows, require_capability
+
+
+def _may_be_weekly(facts: JobFacts, index: int) -> bool:
+    is_command = facts.job.is_command and not facts.job.target
+    return is_command and facts.sweeps_absent_rows(index) and can_delete_by_key(facts, index)
+
+
+async def compare_with_nightly_cursor(plugins: JobPlugins, index: int, source: Source, sink: Sink) -> None:
+    """Set `SourceFindings` as the next night would. Call it before the sink is verified, which stores that."""
+    facts = plugins.facts
+    if not (_may_be_weekly(facts, index) and isinstance(source, ListsKeys)):
+        return
+    history = await require_capability(sink, Verifiable).read_history(facts.job.key.task)
+    nightly = read_incremental_state(plugins, history)
+    if nightly is None or nightly.cursor is None or nightly.settings is None:
+        return
+
+    field = nightly.settings.cursor_field
+    highest = await source.find_highest_cursor(facts.stream_name, field)
+    if highest is None:
+        if await _has_unguarded_rows(facts, sink):
+            plugins.source_findings.emptied = build_dismissal_id([facts.stream_name, nightly.cursor])
+        return
+
+    rewind = name_rewind(nightly, highest, facts.stream_name)
+    # The cursor stays ahead of the source after a confirmed run has deleted the newest rows.
+    if rewind and await _may_have_rows_above(plugins, index, sink, field, highest):
+        plugins.source_findings.rewind = rewind
+
+
+async def _has_unguarded_rows(facts: JobFacts, sink: Sink) -> bool:
+    """Check whether the copy has rows, and no run has found the source empty yet. The id of that run must hold."""
+    content = await require_capability(sink, Verifiable).read_content(facts.job.key.task)
+    identity = decode_identity(content.history.identity)
+    is_guarded = identity and identity.provenance and "emptied" in identity.provenance.doubts
+    return content.has_records and not is_guarded
+
+
+async def _may_have_rows_above(plugins: JobPlugins, index: int, sink: Sink, field: str, value: Any) -> bool:
+    """Check whether the copy may have a higher value in this field of the source."""
+    facts = plugins.facts
+    column = trace_key_field(facts.stream, field, types.INT64, facts.bind_transforms())  # a cast keeps the order
+    if not column:
+        return True
+    table = require_capability(sink, TracksNewestRows)
+    stored = await table.find_highest_value(facts.build_copy_context(index), column, plugins.process_host.clock())
+    return ordering.to_sort_key(stored) is None or is_below(value, stored)
+
+
+async def warn_of_separate_twin(plugins: JobPlugins, index: int, sink: Sink, run: RunSummary) -> None:
+    """After a publication, warn of rows that stay because the sink knows the nightly command as another writer.
+
+    That is so if both have run under version 3.1.0. It may shut the sink down.
+    """
+    facts = plugins.facts
+    name = build_dismissal_id("separate twin")
+    has_swept = _may_be_weekly(facts, index) and run.replaces and run.complete
+    if not has_swept or name in list_dismissed(facts):
+        return
+    if not (await require_capability(sink, TracksNewestRows).check_rows(run.task, run.generation)).has_other_writer:
+        return
+
+    await sink.shutdown()  # the pool may have no second connection
+    if not await _has_separate_twin(plugins, index):
+        return
+    stored = await require_capability(sink, Comparable).count_copy(facts.build_copy_context(index)) or 0
+    if stored <= run.records:
+        return
+
+    remedy = "point both to a new collection"
+    if facts.get_sink_traits(index).has(RunsSql):  # only an SQL table forgets its writers when it is emptied
+        remedy = "empty the table and run this again, if you need none of these rows"
+    plugins.notices.warn(
+        f"despite on_delete, {describe_table(facts, index)} keeps {format_count(stored - run.records, 'row')} that "
+        "this run did not read: the same copy with a cursor counts as another writer. To join the two, give them the "
+        f"same name or none, then {remedy}; to dismiss this, {SetOption('expect.dismiss', name)}"
+    )
+
+
+async def _has_separate_twin(plugins: JobPlugins, index: int) -> bool:
+    facts = plugins.facts
+    task = facts.job.key.task
+    assert facts.job.past is not None
+    async with plugins.open_sink(index) as sink:  # it lists its writers only to a task that it does not know
+        history = await require_capability(sink, Verifiable).read_history(f"{task}-stranger")
+    others = [decode_identity(identity) for writer, identity in history.others.items() if writer != task]
+    request = facts.job.past.request
+    return any(other and other.run and other.copies_same_rows(request, facts.spec) for other in others)
