@@ -341,7 +341,10 @@ class MongoSink(
 
     async def read_content(self, task: str) -> SinkContent:
         with translate_mongo_errors(self.options):
-            return await verify.read_content(await self._mongo.get_collection(), task)
+            content = await verify.read_content(await self._mongo.get_collection(), task)
+        if content.history.identity or not content.has_records:
+            return content
+        return msgspec.structs.replace(content, history=await self.read_history(task))  # with the other writers
 
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
         stored = await super().describe_copy(copy)
