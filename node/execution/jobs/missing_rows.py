@@ -73,6 +73,11 @@ def describe_table(facts: JobFacts, index: int) -> str:
     return f"table {name!r}" if name else "the copy"
 
 
+def name_emptied_doubt(facts: JobFacts, index: int, stored: int) -> str:
+    """Return the id that confirms the removal of all `stored` rows of a table."""
+    return build_dismissal_id([describe_table(facts, index), stored])
+
+
 class _KeySweep:
     """The deletes of one run in one sink."""
 
@@ -172,7 +177,7 @@ class _KeySweep:
     async def _may_delete(self, missing: int, stored: int) -> bool:
         """Decide whether `missing` of the `stored` rows may go, and warn if not."""
         # The source may be in the middle of a reload, or spell its keys in a way that the comparison does not know.
-        name = build_dismissal_id([self._place, stored])
+        name = name_emptied_doubt(self._facts, self._index, stored)
         is_confirmed = name in list_dismissed(self._facts) or self._facts.spec.expect.records == 0
         if missing == stored and not is_confirmed:
             await self._store_doubts(self._provenance.doubts | {"emptied": name})

@@ -11,12 +11,12 @@ from collect_node.plurals import format_count
 from node.execution.checks.rewinds import name_rewind
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.missing_rows import describe_table
+from node.execution.jobs.missing_rows import describe_table, name_emptied_doubt
 from node.execution.pipeline.bookmarks import read_incremental_state
 from node.execution.pipeline.provenance import build_dismissal_id, can_delete_by_key, is_below, list_dismissed
 from node.execution.pipeline.sink_check import decode_identity
 from node.spec.streams import trace_key_field
-from plugins.capabilities import ListsKeys, RunsSql, TracksNewestRows, require_capability
+from plugins.capabilities import DeletesByKey, ListsKeys, RunsSql, TracksNewestRows, require_capability
 
 
 def _may_be_weekly(facts: JobFacts, index: int) -> bool:
@@ -37,22 +37,15 @@ async def compare_with_nightly_cursor(plugins: JobPlugins, index: int, source: S
     field = nightly.settings.cursor_field
     highest = await source.find_highest_cursor(facts.stream_name, field)
     if highest is None:
-        if await _has_unguarded_rows(facts, sink):
-            plugins.source_findings.emptied = build_dismissal_id([facts.stream_name, nightly.cursor])
+        keys = require_capability(sink, DeletesByKey).read_keys(facts.build_copy_context(index))
+        if stored := sum([len(batch.records) async for batch in keys]):
+            plugins.source_findings.emptied = name_emptied_doubt(facts, index, stored)
         return
 
     rewind = name_rewind(nightly, highest, facts.stream_name)
     # The cursor stays ahead of the source after a confirmed run has deleted the newest rows.
     if rewind and await _may_have_rows_above(plugins, index, sink, field, highest):
         plugins.source_findings.rewind = rewind
-
-
-async def _has_unguarded_rows(facts: JobFacts, sink: Sink) -> bool:
-    """Check whether the copy has rows, and no run has found the source empty yet. The id of that run must hold."""
-    content = await require_capability(sink, Verifiable).read_content(facts.job.key.task)
-    identity = decode_identity(content.history.identity)
-    is_guarded = identity and identity.provenance and "emptied" in identity.provenance.doubts
-    return content.has_records and not is_guarded
 
 
 async def _may_have_rows_above(plugins: JobPlugins, index: int, sink: Sink, field: str, value: Any) -> bool:

@@ -185,7 +185,7 @@ def test_a_weekly_run_that_deletes_the_newest_row_is_no_restore(sink: str, reque
     job = ("shop.db", url, *FULL[2:])
     run_night(*job, *CURSOR)
     change("DELETE FROM t WHERE id = 5")
-    run_night(*job, *DELETE)
+    run_night(*job, *DELETE, *follow_remedy(run_night(*job, *DELETE)))
     assert "lacked its newest rows" not in str(run_night(*job, *CURSOR))
     change("INSERT INTO t VALUES (6, 6); DELETE FROM t WHERE id = 2")
     assert run_night(*job, *CURSOR) == []
