@@ -178,6 +178,29 @@ def test_a_row_from_before_the_first_weekly_run_is_not_taken_for_a_copy(nights: 
     assert read_numbers() == [0, 1, 2, 3, 4, 5]
 
 
+@pytest.mark.parametrize("sink", ["copy.db", "postgresql"])
+def test_a_weekly_run_that_deletes_the_newest_row_is_no_restore(sink: str, request: pytest.FixtureRequest) -> None:
+    create_shop()
+    url, read_table = open_sink(sink, request)
+    job = ("shop.db", url, *FULL[2:])
+    run_night(*job, *CURSOR)
+    change("DELETE FROM t WHERE id = 5")
+    run_night(*job, *DELETE, *follow_remedy(run_night(*job, *DELETE)))
+    assert "lacked its newest rows" not in str(run_night(*job, *CURSOR))
+    change("INSERT INTO t VALUES (6, 6); DELETE FROM t WHERE id = 2")
+    assert run_night(*job, *CURSOR) == []
+    assert (run_night(*job, *DELETE), read_table("t")) == ([], [1, 3, 4, 6])
+
+
+def test_a_restore_after_a_weekly_run_is_read_from_the_highest_value() -> None:
+    create_shop()
+    run_night(*NIGHTLY)
+    run_night(*FULL, *DELETE)
+    change("UPDATE t SET n = 0 WHERE id = 5", "copy.db")
+    assert "again from n = 4" in run_night(*NIGHTLY)[0]
+    assert read_numbers() == [1, 2, 3, 4, 5]
+
+
 def test_a_weekly_run_follows_nights_that_copied_tables_in_groups() -> None:
     create_shop()
     job = ("shop.db", "copy.db", *UPSERT)
@@ -225,7 +248,8 @@ def test_the_rows_of_another_source_stay(first: tuple[str, ...]) -> None:
     run_night(*NIGHTLY, *first)
     run_night("west.db", *NIGHTLY[1:])
     change("DELETE FROM t WHERE id IN (1, 4)")
-    assert "keeps" in run_night(*NIGHTLY, *DELETE)[-1]
+    [dismiss] = re.findall(r"keeps .* if that is intended, add --set (.*)", run_night(*NIGHTLY, *DELETE)[-1])
+    assert run_night(*NIGHTLY, *DELETE, "--set", dismiss) == []
     assert read_numbers() == list(range(2 if first else 1, 8))
 
 
@@ -268,6 +292,72 @@ def test_deleted_rows_that_a_restore_brings_back_can_be_removed(sink: str, reque
     assert read_table("t") == [0, 1, 4, 5]
 
 
+@pytest.mark.parametrize("job", [FULL, ("shop.db", "copy.db", *UPSERT)])
+def test_a_weekly_run_is_the_first_to_see_a_restored_source(job: tuple[str, ...]) -> None:
+    create_shop()
+    run_night(*job, *CURSOR)
+    change("DELETE FROM t WHERE id > 3")
+    remedy = follow_remedy(run_night(*job, *DELETE))
+    assert read_numbers() == [1, 2, 3, 4, 5]
+    assert (run_night(*job, *DELETE, *remedy), read_numbers()) == ([], [1, 2, 3])
+    change("DELETE FROM t WHERE id = 1")
+    assert (run_night(*job, *DELETE), read_numbers()) == ([], [2, 3])
+
+
+def test_a_weekly_run_is_the_first_to_see_an_emptied_source() -> None:
+    create_shop()
+    run_night(*NIGHTLY)
+    change("DELETE FROM t")
+    remedy = follow_remedy(run_night(*FULL, *DELETE))
+    assert read_numbers() == [1, 2, 3, 4, 5]
+    assert (run_night(*FULL, *DELETE, *remedy), read_numbers()) == ([], [])
+
+
+def test_twins_share_a_collection(request: pytest.FixtureRequest) -> None:
+    create_shop()
+    url, read_table = open_sink("mongodb", request)
+    job = ("shop.db", url, *FULL[2:])
+    for key in (6, 8):
+        change(f"INSERT INTO t VALUES ({key}, {key}), ({key + 1}, {key + 1})")
+        run_night(*job, *CURSOR)
+        change(f"DELETE FROM t WHERE id = {key}")
+        assert run_night(*job, *DELETE) == []
+    assert read_table("t") == [1, 2, 3, 4, 5, 7, 9]
+
+
+def test_a_weekly_run_remembers_a_restored_collection(request: pytest.FixtureRequest) -> None:
+    source, shop = open_mongodb(request)
+    job = (source, *FULL[1:])
+    shop.t.insert_many([{"_id": number, "n": number} for number in (1, 2)])
+    run_night(*job, *CURSOR)
+    shop.t.delete_one({"n": 2})
+    remedy = follow_remedy(run_night(*job, *DELETE))
+    shop.t.insert_one({"_id": 3, "n": 3})
+    assert (follow_remedy(run_night(*job, *DELETE)), read_numbers()) == (remedy, [1, 2, 3])
+
+
+def test_twins_that_are_separate_writers_warn_until_they_are_joined() -> None:
+    create_shop()
+    run_night(*NIGHTLY)
+    # This hides the twin for one run. Version 3.1.0 does not look for it.
+    change("UPDATE _collect_identities SET identity = json_remove(identity, '$.row_filter')", "copy.db")
+    run_night(*FULL, *DELETE)
+    run_night(*NIGHTLY)
+    assert run_night(*FULL, *DELETE) == []
+
+    def run_week(key: int) -> list[str]:
+        change(f"INSERT INTO t VALUES ({key}, {key}), ({key + 1}, {key + 1})")
+        run_night(*NIGHTLY)
+        change(f"DELETE FROM t WHERE id = {key}")
+        return run_night(*FULL, *DELETE)
+
+    [warning] = run_week(6)
+    assert re.search(r"keeps 1 row .* empty the table", warning)
+    change("DELETE FROM t", "copy.db")
+    run_night(*FULL, *DELETE)
+    assert (run_week(8), read_numbers()) == ([], [1, 2, 3, 4, 5, 7, 9])
+
+
 def test_a_reload_notices_a_restored_source() -> None:
     create_shop()
     run_night(*NIGHTLY, *DELETE)
@@ -295,6 +385,18 @@ def test_an_emptied_source_that_gets_a_row_still_deletes_nothing() -> None:
     remedy = follow_remedy(run_night(*NIGHTLY, *DELETE))
     assert read_numbers() == [1, 2, 3, 4, 5, 6]
     assert (run_night(*NIGHTLY, *DELETE, *remedy), read_numbers()) == ([], [6])
+
+
+def test_confirming_one_delete_does_not_confirm_an_emptied_source() -> None:
+    create_shop()
+    run_night(*NIGHTLY, *DELETE)
+    change("DELETE FROM t WHERE id = 5")
+    remedy = follow_remedy(run_night(*NIGHTLY, *DELETE))
+    change("DELETE FROM t")
+    assert re.search(r"went back.*also.*none of", run_night(*NIGHTLY, *DELETE)[-1])
+    change("INSERT INTO t VALUES (6, 6)")
+    assert follow_remedy(run_night(*NIGHTLY, *DELETE, *remedy))
+    assert read_numbers() == [1, 2, 3, 4, 5, 6]
 
 
 def test_a_replaced_collection_deletes_nothing_until_it_is_confirmed(request: pytest.FixtureRequest) -> None:
