@@ -322,10 +322,15 @@ def _is_retry_obsolete(task: LiveTask, run: LiveRun) -> bool:
 
     if failed.generation != run.generation:
         return True
+    spec = run.effective.spec
+    may_have_other_code = spec.source.get("code") and failed.fingerprint != run.fingerprint
+    if spec.mode == "full" and may_have_other_code:  # one copy must not mix the rows of two versions
+        return True
+
     later = _list_later_published_runs(task, facts, name)
     if not later:
         return False
-    if run.effective.spec.mode != "range":
+    if spec.mode != "range":
         return True
 
     # Later runs over a range matter only if they cover a part of the failed run's ranges.

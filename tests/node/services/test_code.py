@@ -298,6 +298,29 @@ def read():
         assert db.execute("SELECT id, rate FROM rows ORDER BY id").fetchall() == [(0, 2), (1, 2), (2, 2)]
 
 
+def test_a_retry_after_an_edit_mixes_no_versions(host: RunningNode, folder: Path, capsys: Capture) -> None:
+    (folder / "feed.py").write_text("""
+import rates
+def read(state):
+    for number in range(state.get("next", 0), 3):
+        assert number < 2 or rates.RATE == 2
+        yield dict(id=number, rate=rates.RATE)
+        state["next"] = number + 1
+        yield state
+""")
+    run_cli(capsys, "task", "apply", write_task("mended", retry={"attempts": 1}))
+    run_cli(capsys, "run", "mended", "--wait", code=1)
+
+    (folder / "rates.py").write_text("RATE = 2")
+    run_cli(capsys, "task", "apply", ".")
+    run_cli(capsys, "task", "retry", "mended")
+
+    with Client(host.url) as client:
+        block_until(lambda: client.get_task("mended").last_run == "succeeded")
+    with closing(sqlite3.connect(host.root / "mended.db")) as db:
+        assert db.execute("SELECT id, rate FROM rows ORDER BY id").fetchall() == [(0, 2), (1, 2), (2, 2)]
+
+
 def test_an_edited_transform_reloads_a_plain_copy_without_a_question(
     host: RunningNode, folder: Path, capsys: Capture
 ) -> None:
