@@ -1,5 +1,6 @@
 """Reads task files in TOML, YAML or JSON, from a path, a folder or standard input."""
 
+import itertools
 import os
 import sys
 from collections.abc import Sequence
@@ -15,13 +16,16 @@ Specs = list[tuple[str, dict[str, Any]]]
 """Tasks, each with a label for messages."""
 
 
-def read_spec_files(names: Sequence[str], command: str) -> Specs:
-    """Read the tasks in all files and folders that were given to `command`. UsageError names every faulty file."""
+def read_spec_files(names: Sequence[str], command: str, *, refuse_broken_links: bool = False) -> Specs:
+    """Read the tasks in all files and folders that were given to `command`. UsageError names every faulty file.
+
+    `refuse_broken_links`: for a command that must miss no task, because such a link may stand for a subfolder.
+    """
     if not names:
         raise UsageError(f"name a task file, such as: collect {command} task.toml (- reads standard input)")
     specs: Specs = []
     errors = []
-    for file in (file for name in names for file in _list_task_files(name)):
+    for file in (file for name in names for file in _list_task_files(name, refuse_broken_links=refuse_broken_links)):
         try:
             specs += read_specs(file)
         except UsageError as error:
@@ -35,7 +39,7 @@ def is_folder(name: str) -> bool:
     return name != "-" and Path(name).is_dir()
 
 
-def _list_task_files(name: str) -> list[str]:
+def _list_task_files(name: str, *, refuse_broken_links: bool) -> list[str]:
     """List a file, or the task files in a folder and its subfolders, except for names that begin with `.` or `_`."""
     if not is_folder(name):
         return [name]
@@ -46,7 +50,9 @@ def _list_task_files(name: str) -> list[str]:
     files = []
     for folder, subfolders, names in os.walk(name, onerror=refuse_folder, followlinks=True):
         subfolders[:] = sorted(inner for inner in subfolders if not inner.startswith((".", "_")))
-        paths = (Path(folder, inner) for inner in sorted(names) if not inner.startswith((".", "_")))
+        paths = [Path(folder, inner) for inner in sorted(names) if not inner.startswith((".", "_"))]
+        if refuse_broken_links and (link := next(itertools.filterfalse(os.path.exists, paths), None)):
+            raise UsageError(f"{link}: the link is broken, so tasks may be missing; repair or remove it")
         files += [str(path) for path in paths if path.suffix.lower() in FORMATS]
     if not files:
         raise UsageError(f"{name}: the folder has no task file; their names end in {', '.join(FORMATS)}")

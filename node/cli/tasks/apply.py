@@ -93,7 +93,7 @@ def apply_files(
     if prune and not any(map(is_folder, files)):
         raise UsageError("--prune deletes the project's tasks that you do not give; name the folder with all its files")
 
-    specs = read_spec_files(files, "task apply")
+    specs = read_spec_files(files, "task apply", refuse_broken_links=prune)
     unsent = pin_code(specs, files, endpoint)
     tasks = _list_named_tasks(specs)
     stored: list[Task] = []

@@ -22,7 +22,9 @@ from collect_node.schema.losses import Loss
 from collect_node.schema.spec import MANUAL, TaskSpec
 from collect_node.schema.tasks import EditPlan, StreamDetail, Task
 from node.cli.failures import CommandError, sanitize_text
+from node.spec.endpoints import describe_endpoint
 from node.spec.sinks import DESTINATION_OPTIONS
+from node.spec.streams import has_placeholder
 from node.spec.write_modes import find_stated_mode
 
 _TIMING_KEYS = ("after", "timezone", "spread", "overlap", "catch_up", "diff")
@@ -46,7 +48,7 @@ class Rename:
     @property
     def is_certain(self) -> bool:
         """Whether the new task stands for the old one. With another source, it may be meant to share the sink."""
-        names_tables = all(sink.objects and "{" not in sink.objects for sink in self.old.sinks)
+        names_tables = all(map(has_fixed_table, self.old.spec["sink"]))
         return self.has_same_source or (self._replaces_all and names_tables)
 
     @property
@@ -67,6 +69,12 @@ class Rename:
     @property
     def _replaces_all(self) -> bool:
         return 0 < len(self._replaced_streams) == len(self.streams)
+
+    @property
+    def _may_reach_other_tables(self) -> bool:
+        """Whether the new task may write where the old one has not, and so where no refresh was confirmed."""
+        sections = {pointer.split("/")[1] for pointer in self.edit.changes}
+        return "streams" in sections or ("sink" in sections and self.edit.starts_over)
 
     @property
     def _needs_cursor(self) -> bool:
@@ -95,6 +103,8 @@ class Rename:
             return f"the state of change data capture, sites, targets or a range cannot be passed on; {by_hand}"
         if any(stream.status == "held back" for stream in self.streams):  # a new task would copy them unmasked
             return f"new tables or columns are held back; first run `collect run {old.name} --accept-new`"
+        if self._replaces_all and self._may_reach_other_tables:
+            return "an edit of `sink` or `streams` may replace other tables; first apply and run it under the old name"
         if self._replaces_all:
             return ""
 
@@ -166,6 +176,12 @@ class Rename:
         task = await client.control_task(self.spec["name"], "run", options, tenant=self.old.tenant, yes=True)
         await client.wait(task, check=False)
         return await client.get_task(task.id)
+
+
+def has_fixed_table(sink: dict[str, Any]) -> bool:
+    """Check whether a sink writes to the same table whatever the source is. A schema alone names no table."""
+    names = describe_endpoint(sink | {"schema": None}).objects
+    return bool(names) and "{" not in names and not has_placeholder(sink)
 
 
 async def list_renames(client: AsyncClient, old: Task, new_specs: list[dict[str, Any]]) -> list[Rename]:

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from collect_node import AsyncClient, Client
+from node.cli.tasks.renames import has_fixed_table
 from node.services.tasks.listing import TaskLists
 from tests.node.cli.test_commands import YEARLY, Capture, make_spec, run_cli, show_task
 from tests.node.running import RunningNode
@@ -125,6 +126,50 @@ def test_a_faulty_folder_or_an_incomplete_list_prunes_nothing(
     for flag in ("--yes", "--check"):
         assert "tasks may be missing" in project.prune(flag, code=1)
     assert project.list_names() == ["a", "b"]
+
+
+def test_a_broken_link_to_a_subfolder_prunes_nothing(project: Project) -> None:
+    project.write(a={}, b={})
+    shared = Path("shared").absolute()
+    shared.mkdir()
+    Path("tasks/b.json").rename(shared / "b.json")
+    Path("tasks/more").symlink_to(shared, target_is_directory=True)
+    project.prune()
+
+    shared.rename("moved")
+    assert "more: the link is broken" in project.prune("--yes", code=2)
+    assert project.list_names() == ["a", "b"]
+    project.apply()
+
+
+def test_a_rename_replaces_no_table_that_the_old_task_has_not_written(project: Project) -> None:
+    new = project.make_copy("sql")
+    old = new | {"streams": {"u": {"skip": True}}}
+    project.fill_source(1)
+    project.write(old=old, history=project.make_copy("sql", table="u") | INCREMENTAL)
+    project.prune()
+    project.run("old")
+    project.run("history")
+    project.write(old=old)
+    project.prune("--yes")
+
+    project.fill_source(2)
+    project.write(new=new)
+    assert "under the old name" in project.prune("--yes", code=1)
+    assert project.read_keys("sql", "u") == [1]
+
+
+@pytest.mark.parametrize(
+    ("sink", "is_fixed"),
+    [
+        ({"plugin": "sql", "schema": "raw", "table": "orders"}, True),
+        ({"plugin": "sql", "schema": "raw", "table": "{stream}"}, False),
+        ({"plugin": "sql", "schema": "raw"}, False),
+        ({"plugin": "jsonl", "path": "{stream}/rows"}, False),
+    ],
+)
+def test_a_shared_schema_is_no_sign_of_a_rename(sink: dict[str, str], is_fixed: bool) -> None:
+    assert has_fixed_table({"connection": "dwh", **sink}) == is_fixed
 
 
 def test_a_task_stays_while_another_waits_for_it(project: Project) -> None:
