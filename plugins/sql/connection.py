@@ -108,9 +108,10 @@ class SqlOptions(PluginOptions, kw_only=True):
             ) from None
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
-        if self.parsed_url.path and self.password:
+        is_file = not self.dialect.port
+        if is_file and self.password:
             yield report_ignored("password", "on a database that is a file")
-        if self.parsed_url.path and self.tls != "auto":
+        if is_file and self.tls != "auto":
             yield report_ignored("tls", "on a database that is a file")
 
     @property
@@ -120,12 +121,12 @@ class SqlOptions(PluginOptions, kw_only=True):
 
     def check_schema(self, schema: str | None) -> None:
         """Raise InvalidOption if the option `schema` asks for all schemas of a database that has none."""
-        if schema == ALL_SCHEMAS and not self.parsed_url.dialect.has_schemas:
+        if schema == ALL_SCHEMAS and not self.dialect.has_schemas:
             raise InvalidOption("schema", "can be * only for PostgreSQL and DuckDB", remedy="remove it")
 
     def select_all_schemas(self) -> None:
         """Let the option `schema` of a source that names no table and no schema stand for the whole database."""
-        if self.parsed_url.dialect.has_schemas:
+        if self.dialect.has_schemas:
             force_setattr(self, "schema", ALL_SCHEMAS)
 
     @property
@@ -156,7 +157,7 @@ class SqlTableOptions(SqlOptions, kw_only=True):
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)
-        if self.allow_hidden_rows and "postgresql" not in self.parsed_url.dialect.schemes:
+        if self.allow_hidden_rows and "postgresql" not in self.dialect.schemes:
             yield report_ignored("allow_hidden_rows", "unless the database is PostgreSQL")
 
     @property
@@ -166,7 +167,7 @@ class SqlTableOptions(SqlOptions, kw_only=True):
 
 def list_database_files(options: SqlOptions) -> tuple[str, ...]:
     """List the files that the node must allow."""
-    return tuple(filter(None, [options.parsed_url.path]))
+    return tuple(filter(None, [options.path or options.parsed_url.path]))
 
 
 def name_target(schema: str | None, table: str) -> str:

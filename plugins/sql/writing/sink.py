@@ -224,7 +224,7 @@ class SqlSink(
     def choose_column(options: SqlSinkOptions, field: Field) -> Field | None:
         if field.name in options.types:
             field = Field(field.name, parse_type(options.types[field.name]), field.nullable)
-        choose = options.parsed_url.dialect.choose_column
+        choose = options.dialect.choose_column
         return choose(field) if choose else None
 
     @property
@@ -446,7 +446,7 @@ class SqlSink(
 
     @staticmethod
     def is_case_sensitive(options: SqlSinkOptions) -> bool:
-        return options.parsed_url.dialect.case_sensitive
+        return options.dialect.case_sensitive
 
     async def find_references(self, task: str) -> References:
         name = self.options.table
