@@ -52,6 +52,7 @@ def build_openapi(routes: tuple[Route, ...], version: str) -> dict[str, Any]:
     """Build the OpenAPI 3.1 document of these routes."""
     types = {repr(shape): shape for shape in (Problem, *_list_route_types(routes)) if shape is not None}
     schemas, components = msgspec.json.schema_components(types.values(), ref_template="#/components/schemas/{name}")
+    _describe_task_sections(components)
     schema_by_type = dict(zip(types, schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
@@ -74,6 +75,16 @@ def build_openapi(routes: tuple[Route, ...], version: str) -> dict[str, Any]:
             "headers": {name: {"description": text, "schema": {"type": "string"}} for name, text in HEADERS.items()},
         },
     }
+
+
+def _describe_task_sections(components: dict[str, Any]) -> None:
+    """Say which sections a task needs. Its struct cannot, and has internal defaults for a task of steps alone."""
+    for name in components.keys() & {"TaskSpec", "NewTask", "TaskFile"}:
+        properties = components[name]["properties"]
+        copies = [{"required": ["source", sink]} for sink in ("sink", "sinks") if sink in properties]
+        components[name]["anyOf"] = [*copies, {"required": ["steps"]}]
+        for section in ("source", "sink"):
+            properties[section].pop("default", None)
 
 
 def _list_route_types(routes: Sequence[Route]) -> Iterator[Any]:

@@ -3,6 +3,7 @@
 import hashlib
 import re
 from collections import OrderedDict
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import msgspec
@@ -11,6 +12,7 @@ from collect_node.plugin import Plugin, Source, ordering
 from collect_node.plugin.nesting import check_json_depth
 from collect_node.plugin.spelling import spell_like
 from collect_node.schema.spec import (
+    NO_SINKS,
     NO_SOURCE,
     ErrorPolicy,
     Expectations,
@@ -143,6 +145,15 @@ def _are_same_kind(specs: list[bytes]) -> bool:
     return briefs.count(briefs[0]) == len(briefs)
 
 
+def require_sections(specs: Iterable[TaskSpec]) -> None:
+    """Raise msgspec.ValidationError unless each stored spec has a source and sinks, or else steps alone."""
+    for spec in specs:
+        lacks_source = spec.source is NO_SOURCE
+        lacks_sinks = spec.sink is NO_SINKS
+        if lacks_source != lacks_sinks or (lacks_source and not spec.steps):
+            raise msgspec.ValidationError("it needs `source` and `sink`, or only `steps`")
+
+
 def validate_fact(fact: Fact) -> None:
     """Refuse a fact whose spec, or change to a spec, no node could run.
 
@@ -150,21 +161,22 @@ def validate_fact(fact: Fact) -> None:
     """
     if isinstance(fact, SubmitPart):
         decode = decode_spec if len(fact.specs) == 1 else _decode
-        for spec in set(fact.specs):  # many are equal
+        specs = set(fact.specs)  # many are equal
+        for spec in specs:
             check_json_depth(spec)
-            decode(spec)
+        require_sections(map(decode, specs))
     elif isinstance(fact, CommandFact):
         _validate_command(fact.arguments)
     elif isinstance(fact, RunFact) and fact.spec:
         check_json_depth(fact.spec)
-        decode_spec(fact.spec)
+        require_sections([decode_spec(fact.spec)])
 
 
 def _validate_command(arguments: dict[str, Any]) -> None:
     for spec in (arguments.get("spec"), arguments.get("base") or None):
         if isinstance(spec, bytes):
             check_json_depth(spec)
-            decode_spec(spec)
+            require_sections([decode_spec(spec)])
     for name, shape in (("limits", Limits()), ("retry", Retry())):
         if isinstance(changes := arguments.get(name), dict):
             merge_section(shape, changes)

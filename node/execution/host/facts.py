@@ -18,7 +18,7 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job
 from node.execution.host.change_rules import choose_change_modes, holds_mirror
 from node.execution.host.checkpoints import NO_CIPHER, CheckpointCipher
-from node.spec.effective import deletes_rows
+from node.spec.effective import deletes_rows, require_sections
 from node.spec.masks import hides_values
 from node.spec.streams import (
     bind_transform,
@@ -340,6 +340,8 @@ def list_table_transforms(spec: TaskSpec, table: str) -> list[PluginTable]:
 def decode_job_spec(spec: bytes) -> TaskSpec:
     """Decode the canonical spec. Raises Permanent (code "spec") if it is damaged."""
     try:
-        return _decode(spec)
+        decoded = _decode(spec)
+        require_sections([decoded])
     except msgspec.MsgspecError as error:
         raise Permanent(f"the stored task is damaged: {error}; submit it again", code="spec") from None
+    return decoded

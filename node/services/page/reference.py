@@ -116,7 +116,7 @@ def _build_example(schema: Schema, types: dict[str, Schema], name: str) -> objec
     schema = types.get(_get_type_name(schema), schema)
     if choices := schema.get("examples") or schema.get("enum"):
         return choices[0]
-    if "anyOf" in schema:
+    if "anyOf" in schema and "properties" not in schema:  # beside properties, it only says which are required
         return _build_example(schema["anyOf"][0], types, name)
     if fields := schema.get("properties"):
         needed = list(schema.get("required", ()))

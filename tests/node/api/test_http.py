@@ -369,7 +369,8 @@ def test_the_openapi_document_has_the_task_schema() -> None:
     document = build_openapi(ROUTES, "1")
     task = document["components"]["schemas"]["NewTask"]
     assert task["additionalProperties"] is False
-    assert task["required"] == ["source", "sink"]
+    assert task["anyOf"] == [{"required": ["source", "sink"]}, {"required": ["steps"]}]
+    assert "task:none" not in str(document)
 
 
 async def test_a_refusal_has_a_retry_after_header() -> None:
