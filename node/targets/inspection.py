@@ -18,7 +18,7 @@ from node.spec.streams import merge_stream_rules
 from node.spec.targets import Target
 from node.targets.planning import hash_list
 from node.targets.scope import enter_scope
-from node.targets.states import decode_table_state
+from node.targets.states import decode_stored_state
 from node.targets.store import TargetStore
 from state.facts import StreamPlan
 
@@ -85,7 +85,7 @@ async def _inspect_table(plugins: JobPlugins, plan: StreamPlan, targets: list[st
     content = replace(content, has_records=has_records, records=records, is_foreign=False)
 
     # An incremental copy upserts if its source has a key, and only the state of its last run knows that.
-    state = decode_table_state(scoped, content.history)
+    state = decode_stored_state(content.history)
     if state and state.stream.plan.mode == plan.mode == "incremental" and "mode" not in scoped.facts.spec.sink[0]:
         scoped = scoped.derive_plugins(replace(scoped.facts.job, stream=replace(plan, sinks=state.stream.plan.sinks)))
     sink = describe_sink_content(scoped.facts, 0, content, is_edited=False)

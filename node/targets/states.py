@@ -53,11 +53,16 @@ async def read_table_state(plugins: JobPlugins) -> TargetTableState | None:
     return decode_table_state(plugins, await read_sink_history(plugins, 0))
 
 
-def decode_table_state(plugins: JobPlugins, history: SinkHistory) -> TargetTableState | None:
+def decode_stored_state(history: SinkHistory) -> TargetTableState | None:
+    """Decode the state without decrypting its cursor, so that no key is needed."""
     if (bookmark := decode_bookmarks(history.bookmarks).get(_SOURCE)) is None:
         return None
-    state = msgspec.json.decode(bookmark.state, type=TargetTableState)
-    if state.sealed is None:
+    return msgspec.json.decode(bookmark.state, type=TargetTableState)
+
+
+def decode_table_state(plugins: JobPlugins, history: SinkHistory) -> TargetTableState | None:
+    state = decode_stored_state(history)
+    if state is None or state.sealed is None:
         return state
     try:
         cursor, notes = _choose_cipher(plugins).decrypt(state.sealed)
