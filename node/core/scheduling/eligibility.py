@@ -13,6 +13,8 @@ from node.spec.functions import CODE_OFFER, DIGEST_MARK, is_sent_offer
 PROGRAM_PREFIX = "program:"
 """A node offers each program of `[exec]` like a plugin of this kind."""
 _ANYWHERE = PlacementSpec()
+NO_FOLDER = "?"
+"""The fingerprint of a root that no node can have."""
 
 
 class TaskRequirements(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,15 +58,17 @@ def explain_ineligible_node(
             f"has no connection {name.partition('@')[0]}" if "@" in name else f"has no secret {name}"
             for name in sorted(needs.secrets.difference(facts.secrets))
         ]
+
+    mismatches = []
+    if needs.placement is not None and needs.placement != _ANYWHERE:
+        mismatches = explain_placement_mismatch(node, facts, needs.placement)
     if needs.roots:
-        reasons += explain_missing_roots(node, facts, needs)
+        reasons += explain_missing_roots(node, facts, needs, is_excluded=bool(mismatches))
 
     placed = needs.placement is not None and (needs.placement.region or needs.placement.nodes)
     if region and facts.region not in ("", region) and not placed:
         reasons.append(f"is in region {facts.region}; the task stays in region {region}")
-    if needs.placement is not None and needs.placement != _ANYWHERE:
-        reasons += explain_placement_mismatch(node, facts, needs.placement)
-    return reasons
+    return reasons + mismatches
 
 
 def _explain_missing_plugin(name: str, facts: NodeFacts) -> str:
@@ -81,14 +85,18 @@ def _explain_missing_plugin(name: str, facts: NodeFacts) -> str:
     return f"does not allow the function {function}, or cannot read its file"
 
 
-def explain_missing_roots(node: NodeId, facts: NodeFacts, needs: TaskRequirements) -> list[str]:
-    """Return why this node cannot reach the task's folders."""
+def explain_missing_roots(
+    node: NodeId, facts: NodeFacts, needs: TaskRequirements, *, is_excluded: bool = False
+) -> list[str]:
+    """Return why this node cannot reach the task's folders. `is_excluded`: the placement already rules it out."""
     reasons = []
     for name, wanted in sorted(needs.roots.items()):
         shared, fingerprint = facts.roots.get(name, (False, ""))
         if not fingerprint:
             cause = facts.root_errors.get(name)
             reasons.append(f"has no root {name}" + (f" ({cause})" if cause else ""))
+        elif is_excluded and wanted in ("", NO_FOLDER):
+            continue  # the task has no folder yet, so none can differ from it
         elif fingerprint != wanted and node != needs.origin:
             remedy = "mount the share there" if shared else "set shared = true if it is the same folder on all nodes"
             reasons.append(f"has a different folder as root {name} ({remedy})")

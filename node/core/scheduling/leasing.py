@@ -24,7 +24,7 @@ from node.core.scheduling.queue import UNLIMITED, BacklogItem, BulkGroup
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import build_job, set_starting_point
 from node.core.scheduling.shards import LEASED_STATES, LiveShard
-from node.core.scheduling.sides import InspectPlugin, PluginUse, derive_sides
+from node.core.scheduling.sides import InspectPlugin, PluginUse, derive_sides, remove_placement
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey, derive_requirements
 from node.core.scheduling.timing import NodeSpeeds
@@ -269,7 +269,7 @@ class Leasing:
             reason = "; ".join(labels[index] + part for index, part in zip(blocked, parts, strict=True))
 
         # If only the task's placement blocks these sides, a placement for each side would help.
-        unplaced = (msgspec.structs.replace(sides[index], placement=None) for index in blocked)
+        unplaced = (remove_placement(sides[index], needs, self.node_facts) for index in blocked)
         if not needs.has_placed_sides and has_open_side and all(map(self._list_matching_nodes, unplaced)):
             reason += "; to read and write on different nodes, set placement in [source] or [sink]"
         return f"{NO_NODE}: {reason}"

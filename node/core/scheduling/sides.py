@@ -13,13 +13,10 @@ from msgspec.structs import replace
 from collect_node.schema.spec import PlacementSpec, PluginTable
 from gossip.identity import NodeId
 from node.core.protocol.messages import NodeFacts
-from node.core.scheduling.eligibility import TaskRequirements, explain_placement_mismatch
+from node.core.scheduling.eligibility import NO_FOLDER, TaskRequirements, explain_placement_mismatch
 from node.core.scheduling.task import derive_requirements
 from node.spec.effective import get_placement
 from node.spec.streams import list_all_transforms
-
-NO_FOLDER = "?"
-"""The fingerprint of a root that no node can have."""
 
 
 class PluginUse(NamedTuple):
@@ -70,6 +67,14 @@ def _derive_step_side(
     index = min(range(len(sinks)), key=lambda index: (not (has_sql and uses[index].runs_sql), not sinks[index].roots))
     sink = sinks[index] if has_sql else replace(sinks[index], plugins=frozenset(), secrets=frozenset())
     return replace(sink, plugins=sink.plugins | steps.plugins, secrets=sink.secrets | steps.secrets)
+
+
+def remove_placement(
+    side: TaskRequirements, needs: TaskRequirements, nodes: Mapping[NodeId, NodeFacts]
+) -> TaskRequirements:
+    """Return what one side of a task would need without a placement, which also limits the choice of its folders."""
+    roots = {name: choose_folder(name, needs, PlacementSpec(), nodes) for name in side.roots}
+    return replace(side, placement=None, roots=roots)
 
 
 def choose_folder(

@@ -17,8 +17,8 @@ from collect_node.schema.spec import PlacementSpec, TaskSpec
 from gossip.identity import NodeId
 from node.core.machine import Core
 from node.core.protocol.messages import NodeFacts
-from node.core.scheduling.eligibility import TaskRequirements, explain_placement_mismatch
-from node.core.scheduling.sides import NO_FOLDER, choose_folder
+from node.core.scheduling.eligibility import NO_FOLDER, TaskRequirements, explain_placement_mismatch
+from node.core.scheduling.sides import choose_folder
 from node.core.task_view import TaskReader
 from node.execution.host.roots import split_root
 from node.problems import build_refusal
