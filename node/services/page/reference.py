@@ -121,7 +121,7 @@ def _build_example(schema: Schema, types: dict[str, Schema], name: str) -> objec
     if fields := schema.get("properties"):
         needed = list(schema.get("required", ()))
         if "source" in fields and "sink" in fields:  # a task
-            needed.append("sink")
+            needed += ["source", "sink"]
         return {field: _build_example(fields[field], types, field) for field in needed}
     samples = {"integer": 1, "number": 1, "boolean": True, "array": [], "object": {}}
     return samples.get(str(schema.get("type")), name.upper())
