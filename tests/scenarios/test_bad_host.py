@@ -93,6 +93,10 @@ class Shop:
         return int(subprocess.run(command, capture_output=True, check=True).stdout.split()[0])
 
 
+def list_host_failures(tasks: list[Task]) -> list[tuple[str, str, object]]:
+    return [(task.id, avoided.host, avoided.failed_at) for task in tasks for avoided in task.avoided_hosts]
+
+
 @pytest.fixture
 async def shop(tmp_path: Path) -> AsyncIterator[Shop]:
     """The hosts "a" and "b" have the library `acme`."""
@@ -120,12 +124,14 @@ async def test_tasks_leave_a_host_that_drops_packets_and_stay_away(shop: Shop) -
     await shop.mesh.start_node(shop.mesh.get_node("c"))
     await shop.mesh.wait_until_ready()
     specs = [shop.build_task(f"t{number}") for number in range(30)]
-    assert await shop.run_tasks(specs) == {"c"}
+    first = await asyncio.gather(*map(shop.run_task, specs))
+    assert {host for _, host, _ in list_host_failures(first)} == {"c"}
+    assert shop.count_blocked_packets() > 0
 
-    blocked = shop.count_blocked_packets()
+    # Any job on "c" would leave a new failure. Packets cannot tell, because its alert keeps testing the connection.
     shop.query("shop", "INSERT INTO orders VALUES (51)")
-    await shop.run_tasks(specs)
-    assert shop.count_blocked_packets() == blocked > 0
+    second = await asyncio.gather(*map(shop.run_task, specs))
+    assert list_host_failures(second) == list_host_failures(first)
     assert {shop.count_rows(spec["name"]) for spec in specs} == {51}
 
 
