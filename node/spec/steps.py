@@ -4,8 +4,8 @@ import msgspec
 
 from collect_node.schema.spec import PluginTable, StepSpec, TaskSpec
 from node.spec.connections import make_connection_key
-from node.spec.model import SpecContext
-from node.spec.plugins import PluginChecker
+from node.spec.model import SpecContext, split_path
+from node.spec.plugins import PluginChecker, escapes_root
 from node.spec.problems import SpecProblems
 from node.spec.rules import require_upgraded_mesh
 from plugins.bridges.step import ProgramStep
@@ -106,6 +106,13 @@ def _bind_database(
 
     table: PluginTable = {"connection": step.connection, "table": _UNUSED_TABLE}
     plugins.bind_connection("sink", table, spec.tenant, pointer, problems)
+    if (path := table.get("path")) and escapes_root(split_path(path)[1]):
+        problems.add(
+            f"{pointer}/connection",
+            f"the file of the connection {step.connection} lies outside its root",
+            value=path,
+            remedy="add the connection again, with a path that is relative to a root",
+        )
     if not problems.has_error_at(pointer):
         _check_sql_permission(spec, table, plugins, f"{pointer}/connection", problems)
     return table

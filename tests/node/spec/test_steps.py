@@ -55,3 +55,15 @@ def test_an_outdated_node_is_named(task: dict[str, Any]) -> None:
     with pytest.raises(InvalidSpec) as refused:
         check_task(task, outdated_nodes=["berlin"])
     assert [item.remedy for item in refused.value.items] == ["upgrade berlin"]
+
+
+def test_a_database_file_must_lie_in_its_root() -> None:
+    def check_url(url: str) -> None:
+        info = ConnectionInfo(name="dwh", tenant="default", url=url, plugin="sql", allow_sql=True)
+        checker = SpecChecker(REGISTRY, make_spec_context(connections={"dwh@default": info}))
+        checker.check_line(json.dumps(STEPS).encode())
+
+    check_url("sqlite:dwh.db")
+    with pytest.raises(InvalidSpec) as refused:
+        check_url("sqlite:/srv/dwh.db")
+    assert [item.message for item in refused.value.items] == ["the file of the connection dwh lies outside its root"]
