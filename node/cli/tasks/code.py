@@ -4,7 +4,7 @@ Pinning and sending are separate steps, so that a plan or a declined question le
 """
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +12,7 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.plugin.functions import InvalidFunction
 from collect_node.schema.code import CodeBundle, FunctionList
 from node.cli.failures import CommandError, UsageError, sanitize_text
+from node.cli.output import print_warning
 from node.cli.session import Endpoint, call_mesh
 from node.cli.spec_files import Specs, is_folder
 from node.spec.functions import list_function_tables
@@ -28,6 +29,8 @@ def pin_code(specs: Specs, arguments: Sequence[str], endpoint: Endpoint) -> Bund
     A function that a node allows, or that has a digest already, is left as it is. `arguments`: the files and folders of
     the command. Raises UsageError.
     """
+    warn_of_unsent_edits(specs, arguments)
+
     unpinned = [
         (label, spec, table)
         for label, spec in specs
@@ -44,15 +47,61 @@ def pin_code(specs: Specs, arguments: Sequence[str], endpoint: Endpoint) -> Bund
         if not functions.accepts_code or reference in functions.allowed or not REFERENCE.fullmatch(reference):
             continue  # the node decides, and words any refusal
 
-        around = [Path(name) for name in arguments if is_folder(name) and Path(label).is_relative_to(name)]
         try:
-            bundle = build_bundle(reference, str(spec.get("tenant", "default")), [Path(label).parent, *around, Path()])
+            bundle = build_bundle(reference, str(spec.get("tenant", "default")), _list_folders(label, arguments))
         except (InvalidFunction, OSError) as error:
             raise UsageError(sanitize_text(f"{label}: function {reference}: {error}")) from None
         table.update(digest=bundle.digest, code=bundle.compute_id())
         if table["code"] not in functions.stored:
             unsent[table["code"]] = bundle
     return unsent
+
+
+def warn_of_unsent_edits(specs: Specs, arguments: Sequence[str]) -> None:
+    """Warn of each task file that names code sent earlier, as `collect show --spec` does, if the local code differs."""
+    for label, spec in specs:
+        for table in list_function_tables(spec):
+            reference = str(table["function"])
+            if table.get("code") and _is_edited(reference, str(table.get("digest")), _list_folders(label, arguments)):
+                print_warning(
+                    f"{label}: the local code of {reference} differs from the version that the task names, and is "
+                    "not sent; to send it, remove `digest` and `code` from the task file"
+                )
+
+
+def _is_edited(reference: str, digest: str, folders: Sequence[Path]) -> bool:
+    try:
+        folder = _find_folder(reference, folders)
+        return folder is not None and FunctionCode(reference, str(folder.absolute())).digest != digest
+    except (InvalidFunction, OSError):  # the code that was sent was valid
+        return True
+
+
+def locate_sendable_functions(label: str, spec: dict[str, Any], allowed: Collection[str]) -> dict[str, str]:
+    """Return the folder of each function that would be sent with a task, by reference. Raises UsageError."""
+    folders = _list_folders(label, ())
+    located = {}
+    for table in list_function_tables(spec):
+        reference = str(table["function"])
+        try:
+            if reference not in allowed and (folder := _find_folder(reference, folders)):
+                build_bundle(reference, "default", folders)  # refuses libraries, and files outside the folders
+                located[reference] = str(folder.absolute())
+        except (InvalidFunction, OSError) as error:
+            raise UsageError(sanitize_text(f"{label}: function {reference}: {error}")) from None
+    return located
+
+
+def _list_folders(label: str, arguments: Sequence[str]) -> list[Path]:
+    """List the folders in which the path of a function may begin, for the task file `label`."""
+    around = [Path(name) for name in arguments if is_folder(name) and Path(label).is_relative_to(name)]
+    return [Path(label).parent, *around, Path()]
+
+
+def _find_folder(reference: str, folders: Sequence[Path]) -> Path | None:
+    if not REFERENCE.fullmatch(reference):
+        return None
+    return next((folder for folder in folders if has_function_file(reference, folder)), None)
 
 
 async def _fetch_functions(client: AsyncClient) -> FunctionList:
@@ -66,7 +115,7 @@ async def _fetch_functions(client: AsyncClient) -> FunctionList:
 
 def build_bundle(reference: str, tenant: str, folders: Sequence[Path]) -> CodeBundle:
     """Read a function from the first of these folders that has its file. Raises InvalidFunction."""
-    folder = next((folder for folder in folders if has_function_file(reference, folder)), None)
+    folder = _find_folder(reference, folders)
     if folder is None:
         raise InvalidFunction(
             "its file is neither beside the task file nor in the current folder, and no node allows it; "

@@ -64,7 +64,7 @@ def try_task(
     if target and "targets" not in spec:
         raise UsageError(f"--target: {label} has no [targets]; leave it out")
 
-    settings = load_node_config(config)
+    settings = _allow_sendable_functions(load_node_config(config), label, spec)
     connections = export_connections(spec)
     tasks = check_local_task(label, spec, settings, connections)
     for hint in dict.fromkeys(hint for task in tasks for hint in task.hints):
@@ -88,6 +88,16 @@ def try_task(
     else:
         print_result(result, result.records, output)
     return OK if result.records and not any(stream.error for stream in result.streams) else FAILED
+
+
+def _allow_sendable_functions(config: "Config", label: str, spec: dict[str, Any]) -> "Config":
+    """Allow the Python functions that `collect submit` would send, unless there is a node.toml that accepts no code."""
+    from node.cli.tasks.code import locate_sendable_functions
+
+    if config.source is not None and not config.exec.accept_code:
+        return config
+    functions = config.exec.functions | locate_sendable_functions(label, spec, config.exec.functions)
+    return msgspec.structs.replace(config, exec=msgspec.structs.replace(config.exec, functions=functions))
 
 
 def _allow_source_host(config: "Config", source: dict[str, Any]) -> "Config":

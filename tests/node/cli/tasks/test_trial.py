@@ -192,3 +192,18 @@ def test_a_private_address_is_reached_unless_a_node_is_configured(
             assert "which is loopback" in capsys.readouterr().err
         finally:
             server.shutdown()
+
+
+def test_a_sendable_function_runs_unless_the_node_accepts_no_code(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (folder / "tasks").mkdir()
+    (folder / "tasks/towns.py").write_text("def read():\n    yield {'town': 'Kiel'}\n")
+    task = TASK.replace('"csv"\npath = "towns.csv"', '"python"\nfunction = "towns.py:read"')
+    (folder / "tasks/towns.toml").write_text(task)
+    assert run_command(["try", "tasks/towns.toml"]) == 0
+    assert "Kiel" in capsys.readouterr().out
+
+    for accepts, status in (("true", 0), ("false", 2)):
+        (folder / "node.toml").write_text(f"[exec]\naccept_code = {accepts}\n")
+        assert run_command(["try", "tasks/towns.toml", "--config", "node.toml"]) == status
