@@ -69,7 +69,8 @@ async def deploy(node: Node, folder: Path, tasks: dict[str, dict[str, Any]], fil
 
 async def run_loads(node: Node, server: str, names: list[str], total: int) -> None:
     async with node.open_client() as client:
-        await asyncio.gather(*(client.run(name, timeout=PATIENCE) for name in names))
+        for name in names:
+            await client.run(name, timeout=PATIENCE)
 
     def has_total() -> bool:
         return run_psql(f"{server}/dwh", "SELECT value FROM total") == [str(total)]
@@ -108,7 +109,8 @@ async def test_a_folder_outlives_the_host_that_took_it(tmp_path: Path, server: s
             task = await client.get_task("meters")
             await client.replace_task(task.id, task.spec | {"placement": {"nodes": ["d"]}})
             assert {task.name for task in (await client.list_tasks()).items} == set(tasks)
-        await run_loads(fourth, server, ["meters", "sales"], 603)
+        # The rename has run `sales` already, so the step starts as soon as `meters` has succeeded.
+        await run_loads(fourth, server, ["sales", "meters"], 603)
 
     assert run_psql(f"{server}/dwh", "SELECT cost FROM meters ORDER BY id") == ["100", "200", "300"]
     assert run_psql(f"{server}/dwh", "SELECT id FROM orders ORDER BY id") == ["1", "2", "3"]
