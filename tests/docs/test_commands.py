@@ -40,6 +40,7 @@ COPY = "collect (copy|migrate)"
 """These need database servers and no mesh. They have tests of their own."""
 PREREQUISITES = {
     "(pause|cancel|set) weather": ["task delete weather --yes", "submit slow.toml"],
+    "cancel weather --run": ["task delete weather --yes", "submit endless.toml", "run weather"],
     "resume weather": ["task pause weather"],
     "retry weather( --wait)?$": ["task cancel weather"],
     "(watch|wait|errors|export|run) weather": ["task delete weather --yes", "submit weather.toml --wait"],
@@ -58,6 +59,7 @@ PREREQUISITES = {
     "alert test": ["config set alerts.receivers.ops '{url = \"https://chat.example.org\"}'"],
     "alert normal": ["submit unusual.toml --wait"],
     "diff orders --repair": ["submit table.toml --wait"],
+    "diff .*--targets": ["copy 'shops/{target.id}.db' all.db --targets shops.csv"],
     "cluster verify": ["task delete table --yes"],  # it cannot check a table
     "move orders": ["submit moving.toml --wait"],
     "delete old-orders": ["backup restore vault --identity backup.key --task orders --prefix old-"],
@@ -100,6 +102,9 @@ FILES = {
     "broken.toml": WEATHER.replace("in.csv", "broken.csv"),
     "weather.toml": WEATHER,
     "slow.toml": WEATHER + 'schedule = "0 0 1 1 *"',
+    "endless.toml": 'name = "weather"\nschedule = "0 0 1 1 *"\nlimits.rate = 1\nsink.plugin = "discard"\n'
+    'source = {plugin = "bench", records = 100000}',
+    "shops.csv": "id\nacme\n",
     "sales.toml": WEATHER.replace("weather", "sales"),
     "orders.toml": WEATHER.replace("weather", "orders") + 'mode = "incremental"\nincremental = {field = "at"}',
     "tasks/staged.toml": next(text for text in read_blocks(DOCS / "task-file.md", "toml") if "${STAGE" in text),
@@ -190,8 +195,10 @@ def _host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(question, lambda _="": "yes")
     for pause in PAUSES:
         monkeypatch.setattr(pause, 0.02)
-    with closing(sqlite3.connect("shop.db")) as db:
-        db.executescript("CREATE TABLE orders (id INTEGER PRIMARY KEY); INSERT INTO orders VALUES (1)")
+    Path("shops").mkdir()
+    for database in ("shop.db", "shops/acme.db"):
+        with closing(sqlite3.connect(database)) as db:
+            db.executescript("CREATE TABLE orders (id INTEGER PRIMARY KEY); INSERT INTO orders VALUES (1)")
     for name, text in FILES.items():
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).write_text(text)
