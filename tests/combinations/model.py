@@ -30,6 +30,7 @@ class Model:
 
     def __init__(self, case: Case) -> None:
         self._case = case
+        self._holds_deletes = False
         self._transform = TRANSFORMS[case.transform]
         self._has_documents = SOURCES[case.source].key_column == "_id"
         self.constants: dict[str, int] = {}
@@ -114,10 +115,15 @@ class Model:
             self.db.execute(f"UPDATE copy SET is_deleted = true WHERE {is_gone}")
 
     def _remove_missing_keys(self) -> None:
-        """The filter does not apply to the list of keys. An empty source deletes nothing."""
+        """The filter does not apply to the list of keys. After an empty source, deletes wait for a confirmation."""
         keys = f"SELECT {(self.list_columns() | {'_id': 'id'})[self.choose_key()]} FROM {self._select_source()}"
         action = "DELETE FROM copy" if self._case.on_delete == "delete" else "UPDATE copy SET is_deleted = true"
-        self.db.execute(f"{action} WHERE key NOT IN ({keys}) AND EXISTS ({keys})")
+        if not self.db.execute(f"SELECT * FROM copy WHERE key NOT IN ({keys}) AND NOT is_deleted").fetchall():
+            self._holds_deletes = False
+        elif not self.db.execute(keys).fetchall():
+            self._holds_deletes = True
+        if not self._holds_deletes:
+            self.db.execute(f"{action} WHERE key NOT IN ({keys})")
 
     def predict_run(self) -> list[Record] | None:
         """Run the task, and return the rows of the sink. None: a name has no match, so the table must stop."""
