@@ -1,4 +1,4 @@
-"""No module uses a function that could turn input into code."""
+"""No module uses a function that could turn input into code, except the one that imports code from an admin."""
 
 import ast
 import re
@@ -25,6 +25,8 @@ FORBIDDEN_CALLS = {
     "recv_serialized",
 }  # fmt: skip
 ALLOWED_CALLS = {"re.compile", "jmespath.compile"}
+SENT_CODE = ROOT / "plugins/transforms/sent_code.py"
+"""Runs code on nodes with `--accept-code`. tests/node/services/test_code.py checks whose code gets there."""
 SUSPECT_WORD = re.compile(rf"\b({'|'.join(FORBIDDEN_MODULES | FORBIDDEN_CALLS)}|yaml)\b")
 """A module without any of these words need not be parsed."""
 
@@ -49,10 +51,14 @@ def find_unsafe_code(source: str) -> list[str]:
 @pytest.mark.costly
 @pytest.mark.parametrize("package", PACKAGES)
 def test_no_module_turns_bytes_into_code(package: str) -> None:
-    wrong = [
-        f"{path.name}: {hit}" for path in (ROOT / package).rglob("*.py") for hit in find_unsafe_code(path.read_text())
-    ]
+    paths = set((ROOT / package).rglob("*.py")) - {SENT_CODE}
+    wrong = [f"{path.name}: {hit}" for path in paths for hit in find_unsafe_code(path.read_text())]
     assert not wrong, "\n".join(wrong)
+
+
+def test_sent_code_is_executed_in_one_place() -> None:
+    calls = sorted(hit.partition(": ")[2] for hit in find_unsafe_code(SENT_CODE.read_text()))
+    assert calls == ["builtins.__import__", "builtins.__import__", "compile", "exec"]
 
 
 @pytest.mark.parametrize(
@@ -72,7 +78,7 @@ def test_the_check_accepts_harmless_calls() -> None:
 
 @pytest.mark.costly
 def test_only_the_python_transform_imports_a_file_by_its_path() -> None:
-    """It runs what `[exec] functions` allows, as tests/plugins/transforms/test_python.py checks."""
+    """It runs what `[exec] functions` allows, as tests/plugins/transforms/test_python.py checks, and sent code."""
     paths = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
     loaders = [path.name for path in paths if re.search(r"exec_module|load_module\(|runpy", path.read_text())]
-    assert loaders == ["function_code.py"]
+    assert sorted(loaders) == ["function_code.py", SENT_CODE.name]
