@@ -38,7 +38,8 @@ TOML = {
 }
 FILES = {path.name: path.read_text() for path in (ROOT / "examples").glob("*.toml")}
 CONNECTIONS = dict.fromkeys(("api", "helpdesk"), "https://api.example.org") | {
-    name: f"postgresql://me@db.example.org/{name}" for name in ("store", "store-copy", "shop", "reports", "warehouse")
+    name: f"postgresql://me@db.example.org/{name}"
+    for name in ("store", "store-copy", "shop", "reports", "warehouse", "dwh")
 }
 MODES = {"incremental": {"field": "at"}, "range": {"field": "at", "from": "2013-01-01", "to": "2014-01-01"}}
 FIELDS = {"types": {"price": "number", "sold": "date"}, "mask": {"email": "hash"}}
@@ -116,7 +117,7 @@ def test_an_example_is_accepted(name: str, tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.syspath_prepend(PLUGIN)
     text = TOML.get(name) or FILES[name]
     table = fill_variables(tomllib.loads(text), {}, name)
-    if "source" in table:
+    if "source" in table or "steps" in table:
         check_task(table, folders={"default": str(ROOT)} if name in FILES else {})
     elif "contexts" in table:
         msgspec.convert(table, ContextsFile)
@@ -138,12 +139,12 @@ def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
         voters=3,
         connections={
             make_connection_key("default", name): ConnectionInfo(
-                name=name, url=url, plugin=build_source(url)["plugin"], allow_sql=name == "warehouse"
+                name=name, url=url, plugin=build_source(url)["plugin"], allow_sql=name in ("warehouse", "dwh")
             )
             for name, url in CONNECTIONS.items()
         },
         programs=frozenset({"airbyte-cdk", "dbt", "orders", "tap-mysql", "target-csv"})
-        | {"meters.py:read#01", "transforms.py:add_tax#01", "transforms.py:mark_expensive#01"},
+        | {"meters.py:read#01", "rates.py:read#01", "transforms.py:add_tax#01", "transforms.py:mark_expensive#01"},
         as_caller="limit" in table,
     )
     try:
