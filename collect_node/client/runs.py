@@ -64,6 +64,7 @@ class AwaitedRun:
         self._update(task)
 
     async def refresh(self, read: ReadTask) -> Task:
+        """Read the task again, unless the run has ended already, and return `view`."""
         if not self._is_final:
             self._update(await read(self.view.id, self._run_id))
             self._is_final = has_run_ended(self.view)
