@@ -24,6 +24,7 @@ Below them:
     selection   leaves out records that the run did not ask for
     cached      keeps responses, and asks only whether they have changed
     echo        masks the credentials that a server repeats in its response
+    urls        builds URLs without changing their spelling
     fetch       one HTTP exchange, with redirects and size limits
     session     the pooled HTTP session of a process, and the limits on requests
     connector   resolves names and opens sockets under the `[network]` rules

@@ -1,6 +1,6 @@
 """Requests the pages of one endpoint: builds each request, classifies the response and extracts the records."""
 
-from collections.abc import Mapping
+from collections.abc import Collection
 from http import HTTPStatus
 from typing import Any
 
@@ -19,7 +19,8 @@ from plugins.http.paging import PageState, Paginator
 from plugins.http.records import extract_content, split_items
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Credentials
-from plugins.http.template import TemplateValues, render_template, render_url
+from plugins.http.template import TemplateValues, render_params, render_template, render_url
+from plugins.http.urls import parse_url, remove_params, resolve_link, set_params
 from plugins.options.decoding import MASK
 
 PAST_END_STATUSES = frozenset({400, 416, 422})
@@ -58,6 +59,8 @@ class EndpointReader:
         self._headers = {"Accept": "application/json, */*;q=0.5", **options.headers, **endpoint.headers}
         self._paging = Paginator(endpoint)
         self._path = Selector(endpoint.records)
+        self._written_links: dict[str, str] = {}
+        """The links to the next pages as the server wrote them, by their form in a position."""
         self.placeholders = endpoint.placeholders
         self.repeatable = endpoint.method == "GET"
 
@@ -65,6 +68,7 @@ class EndpointReader:
         """Read the page with this state. `values`: the values of all placeholders except the paging ones."""
         values = {**values, **self._paging.build_placeholder_values(state)}
         response = await self._client.send_request(lambda credentials: self._build_request(state, values, credentials))
+        self._written_links.pop(state.get("url", ""), None)
         if self._classify_page(response, state) == "ignore":
             if reason := self._explain_expected_page(response, state):
                 self._client.context.warn(
@@ -80,7 +84,7 @@ class EndpointReader:
             self._client.context.warn(warning)
 
         if following is not None and "url" in following:
-            following["url"] = _strip_own_params(following["url"], response.request.url, self._endpoint.params)
+            following["url"] = self._store_link(following["url"], response.request)
         records, rejected = split_items(content.header + taken, self._endpoint.columns, text=response.format == "csv")
         if count := response.duplicate_keys:
             self._client.context.count_changed_values("any field", DUPLICATE_KEY, count)
@@ -110,7 +114,7 @@ class EndpointReader:
 
     def _build_request(self, state: PageState, values: TemplateValues, credentials: Credentials | None) -> HttpRequest:
         endpoint = self._endpoint
-        url = URL(render_url(endpoint.url, values))
+        url = parse_url(render_url(endpoint.url, values))
         bare = HttpRequest(
             method=endpoint.method,
             url=url,
@@ -122,7 +126,7 @@ class EndpointReader:
         )
 
         if "url" in state:  # the previous page has named the URL of this one
-            url = url.join(URL(state["url"]))
+            url = resolve_link(url, state["url"])
         if self._home is not None and not is_same_origin(self._home, url):  # credentials stay at their origin
             return msgspec.structs.replace(bare, url=url)
 
@@ -132,16 +136,27 @@ class EndpointReader:
             headers.pop("Authorization", None)
         headers |= {name: to_text(text) for name, text in render_template(self._headers, values).items()}
 
-        params: list[tuple[str, str]] = []
-        for name, value in render_template(endpoint.params, values).items():
-            is_set_by_link = "url" in state and name in url.query
-            if not is_set_by_link:
-                items = value if isinstance(value, list) else [value]
-                params += [(name, to_text(item)) for item in items]
+        params = render_params(endpoint.params, values)
+        if "url" in state:
+            url = resolve_link(url, self._restore_link(state["url"], params))
+            params = [(name, value) for name, value in params if name not in url.query]
 
         return msgspec.structs.replace(
-            bare, url=url.update_query(params), headers=headers, body=render_template(endpoint.body, values)
+            bare, url=set_params(url, params), headers=headers, body=render_template(endpoint.body, values)
         )
+
+    def _store_link(self, link: str, request: HttpRequest) -> str:
+        """Return a link without the task's own parameters. They may be secret, so no position may contain them."""
+        sent = {(name, value) for name, value in request.url.query.items() if name in self._endpoint.params}
+        link = str(remove_params(URL(link, encoded=True), lambda _, value: value == MASK))
+        stripped = _strip_params(link, sent)
+        self._written_links[stripped] = link
+        return stripped
+
+    def _restore_link(self, stripped: str, params: Collection[tuple[str, str]]) -> str:
+        """Return a link as the server wrote it, unless the run has resumed or a value such as `{token}` has changed."""
+        link = self._written_links.get(stripped, stripped)
+        return link if _strip_params(link, params) == stripped else stripped
 
     @staticmethod
     def _check_readable(response: HttpResponse) -> None:
@@ -157,9 +172,5 @@ class EndpointReader:
             )
 
 
-def _strip_own_params(next_url: str, request_url: URL, params: Mapping[str, Any]) -> str:
-    """Remove the task's own parameters from the next URL. They may be secret, so no position may contain them."""
-    url = URL(next_url)
-    sent = {pair for pair in request_url.query.items() if pair[0] in params}
-    masked = {pair for pair in url.query.items() if pair[1] == MASK}
-    return str(url.with_query([pair for pair in url.query.items() if pair not in sent | masked]))
+def _strip_params(link: str, params: Collection[tuple[str, str]]) -> str:
+    return str(remove_params(URL(link, encoded=True), lambda name, value: (name, value) in params))

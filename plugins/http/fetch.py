@@ -27,6 +27,7 @@ from plugins.http.body import (
     parse_body,
 )
 from plugins.http.session import MAX_REDIRECTS
+from plugins.http.urls import resolve_link
 from plugins.network.net import explain_connection_error
 from plugins.options.credential_names import Certainty, rate_credential
 from plugins.options.masking import MIN_LENGTH_IN_DATA, mask_text
@@ -241,14 +242,14 @@ def parse_link_headers(headers: Sequence[str], base: URL) -> dict[str, URL]:
         named = {name.lower(): quoted or plain for name, quoted, plain in reversed(_PARAMETER.findall(parameters))}
         for rel in named.get("rel", "").lower().split():
             with contextlib.suppress(ValueError):
-                by_relation.setdefault(rel, base.join(URL(target)))
+                by_relation.setdefault(rel, resolve_link(base, target))
     return by_relation
 
 
 def resolve_redirect(url: URL, location: str) -> URL:
     """Return the target of a redirect. Raises Permanent if it is not a URL with a valid host."""
     try:
-        target = url.join(URL(location))
+        target = resolve_link(url, location)
         if target.scheme in ("http", "https"):
             normalize_host(target.raw_host or "")
     except ValueError:

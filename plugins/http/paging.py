@@ -46,6 +46,7 @@ from plugins.http.options import Endpoint
 from plugins.http.records import PageContent
 from plugins.http.selector import Selector, is_truthy
 from plugins.http.template import PAGING_PLACEHOLDERS
+from plugins.http.urls import resolve_link
 
 PageState = dict[str, Any]
 
@@ -482,7 +483,7 @@ def _rebase_next_url(target: str, response: HttpResponse) -> str:
     Servers behind a proxy name the scheme, host, port and path that they see themselves.
     """
     try:
-        url = response.url.join(URL(target))
+        url = resolve_link(response.url, target)
     except ValueError:
         raise Permanent(f"the address of the next page, {target[:200]!r}, is not a URL", code="paging") from None
     request_url = response.request.url

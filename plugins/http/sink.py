@@ -14,7 +14,6 @@ from collections.abc import Iterator
 from typing import Annotated
 
 import msgspec
-from yarl import URL
 
 from collect_node.plugin import (
     AppendSink,
@@ -46,6 +45,7 @@ from plugins.http.options import check_url_template, find_ignored_formats, repor
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Auth
 from plugins.http.template import find_misspelling, find_placeholders, render_template
+from plugins.http.urls import add_params, parse_url
 
 REJECTION_STATUSES = frozenset({400, 422})
 """Statuses that refuse a record. If a request has several records, the refused one is unknown."""
@@ -130,7 +130,7 @@ class WebhookSink(AppendSink[WebhookOptions]):
         response = await self._client.send_request(
             lambda credentials: HttpRequest(
                 method="POST",
-                url=URL(options.url).extend_query(options.params),
+                url=add_params(parse_url(options.url), options.params.items()),
                 headers={"Content-Type": "application/json", **options.headers, **self._sign_request(body)}
                 | ({} if credentials is None else dict(credentials.headers)),
                 body=body,

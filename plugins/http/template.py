@@ -17,6 +17,7 @@ from urllib.parse import quote
 from collect_node.plugin import Permanent, ordering
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.times import EPOCH
+from plugins.http.urls import SAFE_IN_SEGMENT
 from plugins.options.decoding import find_nearest_name
 from plugins.options.texts import walk_texts
 from plugins.records.formats import EPOCHS, compile_layout
@@ -97,7 +98,7 @@ def render_url(template: str, values: TemplateValues) -> str:
     """Render a URL. Values are escaped, except one at the very start, which is the URL of another resource."""
     start = _PLACEHOLDER.match(template)
     first = "" if start is None else to_text(_format_value(start, values))
-    rest = _render_text(template[start.end() if start else 0 :], values, lambda text: quote(text, safe=""))
+    rest = _render_text(template[start.end() if start else 0 :], values, lambda text: quote(text, SAFE_IN_SEGMENT))
 
     lacks_start = start is not None and not first
     if rest is None or lacks_start:
@@ -105,6 +106,15 @@ def render_url(template: str, values: TemplateValues) -> str:
         remedy = "set incremental.start" if lacking == "since" else "leave it out, or move it to params"
         raise Permanent(f"url: {{{lacking}}} has no value in this request; {remedy}", code="url")
     return first + rest
+
+
+def render_params(template: Mapping[str, Any], values: TemplateValues) -> list[tuple[str, str]]:
+    """Render the parameters of a query as names and values. A list repeats its parameter."""
+    params = []
+    for name, value in render_template(template, values).items():
+        items = value if isinstance(value, list) else [value]
+        params += [(name, to_text(item)) for item in items]
+    return params
 
 
 def _render_text(template: str, values: TemplateValues, escape: Callable[[str], str]) -> str | None:

@@ -77,7 +77,7 @@ def _list_patterns(value: str) -> Iterator[str]:
 
 def _list_escaped_forms(value: str) -> list[str]:
     data = value.encode("utf-8", "surrogatepass")
-    in_urls = (quote(data), quote(data, safe=""), quote_plus(data), quote_plus(data, safe="?/:@!$'()*,"))
+    in_urls = [escape(data, safe=safe) for escape in (quote, quote_plus) for safe in ("", "/", "?/:@!$'()*,")]
     quoted = (json.dumps(value), json.dumps(value, ensure_ascii=False), repr(value))
     return sorted({value, *in_urls, *(text[1:-1] for text in quoted)}, key=lambda form: (-len(form), form))
 

@@ -335,7 +335,7 @@ class SiteClient:
 def _redirect_request(request: SiteRequest, status: int, location: str) -> SiteRequest:
     """Return the request that follows a redirect. Raises Permanent if it must not be followed."""
     old = URL(request.url, encoded=True)
-    new = resolve_redirect(old, location)
+    new = URL(str(resolve_redirect(old, location)))  # normalised, because a crawl compares addresses
     if new.scheme not in ("http", "https"):
         raise Permanent(f"{request.url.partition('?')[0]}: redirects to {new.scheme}:, which is not HTTP", code="url")
     url = f"{new.scheme}://{new.host_port_subcomponent}{new.raw_path_qs}"

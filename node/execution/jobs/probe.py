@@ -211,11 +211,10 @@ async def _reach_web_server(context: PluginContext) -> None:
 
 async def _request_base_url(context: PluginContext) -> str:
     """Request the base URL. Many APIs have nothing there, so only a refusal or a fault of the server is an error."""
-    from yarl import URL
-
     from plugins.http.client import HttpClient
     from plugins.http.fetch import HttpRequest
-    from plugins.http.template import render_template
+    from plugins.http.template import render_params, render_template
+    from plugins.http.urls import parse_url, set_params
 
     options = context.options
 
@@ -223,7 +222,7 @@ async def _request_base_url(context: PluginContext) -> str:
         values = {"token": credentials.token if credentials else None}
         return HttpRequest(
             method="GET",
-            url=URL(options.url).update_query(render_template(options.params, values)),
+            url=set_params(parse_url(options.url), render_params(options.params, values)),
             headers={**(credentials.headers if credentials else {}), **render_template(options.headers, values)},
         )
 
