@@ -16,6 +16,14 @@ Five small parts cover the ways in which APIs differ:
     body        reads JSON, JSON Lines, CSV and XML; `records` finds the records in it
     sign_in     tokens, passwords, logins
 
+If the task does not say where the rows and the next page are:
+
+    choices     chooses the missing options, and keeps them for the run
+    lists       finds the list that holds the rows
+    conventions lists the usual ways of paging that fit a response
+    probing     tests them with a few requests
+    advice      writes the options that the user must set, as for a POST
+
 Below them:
 
     paging      decides which page to request next

@@ -1,5 +1,7 @@
 """Requests the pages of one endpoint: builds each request, classifies the response and extracts the records."""
 
+import asyncio
+import functools
 from collections.abc import Collection
 from http import HTTPStatus
 from typing import Any
@@ -12,12 +14,14 @@ from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.exact_json import to_text
 from plugins.http.answer import classify_response, find_matching_rule
 from plugins.http.cached import store_response
+from plugins.http.choices import Choices, add_options
 from plugins.http.client import HttpClient
+from plugins.http.conventions import Convention
 from plugins.http.fetch import HttpRequest, HttpResponse, is_same_origin
 from plugins.http.options import Endpoint, HttpOptions
 from plugins.http.paging import PageState, Paginator
-from plugins.http.records import extract_content, split_items
-from plugins.http.selector import Selector
+from plugins.http.probing import Sample
+from plugins.http.records import PageContent, extract_content, split_items
 from plugins.http.sign_in import Credentials
 from plugins.http.template import TemplateValues, render_params, render_template, render_url
 from plugins.http.urls import parse_url, remove_params, resolve_link, set_params
@@ -27,6 +31,8 @@ PAST_END_STATUSES = frozenset({400, 416, 422})
 """Some APIs return these statuses, or 404, past the last page."""
 MISSING_PAGE_STATUSES = frozenset({404, 416})
 """These statuses say that a page does not exist. Other errors may also be about a link or cursor that is not valid."""
+MAX_PROBE_WAIT = 65.0
+"""Seconds for which a trial request waits for a rate limit. Most limits count by the second or by the minute."""
 
 
 class ApiPage(msgspec.Struct):
@@ -37,6 +43,8 @@ class ApiPage(msgspec.Struct):
     next: PageState | None = None
     size: int = 0
     not_finite: int = 0
+    next_response: HttpResponse | None = None
+    """The next page, if the search for a way of paging has requested it. A token may be valid only once."""
 
     @property
     def items(self) -> list[Any]:
@@ -57,17 +65,23 @@ class EndpointReader:
         self._client = client
         self._home = home
         self._headers = {"Accept": "application/json, */*;q=0.5", **options.headers, **endpoint.headers}
-        self._paging = Paginator(endpoint)
-        self._path = Selector(endpoint.records)
+        self.choices = Choices(endpoint, client.context.warn)
         self._written_links: dict[str, str] = {}
         """The links to the next pages as the server wrote them, by their form in a position."""
+        self.is_paging_unstated = self.choices.paging.is_unstated
         self.placeholders = endpoint.placeholders
         self.repeatable = endpoint.method == "GET"
 
-    async def read_page(self, state: PageState, values: TemplateValues) -> ApiPage:
-        """Read the page with this state. `values`: the values of all placeholders except the paging ones."""
-        values = {**values, **self._paging.build_placeholder_values(state)}
-        response = await self._client.send_request(lambda credentials: self._build_request(state, values, credentials))
+    async def read_page(
+        self, state: PageState, values: TemplateValues, response: HttpResponse | None = None
+    ) -> ApiPage:
+        """Read the page with this state, from `response` if it has been requested already.
+
+        `values`: the values of all placeholders except the paging ones.
+        """
+        choices = self.choices
+        if response is None:
+            response = await self._request_page(choices.endpoint, choices.paging, state, values)
         self._written_links.pop(state.get("url", ""), None)
         if self._classify_page(response, state) == "ignore":
             if reason := self._explain_expected_page(response, state):
@@ -77,19 +91,74 @@ class EndpointReader:
             return ApiPage(size=len(response.body))
 
         self._check_readable(response)
-        accepted = find_matching_rule(response, self._endpoint.response_actions) is not None
-        content = extract_content(response, self._path, self._endpoint.columns, first=not state, accepted=accepted)
-        taken, following, warnings = self._paging.advance_page(state, response, content)
+        if not state:
+            if choices.has_no_rows(response):
+                return ApiPage(size=len(response.body))
+            choices.choose_rows(response)
+        content = self._extract_content(response, first=not state)
+        choices.check_page(response, content)
+
+        second = None
+        if not state and self._is_at_home(response.request.url):
+            second = await choices.choose_paging(Sample(response, content), functools.partial(self._probe, values))
+        page = self._build_page(state, values, Sample(response, content))
+        page.next_response = second
+        await store_response(self._client.context, response)
+        return page
+
+    def _build_page(self, state: PageState, values: TemplateValues, sample: Sample) -> ApiPage:
+        response, content = sample
+        choices = self.choices
+        taken, following, warnings = choices.paging.advance_page(state, response, content, advice=choices.advice)
         for warning in warnings:
             self._client.context.warn(warning)
 
-        if following is not None and "url" in following:
-            following["url"] = self._store_link(following["url"], response.request)
-        records, rejected = split_items(content.header + taken, self._endpoint.columns, text=response.format == "csv")
+        if following is not None:
+            self._remove_own_params(following, response.request, values)
+        records, rejected = split_items(content.header + taken, choices.endpoint.columns, text=response.format == "csv")
         if count := response.duplicate_keys:
             self._client.context.count_changed_values("any field", DUPLICATE_KEY, count)
-        await store_response(self._client.context, response)
         return ApiPage(records, rejected, following, len(response.body), len(response.not_finite))
+
+    async def _request_page(
+        self, endpoint: Endpoint, paging: Paginator, state: PageState, values: TemplateValues
+    ) -> HttpResponse:
+        values = {**values, **paging.build_placeholder_values(state)}
+        return await self._client.send_request(functools.partial(self._build_request, endpoint, state, values))
+
+    def _extract_content(self, response: HttpResponse, *, first: bool) -> PageContent:
+        accepted = find_matching_rule(response, self._endpoint.response_actions) is not None
+        columns = self.choices.endpoint.columns
+        return extract_content(response, self.choices.path, columns, first=first, accepted=accepted)
+
+    async def _probe(self, values: TemplateValues, convention: Convention, state: PageState) -> Sample | None:
+        """Request a page in a way that the server may not know. Returns None if it refuses."""
+        endpoint = add_options(self._endpoint, convention.options)
+        waited = 0.0
+        while True:
+            response = await self._request_page(endpoint, Paginator(endpoint), state, values)
+            try:
+                return self._read_sample(response)
+            except Retryable as error:
+                # A retry of the shard would begin the search again, and under a tight rate limit never finish it.
+                delay = max(error.after or 0, 1)
+                waited += delay
+                if error.give_up_after is None or waited > MAX_PROBE_WAIT:
+                    raise
+            await asyncio.sleep(delay)
+
+    def _read_sample(self, response: HttpResponse) -> Sample | None:
+        if response.status == HTTPStatus.INTERNAL_SERVER_ERROR:  # some servers answer an unknown parameter so
+            return None
+        try:
+            if classify_response(response, self._endpoint.response_actions, self._client.context.clock()) == "ignore":
+                return None
+            return None if response.parse_error else Sample(response, self._extract_content(response, first=False))
+        except Permanent:
+            return None
+
+    def _is_at_home(self, url: URL) -> bool:
+        return self._home is None or is_same_origin(self._home, url)
 
     def _classify_page(self, response: HttpResponse, state: PageState) -> str:
         """Return "accept" or "ignore" for the page with this state, or raise."""
@@ -99,6 +168,8 @@ class EndpointReader:
             may_be_past_end = bool(state) and response.status in PAST_END_STATUSES
             if response.status != 404 and not may_be_past_end:
                 raise
+            if self.choices.paging.is_past_end(state, refused=response.status not in MISSING_PAGE_STATUSES):
+                return "ignore"
             if reason := self._explain_expected_page(response, state):  # to ignore the status would lose rows
                 raise Permanent(f"{error}; {reason}", code=error.code, fault=error.fault) from None
             rule = f'response_actions = [{{status = {response.status}, action = "ignore"}}]'
@@ -110,10 +181,11 @@ class EndpointReader:
         """Explain why a response without records is not the end of the pages; "" if it may be."""
         rule = find_matching_rule(response, self._endpoint.response_actions)
         is_known_end = response.status in MISSING_PAGE_STATUSES or (rule is not None and rule.when is not None)
-        return self._paging.explain_expected_page(state, refused=response.status >= 400 and not is_known_end)
+        return self.choices.paging.explain_expected_page(state, refused=response.status >= 400 and not is_known_end)
 
-    def _build_request(self, state: PageState, values: TemplateValues, credentials: Credentials | None) -> HttpRequest:
-        endpoint = self._endpoint
+    def _build_request(
+        self, endpoint: Endpoint, state: PageState, values: TemplateValues, credentials: Credentials | None
+    ) -> HttpRequest:
         url = parse_url(render_url(endpoint.url, values))
         bare = HttpRequest(
             method=endpoint.method,
@@ -127,7 +199,7 @@ class EndpointReader:
 
         if "url" in state:  # the previous page has named the URL of this one
             url = resolve_link(url, state["url"])
-        if self._home is not None and not is_same_origin(self._home, url):  # credentials stay at their origin
+        if not self._is_at_home(url):  # credentials stay at their origin
             return msgspec.structs.replace(bare, url=url)
 
         values = {**values, "token": credentials.token if credentials else None}
@@ -140,13 +212,24 @@ class EndpointReader:
         if "url" in state:
             url = resolve_link(url, self._restore_link(state["url"], params))
             params = [(name, value) for name, value in params if name not in url.query]
+        if continuation := state.get("params"):
+            params = [(name, value) for name, value in params if name not in continuation]
+            params += continuation.items()
 
         return msgspec.structs.replace(
             bare, url=set_params(url, params), headers=headers, body=render_template(endpoint.body, values)
         )
 
+    def _remove_own_params(self, state: PageState, request: HttpRequest, values: TemplateValues) -> None:
+        """Remove the task's own parameters from a state. They may be secret, so no position may contain them."""
+        if "url" in state:
+            state["url"] = self._store_link(state["url"], request)
+        if "params" in state:
+            own = render_params(self._endpoint.params, values)
+            state["params"] = dict(pair for pair in state["params"].items() if pair not in own)
+
     def _store_link(self, link: str, request: HttpRequest) -> str:
-        """Return a link without the task's own parameters. They may be secret, so no position may contain them."""
+        """Return a link without the task's own parameters, and remember how the server wrote it."""
         sent = {(name, value) for name, value in request.url.query.items() if name in self._endpoint.params}
         link = str(remove_params(URL(link, encoded=True), lambda _, value: value == MASK))
         stripped = _strip_params(link, sent)

@@ -10,6 +10,7 @@ These are never hints: the fields of the records, the total of a business object
 another list in the same response, and tokens for the next synchronisation.
 """
 
+import contextlib
 import functools
 import re
 from collections.abc import Iterator, Mapping
@@ -18,7 +19,7 @@ from typing import Any, NamedTuple
 
 from plugins.http.fetch import HttpResponse
 from plugins.http.records import PageContent
-from plugins.http.selector import is_truthy
+from plugins.http.selector import Selector, is_truthy
 
 MAX_CERTAIN_DISTANCE = 2
 """The most objects between a certain hint and the path to the records. Objects such as `meta` do not count."""
@@ -57,27 +58,25 @@ _UNCERTAIN_NAMES = {
     rf"(count|size|available)?|(nb|num|numberof){_ROWS}|{_ROWS}(count|total)|(full|filtered|overall)count",
     Kind.PAGES: "(total|nb|num|numberof|max)?pages|(total)?pages?count|(last|total|max)page",
 }
-_PAGING_OBJECT = re.compile(
+PAGING_OBJECT = re.compile(
     r".*(meta|metadata|pagination|paging|pager|links|cursors?)|(page|results?|search|query|list|response)?info"
     r"|pages?|hydraview"
 )
-_PAGING_FIELD = re.compile(
+PAGING_FIELD = re.compile(
     r"(current|per|total)?pages?(size|number)?|limit|offset|skip|start(at|index)|maxresults|has(more|next).*"
     r"|pageable|numberofelements"
 )
 """Fields which show that their object describes a page."""
-_UNRELATED_OBJECT = re.compile(
+UNRELATED_OBJECT = re.compile(
     r"shards|clusters|aggregations|aggs|.*facet.*|ratelimits?|quota|usage|credits|timings?|profile|debug|cost|price"
     r"|amounts?|params|parameters|request|filters?"
 )
 """Objects that count something other than records, or that repeat the request."""
-_BUSINESS_FIELD = re.compile(
-    r"number|currency(code)?|subtotal|tax|customer|(order|invoice|cart|receipt)(id|no|number)?"
-)
+BUSINESS_FIELD = re.compile(r"number|currency(code)?|subtotal|tax|customer|(order|invoice|cart|receipt)(id|no|number)?")
 """Fields which show that their object is a thing such as an order, whose `total` is a price."""
 _ID_FIELD = re.compile(r"id|uuid|guid")
 _AMOUNT_FIELD = re.compile(r".*(amount|price|total|cost|sum|quantity|qty)")
-_RESULT_LISTS = frozenset({"results", "data", "records", "rows", "hits", "nodes", "edges", "entry", "entries", "value"})
+RESULT_LISTS = frozenset({"results", "data", "records", "rows", "hits", "nodes", "edges", "entry", "entries", "value"})
 """Names for the list in an envelope. `items` is not among them, because orders have items too."""
 _HEADER_PREFIX = re.compile(r"^(x-)?(wp-|ms-)?(pagination-)?", re.IGNORECASE)
 _CONTENT_RANGE = re.compile(r"(?!bytes)(?:\w+[ =])?(?:\d+-\d+|\*)/(\d+)")
@@ -95,6 +94,13 @@ class Hint(NamedTuple):
     def __str__(self) -> str:
         value = not self.value if self.inverted else self.value
         return f"{self.path} = {str(value)[:80]}"
+
+    def find_selector(self, response: HttpResponse) -> str | None:
+        """Return the path as a value for the option `next`; None if it only describes the place."""
+        with contextlib.suppress(ValueError):
+            if Selector(self.path).extract_value(response) == self.value:
+                return self.path
+        return None
 
 
 class _Place(NamedTuple):
@@ -116,6 +122,10 @@ class Envelope:
 
     def __init__(self, response: HttpResponse, content: PageContent, cursor_holder: Any = None) -> None:
         self._count = content.count
+        self._has_page_links = not response.links.keys().isdisjoint({"first", "last", "prev"})
+        self.numbers: dict[str, int] = {}
+        """The integers beside the records, by name. They often repeat the parameters of the request."""
+
         hints = list(_read_headers(response, content.count))
         if content.is_whole_document:
             hints += _read_whole_document(response.document)
@@ -123,6 +133,7 @@ class Envelope:
             hints += _read_failed_shards(response.document)
             for place in _walk_envelope(response.document, content, cursor_holder):
                 hints += _read_object(place, content.name, content.count)
+                self.numbers |= {key: value for key, value in place.fields.items() if type(value) is int}
 
         # A parameter that the response repeats, such as `count=50` for the page size, says nothing about the data.
         sent = _list_parameters(response)
@@ -134,11 +145,23 @@ class Envelope:
         hints = [hint for hint in self._hints if hint.kind is kind]
         return [hint for hint in hints if hint.certain] or hints
 
-    @property
-    def next_url(self) -> str | None:
-        """The address of the next page, if the response names one."""
+    def find_link(self) -> Hint | None:
+        """Return the address of the next page, if the response names one."""
         tokens = (hint for hint in self._hints if hint.kind is Kind.TOKEN and hint.certain)
-        return next((hint.value for hint in tokens if is_url(hint.value) and "next" in hint.path.lower()), None)
+        return next((hint for hint in tokens if is_link(hint) and "next" in hint.path.lower()), None)
+
+    def find_promise(self) -> Hint | None:
+        """Return a flag or a count which says that rows follow a first page."""
+        flag = self.find_flag(Kind.MORE) or self.find_flag(Kind.TRUNCATED)
+        return flag or self.find_total(above=self._count) or self.find_page_count(above=1)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether a first page has the means to announce more, and does not. A `count` may be that of the page."""
+        if self.find_promise() or self.find_token():
+            return False
+        hints = (hint for hint in self._hints if hint.kind is not Kind.INCOMPLETE)
+        return self._has_page_links or any(hint.certain or hint.kind is Kind.PAGES or hint.value == 0 for hint in hints)
 
     @property
     def is_last_page(self) -> bool:
@@ -232,6 +255,16 @@ def is_url(value: Any) -> bool:
     return isinstance(value, str) and value.startswith(("http://", "https://", "/", "?"))
 
 
+def is_link(token: Hint) -> bool:
+    """Check whether a token is a URL, also a relative one such as `Books?$skiptoken=20`."""
+    if not isinstance(token.value, str):
+        return False
+    name = normalize_name(token.path.rpartition(".")[2])
+    if re.search(r"^https?://|\?[^=]+=", token.value) or name.endswith(("link", "url", "uri", "href")):
+        return True
+    return is_url(token.value) and not name.endswith(("token", "cursor", "marker"))  # Base64 may begin with a slash
+
+
 def _walk_envelope(document: Any, content: PageContent, cursor_holder: Any) -> Iterator[_Place]:
     """Yield the objects of a document that may describe the page, the outer ones first."""
     on_path = {id(node) for node in (*content.ancestors, cursor_holder)}
@@ -244,11 +277,11 @@ def _walk_envelope(document: Any, content: PageContent, cursor_holder: Any) -> I
         if not isinstance(node, dict):
             continue
 
-        is_paging = bool(_PAGING_OBJECT.fullmatch(name)) or _has_field(node, _PAGING_FIELD)
+        is_paging = bool(PAGING_OBJECT.fullmatch(name)) or has_field(node, PAGING_FIELD)
         is_business = not is_paging and _is_business_object(node, name, content)
         if id(node) in on_path or node is document:
             place = _Place(prefix, node, 0, is_paging, is_business)
-        elif _UNRELATED_OBJECT.fullmatch(name) or _is_other_collection(node, name, content.name):
+        elif UNRELATED_OBJECT.fullmatch(name) or _is_other_collection(node, name, content.name):
             continue
         elif is_paging:
             place = _Place(prefix, node, outer.distance, is_paging)
@@ -258,46 +291,46 @@ def _walk_envelope(document: Any, content: PageContent, cursor_holder: Any) -> I
         yield place
         for key, value in node.items():
             if isinstance(value, dict | list):
-                queue.append((f"{prefix}{key}.", _normalize_name(key), value, place))
+                queue.append((f"{prefix}{key}.", normalize_name(key), value, place))
 
 
-def _has_field(node: Mapping[str, Any], pattern: re.Pattern[str]) -> bool:
-    return any(pattern.fullmatch(_normalize_name(key)) for key in node)
+def has_field(node: Mapping[str, Any], pattern: re.Pattern[str]) -> bool:
+    return any(pattern.fullmatch(normalize_name(key)) for key in node)
 
 
 def _is_business_object(node: dict[str, Any], name: str, content: PageContent) -> bool:
     """Check whether an object is a thing such as an order, and not an envelope."""
-    if any(isinstance(node.get(key), list) for key in _RESULT_LISTS):
+    if any(isinstance(node.get(key), list) for key in RESULT_LISTS):
         return False
-    if _BUSINESS_FIELD.fullmatch(name) or _has_field(node, _BUSINESS_FIELD):
+    if BUSINESS_FIELD.fullmatch(name) or has_field(node, BUSINESS_FIELD):
         return True
 
     # An envelope may have an `id` too, that of the request or of a playlist. The lines of an order have amounts.
     holds_records = bool(content.items) and node.get(content.name) is content.source
     records = (item for item in content.items if isinstance(item, dict))
-    if holds_records and not any(_has_field(record, _AMOUNT_FIELD) for record in records):
+    if holds_records and not any(has_field(record, _AMOUNT_FIELD) for record in records):
         return False
-    return _has_field(node, _ID_FIELD)
+    return has_field(node, _ID_FIELD)
 
 
 def _is_other_collection(node: dict[str, Any], name: str, list_name: str) -> bool:
     """Check whether an object beside the records is the envelope of another list."""
-    if _PAGING_OBJECT.fullmatch(name):
+    if PAGING_OBJECT.fullmatch(name):
         return False
-    return any(isinstance(node.get(key), list) for key in (*_RESULT_LISTS, "items", list_name))
+    return any(isinstance(node.get(key), list) for key in (*RESULT_LISTS, "items", list_name))
 
 
 def _read_object(place: _Place, list_name: str, count: int) -> Iterator[Hint]:
     """Yield the hints among the fields of one object. `list_name`, `count`: the name and length of the page's list."""
     is_near = place.distance <= MAX_CERTAIN_DISTANCE
     for key, value in place.fields.items():
-        name = _normalize_name(key)
+        name = normalize_name(key)
         path = place.prefix + key
         if name in ("link", "links") and isinstance(value, list) and not place.is_business:
             yield from _read_link_list(path, value, certain=is_near)
             continue
 
-        for kind, certain in _classify_name(name, _normalize_name(list_name)):
+        for kind, certain in classify_name(name, normalize_name(list_name)):
             hint = _read_value(Hint(kind, path, value, certain and is_near))
             if hint is None or _means_something_else(hint, name, place, count):
                 continue
@@ -341,6 +374,9 @@ def _read_token(hint: Hint) -> Hint:
         return hint._replace(kind=Kind.MORE)
     if isinstance(value, dict) and "href" in value:  # a link of HAL
         return hint._replace(path=f"{hint.path}.href", value=value["href"])
+    for key in ("url", "uri", "link"):
+        if isinstance(value, dict) and is_url(value.get(key)):
+            return hint._replace(path=f"{hint.path}.{key}", value=value[key])
 
     parts = value.values() if isinstance(value, dict) else [value]
     is_set = any(is_truthy(part) and part not in (-1, "-1") for part in parts)
@@ -400,8 +436,8 @@ def _read_headers(response: HttpResponse, count: int) -> Iterator[Hint]:
 
     place = _Place("header:", {}, is_paging=True)
     for header, text in response.headers.items():
-        name = _normalize_name(_HEADER_PREFIX.sub("", header))
-        for kind, certain in _classify_name(name, ""):
+        name = normalize_name(_HEADER_PREFIX.sub("", header))
+        for kind, certain in classify_name(name, ""):
             hint = _read_value(Hint(kind, place.prefix + header, text, certain))
             if hint is not None and not _means_something_else(hint, name, place, count):
                 yield hint
@@ -413,11 +449,11 @@ def _list_parameters(response: HttpResponse) -> set[tuple[str, str]]:
     pairs = list(request.url.query.items())
     if isinstance(request.body, dict):
         pairs += [(name, str(value)) for name, value in request.body.items()]
-    return {(_normalize_name(name), value) for name, value in pairs}
+    return {(normalize_name(name), value) for name, value in pairs}
 
 
 def _is_echo(hint: Hint, parameters: set[tuple[str, str]]) -> bool:
-    return (_normalize_name(hint.path.rpartition(".")[2]), str(hint.value)) in parameters
+    return (normalize_name(hint.path.rpartition(".")[2]), str(hint.value)) in parameters
 
 
 def _is_sum_of_amounts(hint: Hint, items: list[Any]) -> bool:
@@ -427,12 +463,12 @@ def _is_sum_of_amounts(hint: Hint, items: list[Any]) -> bool:
     if not items or not all(isinstance(item, dict) for item in items):
         return False
 
-    columns = ([item.get(key) for item in items] for key in items[0] if _AMOUNT_FIELD.fullmatch(_normalize_name(key)))
+    columns = ([item.get(key) for item in items] for key in items[0] if _AMOUNT_FIELD.fullmatch(normalize_name(key)))
     return any(all(type(value) is int for value in column) and sum(column) == hint.value for column in columns)
 
 
 @functools.lru_cache(maxsize=1024)
-def _classify_name(name: str, list_name: str) -> tuple[tuple[Kind, bool], ...]:
+def classify_name(name: str, list_name: str) -> tuple[tuple[Kind, bool], ...]:
     """Return what a field of this name may say, and whether for certain. `lastpage` may be a flag or a number."""
     if list_name and name in (f"total{list_name}", f"{list_name}total", f"{list_name}count", f"{list_name[:-1]}count"):
         return ((Kind.TOTAL, bool(re.fullmatch(_CERTAIN_NAMES[Kind.TOTAL], name))),)
@@ -441,6 +477,6 @@ def _classify_name(name: str, list_name: str) -> tuple[tuple[Kind, bool], ...]:
     return tuple(kinds.items())
 
 
-def _normalize_name(key: str) -> str:
+def normalize_name(key: str) -> str:
     """Return a name in lower case and without punctuation. A very long key is data, and not worth matching."""
     return re.sub(r"[\W_]", "", key[:80]).lower()

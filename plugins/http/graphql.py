@@ -19,7 +19,7 @@ _RESPONSE_KEYS = frozenset({"data", "errors", "extensions"})
 def find_graphql_errors(response: HttpResponse) -> list[Any]:
     """Return the errors of a GraphQL response. An ordinary field named `errors` in another response gives none."""
     document = response.document
-    is_graphql = _is_graphql_request(response.request)
+    is_graphql = is_graphql_request(response.request)
     is_batch = is_graphql and isinstance(document, list) and isinstance(response.request.body, list)
 
     reported = []
@@ -49,7 +49,7 @@ def build_graphql_error(response: HttpResponse, errors: list[Any], *, has_rows: 
     return Permanent(message, code=code)
 
 
-def _is_graphql_request(request: HttpRequest) -> bool:
+def is_graphql_request(request: HttpRequest) -> bool:
     """Check for the usual address of GraphQL, or for a query in its syntax."""
     if request.url.path.lower().rstrip("/").endswith(("graphql", "graphql.json", "/gql")):
         return True

@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 from collect_node.plugin import CollectError, Dropped, Permanent
 from plugins.concurrency import cancel_and_wait
 from plugins.http.endpoint import ApiPage, EndpointReader
-from plugins.http.paging import PageState
+from plugins.http.fetch import HttpResponse
+from plugins.http.paging import PageState, RepeatGuard
 from plugins.http.selector import Selector
 from plugins.http.session import MAX_CONNECTIONS
 from plugins.http.template import TemplateValues
@@ -142,6 +143,8 @@ class NestedEndpoints:
         state: PageState | None = start
         earlier = None
         count = 0
+        response = None
+        repeats = RepeatGuard()
         while state is not None:
             address = omit_keys(state, "read")  # the count goes on growing in a circle
             if address == earlier:
@@ -153,17 +156,22 @@ class NestedEndpoints:
                 earlier = address
 
             if first is None:
-                page = await self._read_page(depth, state, values)
+                page = await self._read_page(depth, state, values, response)
             else:
                 page = await first
             first = None
+            if self._levels[depth].is_paging_unstated:
+                repeats.check_rows(page.records)
             yield page, state
             state = page.next
+            response = page.next_response
 
-    async def _read_page(self, depth: int, state: PageState, values: TemplateValues) -> ApiPage:
+    async def _read_page(
+        self, depth: int, state: PageState, values: TemplateValues, response: HttpResponse | None = None
+    ) -> ApiPage:
         try:
             async with self._request_slots:
-                return await self._levels[depth].read_page(state, values)
+                return await self._levels[depth].read_page(state, values, response)
         except Permanent as error:
             is_first_page_of_parent = depth > 0 and not state
             if not is_first_page_of_parent or error.code not in NOT_FOUND_CODES:

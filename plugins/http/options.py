@@ -56,7 +56,7 @@ class Endpoint(PluginOptions, kw_only=True):
     records: Annotated[
         str,
         about(
-            "Where the response has its rows. By default the response is a list of rows, or one row.",
+            "Where the response has its rows. By default the list that clearly holds them, or the whole response.",
             "data.items",
         ),
     ] = ""
@@ -68,8 +68,8 @@ class Endpoint(PluginOptions, kw_only=True):
     next: Annotated[
         str | None,
         about(
-            "Where the response has the URL of the next page, or the value for `{cursor}`. By default the `Link` "
-            'header. `""`: read one page only.',
+            "Where the response has the URL of the next page, or the value for `{cursor}`. An object becomes "
+            'parameters. By default detected. `""`: read one page only.',
             "meta.next_cursor",
         ),
     ] = None

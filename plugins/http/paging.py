@@ -1,7 +1,8 @@
 """Decides which page to request next. Pure: the state of a page and its content in, the state of the next page out.
 
-State. The state names the page to request: `{}` (the first page), `{"page": n}`, `{"offset": n}`, `{"cursor": value}`
-or `{"url": path and query}`. It is stored in the shard's position, so a shard resumes with exactly that page.
+State. The state names the page to request: `{}` (the first page), `{"page": n}`, `{"offset": n}`, `{"cursor": value}`,
+`{"url": path and query}` or `{"params": an object of continuation values}`. It is stored in the shard's position, so a
+shard resumes with exactly that page.
 
 The end. A page without records ends numbered pages, and so does a page that repeats the one before (`"was"` is its
 checksum), because some servers repeat it past the last page. Cursors and URLs end when there is no next one, or
@@ -11,6 +12,8 @@ although the response says that there is more: with a flag, or with a total that
 
 An ignored status ends the pages too, but its response says nothing about them. So the state keeps what the page before
 said: `"promised"` if it announced another page, and `"bare"` if its link looked more like a cursor than like a URL.
+`"final"` marks a number past the end that the API has announced. A server may refuse it. Others begin again, which
+`"began_with"`, the checksum of the first page, shows.
 
 Nested records. For `orders[].lines[]`, the API pages the orders. So offsets, totals and the end go by these *entries*,
 not by the records. A few APIs count the records and only group them; then the next page overlaps with this one.
@@ -47,6 +50,7 @@ from plugins.http.records import PageContent
 from plugins.http.selector import Selector, is_truthy
 from plugins.http.template import PAGING_PLACEHOLDERS
 from plugins.http.urls import resolve_link
+from plugins.options.decoding import MASK
 
 PageState = dict[str, Any]
 
@@ -56,6 +60,8 @@ others hand out new cursors for ever. Only the user can tell which it is, so exc
 """
 MAX_EMPTY_PROMISED = 10_000
 """The same limit for pages which say that there is more."""
+MAX_REPEATED_PAGES = 20
+"""Pages in a row with the same rows. A few may be right: some APIs repeat rows to continue the lists inside them."""
 
 CHECKSUM_RECORDS = 20
 """Records at both ends of a page that are compared with the page before. All of them would cost too much."""
@@ -79,6 +85,7 @@ class _Page:
     response: HttpResponse
     content: PageContent
     envelope: Envelope
+    advice: str
     warnings: list[str] = dataclasses.field(default_factory=list)
 
     def report_loss(self, message: str, *, certain: bool) -> None:
@@ -88,10 +95,36 @@ class _Page:
         self.warnings.append(f"rows may be missing: {message}")
 
 
-class Paginator:
-    """How the pages of one endpoint follow each other. `kind`: page, offset, cursor, url, or once for a single page."""
+class RepeatGuard:
+    """Stops pages that bring the same rows again and again, each time with a new link or cursor."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
+    def __init__(self) -> None:
+        self._checksum: int | None = None
+        self._repeats = 0
+
+    def check_rows(self, rows: list[Any]) -> None:
+        identities = identify_rows(rows[:CHECKSUM_RECORDS])
+        checksum = _compute_checksum(identities)
+        # Where the rows of one page are equal, as with a single column, equal pages are no fault.
+        are_distinct = len(identities) > 1 and len(set(identities)) == len(identities)
+        self._repeats = self._repeats + 1 if are_distinct and checksum == self._checksum else 0
+        self._checksum = checksum
+        if self._repeats >= MAX_REPEATED_PAGES:
+            raise Permanent(
+                f"{self._repeats} pages in a row have the same rows, and each leads to another page; set the option "
+                "next, or say with has_more when the pages end",
+                code="paging",
+            )
+
+
+class Paginator:
+    """How the pages of one endpoint follow each other. `kind`: page, offset, cursor, url, or once for a single page.
+
+    `is_chosen`: the task has not stated the parameter, so nobody has looked at how the server ends its pages.
+    """
+
+    def __init__(self, endpoint: Endpoint, *, is_chosen: bool = False) -> None:
+        self._is_chosen = is_chosen
         used = endpoint.placeholders
         self.kind = next((kind for kind in PAGING_PLACEHOLDERS if kind in used), "url")
         self._first = 0
@@ -106,6 +139,7 @@ class Paginator:
         self._next = Selector(endpoint.next) if endpoint.next else None
         self._more = Selector(endpoint.has_more) if endpoint.has_more else None
         self._records = Selector(endpoint.records or "@")
+        self.is_unstated = self.kind == "url" and self._next is None
 
     def build_placeholder_values(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Return the placeholders that request the page with this state."""
@@ -113,11 +147,16 @@ class Paginator:
             return {self.kind: state.get(self.kind, self._first)}
         return {"cursor": state.get("cursor")}
 
-    def advance_page(self, state: PageState, response: HttpResponse, content: PageContent) -> Advance:
-        """Decide what follows the page that was read. Raises Permanent if the pages end although there is more."""
+    def advance_page(
+        self, state: PageState, response: HttpResponse, content: PageContent, *, advice: str = ""
+    ) -> Advance:
+        """Decide what follows the page that was read.
+
+        Raises Permanent if the pages end although there is more. The error proposes the options in `advice`.
+        """
         if state.get("unit") == "records":  # the API counts the nested records, not the entries that hold them
             content = dataclasses.replace(content, entries=content.items)
-        page = _Page(state, response, content, Envelope(response, content, self._find_cursor_holder(response)))
+        page = _Page(state, response, content, Envelope(response, content, self._find_cursor_holder(response)), advice)
         if flag := page.envelope.find_flag(Kind.INCOMPLETE):
             page.warnings.append(
                 f"the API says that its answer lacks rows ({flag.path} = {to_text(flag.value)}); ask for less at once, "
@@ -142,8 +181,27 @@ class Paginator:
         elif self._is_page_promised(page):
             following["promised"] = True
         self._compare_totals(page, taken, following)
+        if following is not None and self._is_final_page(page, following):
+            following["final"] = True
         _check_nested_lists(page, is_only_page=not state and following is None)
         return Advance(taken, following, page.warnings)
+
+    def _is_final_page(self, page: _Page, following: PageState) -> bool:
+        """Check whether the API says that a numbered page is the last one."""
+        if self.kind not in ("page", "offset") or "promised" in following or "seen" in following:
+            return False
+        if "read" in following:
+            return bool(following["read"] >= following["total"])
+        counts_pages = self.kind == "page" and page.envelope.find_page_count(above=0) is not None
+        return counts_pages or page.envelope.is_last_page or (not page.state and page.envelope.is_complete)
+
+    def is_past_end(self, state: PageState, *, refused: bool) -> bool:
+        """Check whether an error for the page with this state only means that the pages have ended."""
+        if state.get("final"):
+            return True
+        # Without a word from the API, a refusal after a full page may be a limit on the depth.
+        looks_past_end = "short" in state or (self._is_chosen and "was" in state and not refused)
+        return looks_past_end and not self.explain_expected_page(state, refused=refused)
 
     def explain_expected_page(self, state: PageState, *, refused: bool) -> str:
         """Explain why the page with this state should exist; "" if the pages may well have ended before it.
@@ -161,7 +219,7 @@ class Paginator:
         if state.get("promised"):
             return f"the page before said that there is more; {remedy}"
 
-        is_named_by_api = "url" in state or "cursor" in state
+        is_named_by_api = not state.keys().isdisjoint({"url", "cursor", "params"})
         if refused and is_named_by_api and "read" not in state:  # for example, the cursor has expired
             return (
                 "the page before named this one; check how the pages are requested. If the API always ends its pages "
@@ -246,8 +304,12 @@ class Paginator:
         """Advance by page number or offset. The module's docstring explains the steps."""
         state = page.state
         entries = page.content.entries
-        checksum = _compute_checksum(entries)
-        if not entries or checksum == state.get("was"):
+        checksum = _compute_checksum(identify_rows(entries) if self._is_chosen else entries)
+        may_begin_again = self._is_chosen or "final" in state or "short" in state
+        begins_again = may_begin_again and checksum == state.get("began_with")
+        if begins_again and "final" in state:  # the hints in it are those of the first page
+            return [], None
+        if not entries or checksum == state.get("was") or begins_again:
             self._check_last_number(page)
             return [], None
 
@@ -259,6 +321,7 @@ class Paginator:
             taken, following = self._advance_page_number(state, page.content)
 
         following["was"] = checksum
+        following["began_with"] = state.get("began_with") if state else checksum
         is_below_total = state.get("read", 0) < state.get("total", 0)
         if not page.content.items and not is_below_total:
             following["empty"] = self._count_empty_pages(page, promised=self._more is not None)
@@ -307,7 +370,7 @@ class Paginator:
         count = len(page.content.entries)
         number = state.get(self.kind, self._first)
         is_second_page = number - self._first == (1 if self.kind == "page" else count)
-        if len(page.content.items) > 1 and is_second_page:
+        if len(page.content.items) > 1 and is_second_page and not self._is_chosen:  # a chosen parameter has been tested
             raise Permanent(
                 f"{self.kind} {number} has the same rows as the one before; check that the server knows the "
                 f"parameter with {{{self.kind}}}",
@@ -342,11 +405,11 @@ class Paginator:
     def _advance_by_link(self, page: _Page) -> PageState | None:
         """Return the state of the page that this one names with a cursor or a URL; None at the end."""
         envelope = page.envelope
-        next_value = envelope.next_url if self._next is None else self._next.extract_value(page.response)
+        next_value = self._read_next_value(page)
         promised = self._more is not None or envelope.find_flag(Kind.MORE) is not None
         following = {"cursor": next_value}
         if next_value and self.kind != "cursor":
-            following = {"url": _rebase_next_url(str(next_value), page.response)}
+            following = build_link_state(next_value, page.response)
 
         if not next_value:
             self._check_no_more_pages(page, repeats=False)
@@ -365,6 +428,17 @@ class Paginator:
         if not page.content.entries:
             following["empty"] = self._count_empty_pages(page, promised=promised)
         return following
+
+    def _read_next_value(self, page: _Page) -> Any:
+        if self._next is None:
+            link = page.envelope.find_link()
+            return None if link is None else link.value
+
+        value = self._next.extract_value(page.response)
+        if self.kind == "url" and isinstance(value, dict):
+            return {name: part for name, part in value.items() if part is not None}
+        marks_end = value in (-1, "-1") and "next" in self._next.path.lower()
+        return None if marks_end else value
 
     def _count_empty_pages(self, page: _Page, *, promised: bool) -> int:
         """Return the number of empty pages in a row, including this one. Raises Permanent if there are too many."""
@@ -422,6 +496,8 @@ class Paginator:
         path = self._next.path if self._next is not None else ""
         lacking = repr(path) if first else f"new {path!r}"
         problem = f"it has no {lacking}; correct next" if path else "not where; set next, or place {page} or {offset}"
+        if page.advice and not path:
+            problem = f"the task reads one page; set {page.advice}"
         alternative = '. If the first page is enough, set next = ""' if first else ""
         page.report_loss(
             f"the response says that there is more ({hint}), but {problem}{alternative}", certain=hint.certain
@@ -460,6 +536,22 @@ def _check_nested_lists(page: _Page, *, is_only_page: bool) -> None:
             "lists, or request each list by itself with [source.parent]",
             certain=False,
         )
+
+
+def build_link_state(target: Any, response: HttpResponse) -> PageState:
+    """Return the state of the page that a URL names, or an object of continuation values."""
+    if isinstance(target, dict):
+        return {"params": {name: to_text(value) for name, value in target.items() if value not in (None, MASK)}}
+    return {"url": _rebase_next_url(str(target), response)}
+
+
+def identify_rows(rows: list[Any]) -> list[bytes]:
+    """Return what tells each row from others: its id, since other fields may change between requests, or all of it."""
+    for name in ("id", "_id", "Id", "ID", "uuid"):
+        ids = [msgspec.json.encode(row[name]) for row in rows if isinstance(row, dict) and name in row]
+        if len(set(ids)) == len(rows):
+            return ids
+    return [msgspec.json.encode(row) for row in rows]
 
 
 def _compute_checksum(items: list[Any]) -> int:

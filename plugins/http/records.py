@@ -15,7 +15,7 @@ from plugins.http.selector import Selector
 _MESSAGE_KEYS = frozenset({"error", "errors", "message", "Message", "msg", "detail", "errorMessage", "error_message"})
 _STATUS_KEYS = frozenset({"code", "errorCode", "error_code", "ok", "status", "statusCode", "success", "title", "type"})
 """The keys of an object that is only a message, such as `{"code": 401, "message": "Session expired"}`."""
-_COLUMN_KEYS = frozenset({"columns", "fields", "header", "headers"})
+COLUMN_KEYS = frozenset({"columns", "fields", "header", "headers"})
 _POSITION_KEYS = frozenset({"page", "offset", "limit", "start", "skip"})
 """The keys of an envelope that an API wraps in a list, as in `[{"page": 1, "rows": […]}]`."""
 
@@ -132,26 +132,34 @@ def _list_items(response: HttpResponse, path: Selector, selected: Any, *, first:
         )
     if _is_columnar(selected):
         return [dict(zip(selected, row, strict=True)) for row in zip(*selected.values(), strict=True)]
-    if not path.path and (lists := dict(_find_lists(selected))):
-        _require_single_record(response, selected, lists)
+    if not path.path and not is_single_record(selected):
+        raise _build_list_error(response, selected)
     return [selected]
 
 
-def _require_single_record(response: HttpResponse, document: dict[str, Any], lists: dict[str, list[Any]]) -> None:
-    """Raise Permanent if one of the lists seems to hold the records, and suggest the longest.
+def is_single_record(document: dict[str, Any]) -> bool:
+    """Check that no list in a document may hold the records.
 
     Lists of lists are rows only beside a list of their columns, or beside other lists of records. A record may have
     such a value too, for example the coordinates of a line.
     """
-    columns = next((value for key, value in document.items() if key in _COLUMN_KEYS and _is_header(value)), None)
-    if columns is None and all(items and isinstance(items[0], list) for items in lists.values()):
-        return
+    has_columns = _find_header(document) is not None
+    return all(items and isinstance(items[0], list) and not has_columns for _, items in _find_lists(document))
 
+
+def _find_header(document: dict[str, Any]) -> list[str] | None:
+    return next((value for key, value in document.items() if key in COLUMN_KEYS and _is_header(value)), None)
+
+
+def _build_list_error(response: HttpResponse, document: dict[str, Any]) -> Permanent:
+    """Build the error for a document in which no list was chosen. It suggests the longest."""
+    lists = dict(_find_lists(document))
+    columns = _find_header(document)
     best = max(lists, key=lambda name: len(lists[name]))
     setting = f'records = "{best}"'
     if columns is not None and lists[best] and isinstance(lists[best][0], list):
         setting += f" and columns = {json.dumps(columns, ensure_ascii=False)}"
-    raise Permanent(
+    return Permanent(
         f"{response.request}: the response is an object with a list in {', '.join(lists)[:200]}; set {setting}, "
         'or records = "@" if the whole object is one row',
         code="records",
@@ -204,6 +212,11 @@ def _parse_header(header: list[Any]) -> list[str]:
     return list(names)
 
 
+def reports_error(document: dict[str, Any]) -> bool:
+    denies_success = document.get("success") is False or document.get("ok") is False
+    return denies_success or bool(document.get("error") or document.get("errors"))
+
+
 def _is_error_body(document: Any, records: Any, *, first: bool, whole: bool) -> bool:
     """Check whether a response with a success status is an error message in place of a page.
 
@@ -212,9 +225,7 @@ def _is_error_body(document: Any, records: Any, *, first: bool, whole: bool) -> 
     if not isinstance(document, dict):
         return False
 
-    denies_success = document.get("success") is False or document.get("ok") is False
-    has_error = document.get("error") or document.get("errors")
-    if (denies_success or has_error) and not whole and not records:
+    if reports_error(document) and not whole and not records:
         return True
 
     only_message = document.keys() <= _MESSAGE_KEYS | _STATUS_KEYS and any(map(document.get, _MESSAGE_KEYS))

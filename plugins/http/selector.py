@@ -6,6 +6,7 @@ such as `@odata.nextLink`. All other paths are JMESPath (jmespath.org), so they 
 
 import json
 import re
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jmespath
@@ -102,6 +103,13 @@ class Selector:
         if isinstance(value, list) and operation not in ("", "slice"):
             return Origin(value, keys, ancestors, value)
         return Origin(value, keys, ancestors)
+
+
+def join_path(keys: Sequence[str]) -> str:
+    """Return the path along these keys: a plain one if their spelling allows it."""
+    plain = ".".join(keys)
+    is_plain = _PLAIN_PATH.fullmatch(plain) and not any("." in key for key in keys[:-1])
+    return plain if is_plain else ".".join(map(_quote_key, keys))
 
 
 def _quote_key(key: str) -> str:

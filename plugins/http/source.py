@@ -6,6 +6,7 @@ page is a batch. The rate limit counts requests.
 The position is `{"done": true}` at the end. Otherwise it names the next page, as `plugins.http.levels` explains. If
 the time to collect is cut into windows, `from` and `until` in it say which part is still missing. `from` alone is the
 start date in the API's spelling. `as` is the form of the times. `began` is the time at which an incremental run began.
+`chosen` has the options that the run has chosen for each level; see `plugins.http.choices`.
 """
 
 import contextlib
@@ -93,6 +94,17 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
             levels, find_placeholders(self.options.add_fields), concurrency=context.concurrency
         )
         self._host = None if home is None else home.host
+        self._choices = [level.choices for level in levels]
+
+    @property
+    def chosen_options(self) -> dict[str, Any]:
+        """What the source has chosen so far, as options to merge into the stated ones. Parents are left out."""
+        return self._choices[-1].plain_options
+
+    def describe_choices(self) -> str:
+        """Name the choices so far, as in "rows: results; pages: next"; "" if there are none."""
+        *parents, own = (choices.list_labels() for choices in self._choices)
+        return "; ".join([*own, *(f"parent {label}" for labels in parents for label in labels)])
 
     async def warm_up(self) -> None:
         await self._client.warm_up(parse_origin(self.options.endpoints[0].url))
@@ -146,6 +158,8 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
             layout=rest.pop("as", ""),
         )
         began = rest.pop("began", format_timestamp(self.context.clock()))
+        for choices, options in zip(self._choices, rest.pop("chosen", []), strict=False):
+            choices.set_options(options)
 
         async with contextlib.aclosing(self._read_in_own_spelling(selection, rest)) as batches:
             async for batch in batches:
@@ -156,11 +170,8 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
                 if selection.is_open_ended:  # an incremental run, whose highest value becomes the next cursor
                     selection.cap_cursor(batch, None if is_snapshot else began, now)
 
-                if batch.end is not DONE:  # a run that resumes here needs the same bound and layout
-                    if selection.is_open_ended:
-                        batch.end = {**batch.end, "began": began}
-                    if selection.layout:
-                        batch.end = {**batch.end, "as": selection.layout}
+                if batch.end is not DONE:
+                    batch.end = {**batch.end, **self._build_run_state(selection, began)}
                 batch.start = position
                 position = batch.end
                 yield batch
@@ -171,6 +182,17 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
             self.highest_cursor = selection.get_highest_value()
         self._warn_of_cursor_ahead(context.request.since, selection)
         self._warn_of_times(selection)
+
+    def _build_run_state(self, selection: TimeFilter, began: str) -> PageState:
+        """Return what a run that resumes must keep: its bound, the layout of its times, and its choices."""
+        state: PageState = {}
+        if selection.is_open_ended:
+            state["began"] = began
+        if selection.layout:
+            state["as"] = selection.layout
+        if any(choices.options for choices in self._choices):
+            state["chosen"] = [choices.options for choices in self._choices]
+        return state
 
     def _warn_of_cursor_ahead(self, since: Since | None, selection: TimeFilter) -> None:
         """Warn of a cursor in the future. Up to version 3.1.0, a single row could move it there."""

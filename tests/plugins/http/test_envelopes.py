@@ -253,7 +253,9 @@ async def test_an_ignored_status_before_the_end_is_reported(
     serve_pages(api, build_page)
     step, options = PAGINGS[paging]
     end = 10
-    assert 'action = "ignore"' in await collect_complaints(api, records="items", **options)
+    complaints = await collect_complaints(api, records="items", **options)
+    is_end_known = paging == "page" or (paging == "offset" and "more" not in beside(0))  # by a short page or a total
+    assert complaints == "" if is_end_known else 'action = "ignore"' in complaints
     assert await collect_complaints(api, records="items", response_actions=IGNORE_404, **options) == ""
 
     end = 8

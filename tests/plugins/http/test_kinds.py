@@ -333,11 +333,11 @@ async def test_records_have_many_shapes(
     ("body", "hint"),
     [
         (
-            {"facets": [], "rows": [[1, "a"]], "columns": ["id", "name"]},
+            {"results": [], "rows": [[1, "a"]], "columns": ["id", "name"]},
             'records = "rows" and columns = ["id", "name"]',
         ),
-        ({"n": 1, "rows": [[1]], "fields": ["id"]}, 'records = "rows" and columns = ["id"]'),
-        ({"warnings": [], "data": {"items": [{"id": 1}]}}, 'records = "data.items",'),
+        ({"id": 1, "rows": [[1]], "fields": ["id"]}, 'records = "rows" and columns = ["id"]'),
+        ({"results": [], "data": {"items": [{"id": 1}]}}, 'records = "data.items",'),
     ],
 )
 async def test_the_hint_names_the_list_with_the_records(api: FakeApi, body: Any, hint: str) -> None:

@@ -102,8 +102,8 @@ def test_the_time_to_wait_is_understood_and_bounded(value: Any, seconds: float |
     ("response", "options", "code", "says"),
     [
         (lambda: web.json_response({"data": 1, "meta": 2}), {"records": "items"}, "records", "data, meta"),
-        (lambda: web.json_response({"items": []}), {}, "records", 'records = "items"'),
-        (lambda: web.json_response({"data": {"rows": [{}]}}), {}, "records", 'records = "data.rows"'),
+        (lambda: web.json_response({"id": 1, "items": []}), {}, "records", 'records = "items"'),
+        (lambda: web.json_response({"data": {"id": 1, "rows": [{}]}}), {}, "records", 'records = "data.rows"'),
         (lambda: web.json_response({"data": 5}), {"records": "data"}, "records", "'5'"),
         (lambda: web.json_response([[1, 2], [3, 4]]), {}, "columns", "option columns"),
         (lambda: web.json_response([{"a": "x" * 5000}]), {"max_bytes": 1000}, "page-size", "1000 bytes"),

@@ -1,0 +1,191 @@
+"""Chooses the options that a task leaves out: where the rows are, and how to ask for the next page.
+
+A choice is a plain option, so the pages are then read and checked as if the task had stated it. It is made at a first
+page, and holds for the rest of the run: for later parents and windows and, through the position, after a restart.
+"""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import Permanent
+from plugins.http.advice import format_options, propose_body_options
+from plugins.http.conventions import asks_for_count, asks_for_one_page, list_conventions, looks_full
+from plugins.http.envelope import Envelope, Hint
+from plugins.http.fetch import HttpResponse
+from plugins.http.lists import choose_records, find_columns, is_empty_envelope
+from plugins.http.options import Endpoint
+from plugins.http.paging import Paginator
+from plugins.http.probing import FetchSample, Prober, Sample
+from plugins.http.records import PageContent, is_single_record
+from plugins.http.selector import Selector
+
+MAX_DOUBTFUL_CONVENTIONS = 3
+"""The conventions to try if a page only looks full, or if an uncertain hint comes again for another parent."""
+
+
+def add_options(endpoint: Endpoint, options: Mapping[str, Any]) -> Endpoint:
+    params = {**endpoint.params, **options.get("params", {})}
+    return msgspec.structs.replace(endpoint, **{**options, "params": params})
+
+
+class Choices:
+    """The choices for one endpoint.
+
+    Attributes:
+        options: The chosen options.
+        advice: The options that the task should set for further pages, if they cannot be chosen.
+        endpoint, paging, path: The endpoint, its paginator and the path to its records, with the choices applied.
+
+    """
+
+    def __init__(self, stated: Endpoint, warn: Callable[[str], None]) -> None:
+        self._stated = stated
+        self._warn = warn
+        self._searching = asyncio.Lock()  # the first pages of several parents arrive at the same time
+        self._has_searched = False
+        self._longest = 0
+        """The most rows in a first page. A page with fewer is not full."""
+        self._link = ""
+        """Where the pages have the link to the next one, if they do. Following it needs no option."""
+        self._link_option: str | None = None
+        self.advice = ""
+        self.set_options({})
+
+    def set_options(self, options: dict[str, Any]) -> None:
+        self.options = options
+        self.endpoint = add_options(self._stated, options) if options else self._stated
+        self.paging = Paginator(self.endpoint, is_chosen="params" in options)
+        self.path = Selector(self.endpoint.records)
+
+    @property
+    def plain_options(self) -> dict[str, Any]:
+        return {**self.options, "next": self._link_option} if self._link_option else self.options
+
+    def list_labels(self) -> list[str]:
+        labels = []
+        if "records" in self.options:
+            labels.append(f"rows: {self.options['records']}")
+
+        pages = self.options.get("next", self._link)
+        for name, placeholder in self.options.get("params", {}).items():
+            pages = f"{pages} as {name}" if pages else f"{name}={placeholder}"
+        if pages:
+            labels.append(f"pages: {pages}")
+        return labels
+
+    def has_no_rows(self, response: HttpResponse) -> bool:
+        """Check for a first page that leaves its empty list out. It is neither a row nor an error."""
+        if self._stated.records:
+            return False
+        return is_empty_envelope(response) or ("records" in self.options and response.document == {})
+
+    def choose_rows(self, response: HttpResponse) -> None:
+        """Choose the list in a first page, unless one is stated or was chosen before."""
+        if self.endpoint.records or not isinstance(response.document, dict):
+            return
+        options = choose_records(response)
+        if not options or _stays_one_row(response, Selector(options["records"])):
+            return
+
+        if self._stated.columns:
+            options.pop("columns", None)
+        self.set_options(self.options | options)
+
+    def check_page(self, response: HttpResponse, content: PageContent) -> None:
+        """Raise Permanent if a page has its rows in another place, or names other columns than the chosen ones."""
+        if "records" in self.options and content.source is None:
+            other = choose_records(response).get("records", "@")
+            rows = Selector(other).extract_value(response)
+            if rows and isinstance(rows, list):
+                raise Permanent(
+                    f"{response.request}: the response has its rows in {other!r}, but an earlier one in "
+                    f'{self.path.path!r}; to read both, set records = "{self.path.path} || {other}"',
+                    code="records",
+                )
+
+        if "columns" not in self.options or not content.items:
+            return
+        columns = find_columns(content.ancestors[-1])
+        if columns and columns != self.options["columns"]:
+            raise Permanent(
+                f"{response.request}: the response has the columns {columns}, but an earlier one had "
+                f"{self.options['columns']}; ask the API for a fixed list of columns",
+                code="columns",
+            )
+
+    async def choose_paging(self, first: Sample, fetch: FetchSample) -> HttpResponse | None:
+        """Choose how to continue a first page, unless that is settled. Returns the second page if it was requested."""
+        async with self._searching:
+            if self._link or self.advice or not self.paging.is_unstated or first.content.is_whole_document:
+                return None
+
+            response, content = first
+            envelope = Envelope(response, content)
+            if link := envelope.find_link():
+                self._link = link.path
+                self._link_option = link.find_selector(response)
+                return None
+
+            hint = envelope.find_promise() or envelope.find_token()
+            if response.request.method != "GET":  # another request may have side effects
+                if hint is not None:
+                    self._write_advice(first, envelope)
+                return None
+
+            self._longest = max(self._longest, content.count)
+            is_full = content.count == self._longest and looks_full(response, content, envelope)
+            if hint is None and (not is_full or asks_for_one_page(response)):
+                return None
+            return await self._search(first, fetch, envelope, hint)
+
+    def _write_advice(self, first: Sample, envelope: Envelope) -> None:
+        conventions = list_conventions(*first, envelope, self.path)
+        if options := propose_body_options(first.response, conventions, body=self._stated.body, records=self.path):
+            self.advice = first.response.request.mask_credentials(format_options(self.options | options))
+
+    async def _search(
+        self, first: Sample, fetch: FetchSample, envelope: Envelope, hint: Hint | None
+    ) -> HttpResponse | None:
+        response, content = first
+        conventions = list_conventions(response, content, envelope, self.path)
+        # A parameter of the task, such as `start` for a date, keeps its value. Only a first number is worth a test.
+        conventions = [
+            each for each in conventions if response.request.url.query.get(each.parameter, "0") in ("0", "1")
+        ]
+        if hint is None or (self._has_searched and not hint.certain):
+            conventions = conventions[:MAX_DOUBTFUL_CONVENTIONS]
+        self._has_searched = True
+
+        proof = await Prober(first, fetch).find_convention(conventions)
+        if proof is None:
+            return None
+
+        options = proof.convention.options
+        is_page_stated = asks_for_one_page(response) or proof.convention.parameter in response.request.url.query
+        is_count_stated = hint is None and asks_for_count(response, content.count)
+        if not is_page_stated and not is_count_stated:
+            self.set_options(self.options | options)
+            return proof.second.response
+
+        self.advice = format_options(options)
+        if hint is None:  # otherwise the paginator reports it
+            self._warn(
+                f"the API has more than the {content.count:,} rows that the request asks for; to read all, set "
+                f'{self.advice}. If these are enough, set next = ""'
+            )
+        return None
+
+
+def _stays_one_row(response: HttpResponse, path: Selector) -> bool:
+    """Check for a document that version 3.1.0 has stored as one row, and that does not present itself as a page."""
+    if not is_single_record(response.document):
+        return False
+    origin = path.find_origin(response.document)
+    rows = origin.value or []
+    envelope = Envelope(response, PageContent(rows, rows, source=origin.value, ancestors=origin.ancestors))
+    if origin.value is None:
+        return not envelope.is_complete
+    return envelope.find_promise() is None and envelope.find_token() is None

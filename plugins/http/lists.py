@@ -1,0 +1,178 @@
+"""Chooses the list that holds the rows, for a task without the option `records`.
+
+The choice goes by names, never by lengths. So a list that is empty on a quiet night is chosen like a full one, and no
+earlier choice has to be stored. An object that merely contains a list, such as an order with its lines, is no envelope.
+"""
+
+import re
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from plugins.http.envelope import (
+    BUSINESS_FIELD,
+    PAGING_FIELD,
+    PAGING_OBJECT,
+    RESULT_LISTS,
+    UNRELATED_OBJECT,
+    Envelope,
+    Kind,
+    classify_name,
+    has_field,
+    normalize_name,
+)
+from plugins.http.fetch import HttpResponse
+from plugins.http.records import COLUMN_KEYS, PageContent, is_single_record, reports_error
+from plugins.http.selector import Selector, join_path
+
+MAX_DEPTH = 6
+"""The most keys on the way to the rows. GraphQL nests deepest, as in `data.organization.team.members.nodes`."""
+
+_USUAL_NAMES = RESULT_LISTS | {
+    "items", "result", "values", "content", "docs", "documents", "elements", "objects", "list", "features", "resources",
+    "collection", "hydramember",
+}  # fmt: skip
+_NEVER_ROWS = re.compile(r".*(errors?|warnings?)|links?|include[ds]|linked|extensions|schemas?|context")
+_RARELY_ROWS = re.compile(r"notices|sort|suggestions|columns|fields|headers?|bbox|pageable")
+"""Lists that accompany the rows, unless the URL asks for them."""
+_IDENTITY_FIELD = re.compile(r"id|uuid|guid|key|slug|sku|name|title|email|login|username")
+_STATUS_FIELD = re.compile(
+    r"ok|success|status(code)?|code|message|msg|kind|object|type|etag|url|href|self|(api)?version|(request|trace)id"
+    r"|took|time(stamp)?|(generated|servertime).*|query|size|start|prev.*|odata.*|.*complete|done|limits"
+)
+"""Fields which describe a response, and not a thing."""
+
+
+class _Candidate(NamedTuple):
+    """A list, with the keys and the objects on the way to it."""
+
+    keys: tuple[str, ...]
+    holders: tuple[dict[str, Any], ...]
+    rows: list[Any]
+
+    @property
+    def name(self) -> str:
+        return normalize_name(self.keys[-1])
+
+
+def choose_records(response: HttpResponse) -> dict[str, Any]:
+    """Return the options `records` and `columns` for an envelope; nothing unless one list clearly holds its rows."""
+    document = response.document
+    # In XML, a list of one element looks like an object, so the choice would depend on the number of rows.
+    if response.format != "json" or not isinstance(document, dict) or _has_failure_status(document):
+        return {}
+
+    resource = normalize_name(response.request.url.path.rstrip("/").rpartition("/")[2].partition(".")[0])
+    candidates = list(_find_candidates((), (document,), resource))
+    preferred = [candidate for candidate in candidates if candidate.name in {*_USUAL_NAMES, resource}]
+    if len(preferred or candidates) != 1:
+        return {}
+
+    (chosen,) = preferred or candidates
+    if any(_is_thing(holder, chosen.name) for holder in chosen.holders):
+        return {}
+    if any(BUSINESS_FIELD.fullmatch(normalize_name(key)) for key in chosen.keys[:-1]):  # such as `order.items`
+        return {}
+    if not preferred and (_has_rival(chosen) or not _has_envelope_fields(chosen)):
+        return {}
+    return _build_options(chosen, document)
+
+
+def is_empty_envelope(response: HttpResponse) -> bool:
+    """Check whether a document only describes a page with a total of 0, as HAL does when it has nothing to embed."""
+    document = response.document
+    if not isinstance(document, dict) or _has_failure_status(document) or reports_error(document):
+        return False
+    names = map(normalize_name, document)
+    if not all(_is_about_response(name) or PAGING_FIELD.fullmatch(name) or classify_name(name, "") for name in names):
+        return False
+    total = Envelope(response, PageContent([], [], is_whole_document=True)).find_total(above=-1)
+    return total is not None and total.value == 0 and is_single_record(document)
+
+
+def find_columns(holder: Any) -> list[str]:
+    """Return the column names that stand beside the rows in this object, as texts or as objects with a `name`."""
+    for key, value in holder.items() if isinstance(holder, dict) else ():
+        if key in COLUMN_KEYS and isinstance(value, list):
+            names = [column.get("name") if isinstance(column, dict) else column for column in value]
+            if all(isinstance(name, str) for name in names) and len(set(names)) == len(names):
+                return [str(name) for name in names]
+    return []
+
+
+def _has_failure_status(document: dict[str, Any]) -> bool:
+    return str(document.get("status")).lower() in ("error", "fail", "failed", "failure")
+
+
+def _find_candidates(keys: tuple[str, ...], holders: tuple[dict[str, Any], ...], resource: str) -> Iterator[_Candidate]:
+    """Yield the lists in and below the last of `holders` that may hold rows. `resource`: the last name in the URL."""
+    for key, value in holders[-1].items():
+        name = normalize_name(key)
+        accompanies_rows = _RARELY_ROWS.fullmatch(name) or UNRELATED_OBJECT.fullmatch(name)
+        if _NEVER_ROWS.fullmatch(name) or (accompanies_rows and name != resource):
+            continue
+
+        if isinstance(value, list) and (not value or isinstance(value[0], dict | list) or name in _USUAL_NAMES):
+            yield _Candidate((*keys, key), holders, value)
+        elif value is None and name in {*_USUAL_NAMES, resource}:  # some servers write an empty list as null
+            yield _Candidate((*keys, key), holders, [])
+        elif isinstance(value, dict) and len(holders) < MAX_DEPTH and not PAGING_OBJECT.fullmatch(name):
+            yield from _find_candidates((*keys, key), (*holders, value), resource)
+
+
+def _is_thing(holder: dict[str, Any], list_name: str) -> bool:
+    """Check whether an object has an identity of its own, and does not clearly describe a page."""
+    if not has_field(holder, _IDENTITY_FIELD) and not has_field(holder, BUSINESS_FIELD):
+        return False
+
+    names = set(map(normalize_name, holder))
+    if names & {"paging", "pagination", "pageinfo", "pagesize", "perpage", "totalpages", "jsonrpc"}:
+        return False
+    # A thing may have a `next` and a `total` too: the next order, and the price of this one.
+    kinds = {kind for name in names - {"next"} for kind, certain in classify_name(name, "") if certain}
+    is_counted_result = Kind.TOTAL in kinds and list_name in RESULT_LISTS
+    return not is_counted_result and kinds.isdisjoint({Kind.TOKEN, Kind.MORE})
+
+
+def _has_rival(candidate: _Candidate) -> bool:
+    """Check whether a field beside the list may be the data: a single result, or null in place of an empty list."""
+    for key, value in candidate.holders[-1].items():
+        name = normalize_name(key)
+        is_known = _is_about_response(name) or classify_name(name, "")
+        if (isinstance(value, dict) and name in _USUAL_NAMES) or (
+            value is None and name.endswith("s") and not is_known
+        ):
+            return True
+    return False
+
+
+def _is_about_response(name: str) -> bool:
+    patterns = (_STATUS_FIELD, PAGING_OBJECT, UNRELATED_OBJECT, _NEVER_ROWS, _RARELY_ROWS)
+    return any(pattern.fullmatch(name) for pattern in patterns)
+
+
+def _has_envelope_fields(candidate: _Candidate) -> bool:
+    """Check whether the fields around a list are about paging, or else only about the response."""
+    names = [
+        normalize_name(key)
+        for holder, step in zip(candidate.holders, candidate.keys, strict=True)
+        for key in holder.keys() - {step}
+    ]
+    if any(PAGING_FIELD.fullmatch(name) or classify_name(name, candidate.name) for name in set(names) - {"total"}):
+        return True
+    if candidate.name == "messages":  # without pages, these are more likely remarks of the server than a chat
+        return False
+    return all(name == "total" or _is_about_response(name) for name in names)
+
+
+def _build_options(chosen: _Candidate, document: dict[str, Any]) -> dict[str, Any]:
+    path = join_path(chosen.keys)
+    rows = chosen.rows
+    if chosen.name == "edges" and all(isinstance(row, dict) and row.keys() - {"cursor"} == {"node"} for row in rows):
+        return {"records": f"{Selector(path).find_origin(document).path}[].node"}  # a connection of GraphQL
+    if rows and isinstance(rows[0], dict):
+        return {"records": path}
+
+    columns = find_columns(chosen.holders[-1])
+    if columns:
+        return {"records": path, "columns": columns}
+    return {} if rows else {"records": path}

@@ -1,0 +1,141 @@
+"""Finds out by a few requests which way of paging continues a first page.
+
+New rows alone prove little: `page=2` skips a page if the numbers begin at 0, an `offset` may count pages, and some
+servers send other rows each time. So each test has a second request, which must bring known rows again:
+
+    page       the number before the new page gives the first page
+    offset     the offset before the new page gives the last row of the first page
+    last id    the id before the last one gives that row too
+    token      the request without it gives rows of the first page
+"""
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import NamedTuple
+
+from plugins.http.conventions import Convention
+from plugins.http.envelope import Envelope
+from plugins.http.fetch import HttpResponse
+from plugins.http.paging import PageState, build_link_state, identify_rows
+from plugins.http.records import PageContent
+from plugins.http.selector import Selector
+
+MAX_TRIALS = 8
+"""After this many requests, no further convention is tried."""
+
+
+class Sample(NamedTuple):
+    """A page that the server has sent."""
+
+    response: HttpResponse
+    content: PageContent
+
+    @property
+    def rows(self) -> list[bytes]:
+        return identify_rows(self.content.entries)
+
+
+class Proof(NamedTuple):
+    """A convention that has passed its test, and the second page, which need not be requested again."""
+
+    convention: Convention
+    second: Sample
+
+
+FetchSample = Callable[[Convention, PageState], Awaitable[Sample | None]]
+"""Requests the page with this state. Returns None if the server refuses the request."""
+
+
+class Prober:
+    """One search for the page after `first`."""
+
+    def __init__(self, first: Sample, fetch: FetchSample) -> None:
+        self._first = first
+        self._rows = first.rows
+        self._fetch = fetch
+        self._trials = 0
+
+    async def find_convention(self, conventions: Iterable[Convention]) -> Proof | None:
+        tests = {
+            "page": self._test_page,
+            "offset": self._test_offset,
+            "last_id": self._test_last_id,
+            "token": self._test_token,
+            "link": self._test_token,
+        }
+        for convention in conventions:
+            if self._trials >= MAX_TRIALS:
+                break
+            if proof := await tests[convention.kind](convention):
+                return proof
+        return None
+
+    async def _request_page(self, convention: Convention, state: PageState) -> Sample | None:
+        self._trials += 1
+        return await self._fetch(convention, state)
+
+    def _is_new(self, sample: Sample) -> bool:
+        return bool(sample.content.entries) and set(self._rows).isdisjoint(sample.rows)
+
+    async def _test_page(self, convention: Convention) -> Proof | None:
+        one = await self._request_page(convention, {"page": 1})
+        if one is None:
+            return None
+
+        if self._is_new(one):
+            zero = await self._request_page(convention, {"page": 0})
+            if zero is not None and zero.rows == self._rows:
+                return Proof(convention._replace(first=0), one)
+        elif one.rows == self._rows:
+            two = await self._request_page(convention, {"page": 2})
+            if two is not None and self._is_new(two):
+                return Proof(convention._replace(first=1), two)
+        return None
+
+    async def _test_offset(self, convention: Convention) -> Proof | None:
+        offset = len(self._rows) + convention.first
+        second = await self._request_page(convention, {"offset": offset})
+        if second is None or not self._is_new(second):
+            return None
+
+        before = await self._request_page(convention, {"offset": offset - 1})
+        if before is None:
+            return None
+        # Some servers round an offset down to the beginning of a page.
+        leaves_no_gap = before.rows in (self._rows, self._shift_back(second))
+        return Proof(convention, second) if leaves_no_gap else None
+
+    async def _test_last_id(self, convention: Convention) -> Proof | None:
+        ids = [entry.get("id") for entry in self._first.content.entries[-2:] if isinstance(entry, dict)]
+        second = await self._request_page(convention, {"cursor": ids[-1]})
+        if second is None or not self._is_new(second):
+            return None
+
+        before = await self._request_page(convention, {"cursor": ids[0]} if len(ids) > 1 else {})
+        return Proof(convention, second) if before is not None and before.rows == self._shift_back(second) else None
+
+    def _shift_back(self, second: Sample) -> list[bytes]:
+        """Return the rows of a page that begins one row before the second page."""
+        return [self._rows[-1], *second.rows][: max(len(self._rows), len(second.rows))]
+
+    async def _test_token(self, convention: Convention) -> Proof | None:
+        path = Selector(convention.next)
+        token = path.extract_value(self._first.response)
+        state = build_link_state(token, self._first.response) if convention.kind == "link" else {"cursor": token}
+        second = await self._request_page(convention, state)
+        if second is None:
+            return None
+
+        next_token = path.extract_value(second.response)
+        if not second.content.entries:
+            # The first page was the last one, or a filter hides the rows of the second. But a parameter that means
+            # something else may hide all rows too.
+            is_plausible = next_token not in (None, "", token) or (bool(self._rows) and not self._promises_rows())
+            return Proof(convention, second) if convention.is_named and is_plausible else None
+        if not self._is_new(second) or next_token == token:
+            return None
+
+        again = await self._request_page(convention, {})
+        return Proof(convention, second) if again is not None and not self._is_new(again) else None
+
+    def _promises_rows(self) -> bool:
+        return Envelope(*self._first).find_promise() is not None

@@ -1,0 +1,333 @@
+"""With only an address, a copy is complete or says that it is not. The rows of a generated server are the oracle."""
+
+import itertools
+import json
+import random
+import re
+import tomllib
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+from aiohttp import web
+
+from collect_node.plugin import Batch, Permanent
+from tests.plugins.http_server import FakeApi, respond_with, serve_api
+
+Rows = list[dict[str, Any]]
+ROWS = [{"id": 1}, {"id": 2}]
+
+
+@pytest.fixture
+async def api() -> AsyncIterator[FakeApi]:
+    async with serve_api() as server:
+        yield server
+
+
+@dataclass(frozen=True)
+class Paging:
+    """What a parameter counts, and what a page says beside its rows, given the next value and the total."""
+
+    parameter: str
+    unit: str
+    describe: Callable[[Any, int], dict[str, Any]]
+    in_headers: bool = False
+
+
+ENVELOPES: dict[str, Callable[[Rows, dict[str, Any]], Any]] = {
+    "bare": lambda rows, _: rows,
+    "results": lambda rows, beside: {"results": rows, "warnings": [{"text": "old version"}], **beside},
+    "meta": lambda rows, beside: {"data": rows, "included": [{"id": "x"}] * 40, "meta": beside},
+    "own name": lambda rows, beside: {"ok": True, "members": rows, **beside},
+    "nested": lambda rows, beside: {"response": {"docs": rows, **beside}, "errors": []},
+    "embedded": lambda rows, beside: {"_embedded": {"orders": rows}, "pagination": beside},
+    "table": lambda rows, beside: {"columns": ["id", "n"], "rows": [list(row.values()) for row in rows], **beside},
+}
+PAGINGS = {
+    "Link": Paging("x", "token", lambda to, _: {"Link": f'<?x={to}>; rel="next"'} if to else {}, in_headers=True),
+    "link": Paging("x", "page", lambda to, _: {"links": {"next": to and f"/items?x={to}"}}),
+    "link object": Paging("x", "token", lambda to, _: {"next_page": to and {"uri": f"/items?x={to}"}}),
+    "relative link": Paging("$x", "offset", lambda to, _: {"@odata.nextLink": f"items?$x={to}"} if to else {}),
+    "pageToken": Paging("pageToken", "token", lambda to, _: {"nextPageToken": to} if to else {}),
+    "cursor": Paging("cursor", "token", lambda to, _: {"next_cursor": to or ""}),
+    "start_cursor": Paging("start_cursor", "token", lambda to, _: {"next_cursor": to, "has_more": bool(to)}),
+    "after": Paging("after", "token", lambda to, _: {"pageInfo": {"endCursor": to or "z", "hasNextPage": bool(to)}}),
+    "token header": Paging("cursor", "token", lambda to, _: {"X-Next-Cursor": to or ""}, in_headers=True),
+    "continuation": Paging("xcontinue", "token", lambda to, _: {"continue": {"xcontinue": to}} if to else {}),
+    "next number": Paging("page", "page", lambda to, _: {"next_page": to}),
+    "next offset": Paging("offset", "offset", lambda to, _: {"next": to}),
+    "last id": Paging("starting_after", "id", lambda to, _: {"has_more": bool(to)}),
+    "page, flag": Paging("page", "page", lambda to, _: {"has_more": bool(to)}),
+    "page, total": Paging("page", "page", lambda _, total: {"count": total}),
+    "page, header": Paging("page", "page", lambda _, total: {"X-Total-Count": str(total)}, in_headers=True),
+    "page, no hint": Paging("page", "page", lambda *_: {}),
+    "offset, no hint": Paging("offset", "offset", lambda *_: {}),
+    "skip": Paging("skip", "offset", lambda _, total: {"total": total}),
+    "startAt": Paging("startAt", "offset", lambda _, total: {"total": total}),
+}
+UNUSUAL_PAGINGS = {
+    "unknown number": Paging("seite", "page", lambda _, total: {"total": total}),
+    "unknown token": Paging("weiter", "token", lambda to, _: {"next_token": to}),
+    "offset counts pages": Paging("offset", "page", lambda to, _: {"has_more": bool(to)}),
+    "page counts rows": Paging("page", "offset", lambda to, _: {"has_more": bool(to)}),
+}
+
+
+@dataclass
+class Server:
+    """`past_end`: how it answers a page number beyond the last one."""
+
+    paging: Paging
+    envelope: str = "results"
+    count: int = 25
+    size: int = 10
+    first_page: int = 1
+    rejects_unknown: bool = False
+    past_end: str = "empty"
+    rows: Rows = field(init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        ids = random.Random(self.count).sample(range(1000, 9999), self.count)
+        self.rows = [{"id": number, "n": index} for index, number in enumerate(ids)]
+
+    def name_position(self, start: int) -> Any:
+        if self.paging.unit == "id":
+            return self.rows[start - 1]["id"]
+        return {"page": start // self.size + self.first_page, "offset": start, "token": f"/t{start}"}[self.paging.unit]
+
+    def find_start(self, value: str) -> int:
+        if self.paging.unit == "id":
+            return [row["id"] for row in self.rows].index(int(value)) + 1
+        if self.paging.unit == "page":
+            return max(int(value) - self.first_page, 0) * self.size
+        return int(value.removeprefix("/t"))
+
+    async def answer(self, request: web.Request) -> web.Response:
+        sent = await request.json() if request.method == "POST" else request.query
+        if self.rejects_unknown and set(sent) - {self.paging.parameter}:
+            return web.json_response({"error": "unknown parameter"}, status=400)
+
+        start = self.find_start(str(sent[self.paging.parameter])) if self.paging.parameter in sent else 0
+        if start and start >= self.count and self.paging.unit == "page":
+            if self.past_end == "404":
+                return web.json_response({"detail": "Invalid page."}, status=404)
+            start = {"empty": start, "first": 0, "last": (self.count - 1) // self.size * self.size}[self.past_end]
+
+        end = start + self.size
+        beside = self.paging.describe(self.name_position(end) if end < self.count else None, self.count)
+        document = ENVELOPES[self.envelope](self.rows[start:end], {} if self.paging.in_headers else beside)
+        return web.json_response(document, headers=beside if self.paging.in_headers else {})
+
+
+def list_rows(batches: list[Batch]) -> list[Any]:
+    return [record for batch in batches for record in batch.records]
+
+
+def parse_advice(message: str) -> dict[str, Any]:
+    settings = re.findall(r'(?:; set|all, set| and) (\S+ = "(?:[^"\\]|\\.)*")', message)
+    return tomllib.loads("\n".join(settings))
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("paging", PAGINGS)
+async def test_a_usual_server_is_read_completely(api: FakeApi, paging: str) -> None:
+    rng = random.Random(paging)
+    for envelope, first_page, rejects in itertools.product(ENVELOPES, (0, 1), (False, True)):
+        if (paging, envelope) == ("last id", "table"):  # its rows have no field `id`
+            continue
+        if envelope == "bare" and not PAGINGS[paging].in_headers and "no hint" not in paging:
+            continue
+        size = 10 if "no hint" in paging else rng.choice([1, 2, 7, 10])
+        count = rng.choice([0, 1, size, size + 1, 2 * size, 3 * size, 3 * size + 2])
+        past_end = rng.choice(["empty", "404", "first", "last"])
+        server = Server(PAGINGS[paging], envelope, count, size, first_page, rejects, past_end)
+        api.handler = server.answer
+        api.requests.clear()
+
+        batches = await api.collect_batches()
+        assert list_rows(batches) == server.rows, server
+        assert len(api.requests) <= len(batches) + 8, server
+
+        done = rng.randint(1, len(batches))
+        api.requests.clear()
+        rest = await api.collect_batches(resume=json.loads(json.dumps(batches[done - 1].end)))
+        assert list_rows(batches[:done] + rest) == server.rows, server
+        assert len(api.requests) == len(rest), "a resumed run does not search again"
+        assert api.warnings == [], server
+
+
+@pytest.mark.parametrize("paging", PAGINGS)
+async def test_the_choices_work_as_plain_options(api: FakeApi, paging: str) -> None:
+    server = Server(PAGINGS[paging], first_page=0, rejects_unknown=True, past_end="404")
+    api.handler = server.answer
+    source = await api.make_source()
+    await source.discover()
+    assert source.describe_choices().startswith("rows: results; pages: ")
+
+    api.requests.clear()
+    batches = await api.collect_batches(**source.chosen_options)
+    assert list_rows(batches) == server.rows
+    assert len(api.requests) == len(batches)
+
+
+@pytest.mark.parametrize("paging", UNUSUAL_PAGINGS)
+async def test_an_unusual_server_fails_after_a_few_requests(api: FakeApi, paging: str) -> None:
+    for first_page, rejects in itertools.product((0, 1), (False, True)):
+        api.handler = Server(UNUSUAL_PAGINGS[paging], count=200, first_page=first_page, rejects_unknown=rejects).answer
+        api.requests.clear()
+        with pytest.raises(Permanent, match="there is more"):
+            await api.collect_batches()
+        assert len(api.requests) <= 10
+
+
+@pytest.mark.parametrize("hint", ["has_more", "next_cursor"])
+async def test_other_rows_in_each_response_are_no_pages(api: FakeApi, hint: str) -> None:
+    numbers = itertools.count()
+
+    def build_response() -> web.Response:
+        rows = [{"id": next(numbers)} for _ in range(10)]
+        return web.json_response({"data": rows, hint: True if hint == "has_more" else f"c{next(numbers)}"})
+
+    api.handler = respond_with(build_response)
+    with pytest.raises(Permanent, match="there is more"):
+        await api.collect_batches()
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        {"id": 7, "total": 250, "items": ROWS},
+        {"data": {"number": "A7", "lines": ROWS}},
+        {"order": {"items": ROWS}},
+        {"city": "Bonn", "districts": ROWS},
+        {"title": "Emma", "pages": 300, "authors": ROWS},
+        {"orders": [], "users": ROWS},
+        {"orders": None, "users": ROWS, "count": 0},
+        {"nodes": ROWS, "edges": []},
+        {"data": {"id": 1}, "included": ROWS},
+        {"data": {"id": 1}, "users": ROWS, "count": 1},
+        {"warnings": ROWS, "links": ROWS},
+        {"status": "error", "data": []},
+    ],
+)
+async def test_no_list_is_chosen_in_doubt(api: FakeApi, document: Any) -> None:
+    api.handler = respond_with(lambda: web.json_response(document))
+    with pytest.raises(Permanent, match="set records"):
+        await api.collect_batches()
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        {"results": [], "users": ROWS},
+        {"data": None, "users": ROWS},
+        {"items": None, "total": 0},
+        {"_links": {}, "page": {"size": 20, "totalElements": 0}},
+    ],
+)
+async def test_an_empty_list_stays_the_choice(api: FakeApi, document: Any) -> None:
+    api.handler = respond_with(lambda: web.json_response(document))
+    assert await api.collect_ids() == []
+
+
+@pytest.mark.parametrize(
+    "document", [{"data": None}, {"values": [[1, 2]]}, {"data": [1, 2]}, {"a": {"b": {"c": {"items": ROWS}}}}]
+)
+async def test_a_document_that_was_one_row_stays_one(api: FakeApi, document: Any) -> None:
+    api.handler = respond_with(lambda: web.json_response(document))
+    assert list_rows(await api.collect_batches()) == [document]
+
+
+async def test_what_the_task_states_wins(api: FakeApi) -> None:
+    server = Server(PAGINGS["page, no hint"])
+    api.handler = server.answer
+    assert list_rows(await api.collect_batches(next="")) == server.rows[:10]
+    assert list_rows(await api.collect_batches(params={"page": 2})) == server.rows[10:20]
+    assert len(api.requests) == 2
+
+    assert list_rows(await api.collect_batches(params={"limit": 10})) == server.rows[:10]
+    (warning,) = api.warnings
+    assert list_rows(await api.collect_batches(**parse_advice(warning))) == server.rows
+
+
+@pytest.mark.parametrize(
+    ("paging", "options"),
+    [
+        ("pageToken", {"method": "POST", "body": {}}),
+        ("continuation", {"method": "POST", "body": {}}),
+        ("skip", {"method": "POST", "body": {"skip": 0}}),
+        ("page, flag", {"params": {"page": 1}}),
+    ],
+)
+async def test_printed_options_work(api: FakeApi, paging: str, options: dict[str, Any]) -> None:
+    server = Server(PAGINGS[paging])
+    api.handler = server.answer
+    with pytest.raises(Permanent) as failure:
+        await api.collect_batches(**options)
+    assert sum(request.method == "POST" for request in api.requests) <= 1
+    assert list_rows(await api.collect_batches(**options | parse_advice(str(failure.value)))) == server.rows
+
+
+async def test_a_graphql_query_is_printed_with_its_cursor(api: FakeApi) -> None:
+    document = {"data": {"me": {"orders": {"totalCount": 9, "edges": [{"node": {"id": 1}}]}}}}
+    api.handler = respond_with(lambda: web.json_response(document))
+    query = '{ me { orders(q: "a)") { totalCount edges { node { id } } } } }'
+    with pytest.raises(Permanent) as failure:
+        await api.collect_batches(method="POST", body={"query": query})
+    assert parse_advice(str(failure.value)) == {
+        "records": "data.me.orders.edges[].node",
+        "next": "data.me.orders.pageInfo.endCursor",
+        "body": {
+            "query": 'query ($after: String) { me { orders(q: "a)", after: $after) { pageInfo { hasNextPage endCursor }'
+            " totalCount edges { node { id } } } } }",
+            "variables": {"after": "{cursor}"},
+        },
+    }
+
+
+async def test_parents_and_children_have_their_own_choices(api: FakeApi) -> None:
+    parents = Server(PAGINGS["cursor"], "meta", count=7, size=3)
+    children = [Server(PAGINGS["page, no hint"], count=count, past_end="404") for count in (0, 10, 10, 10, 25, 3, 20)]
+
+    async def answer(request: web.Request) -> web.Response:
+        server = parents if request.path == "/items" else children[int(request.path[1:])]
+        return await server.answer(request)
+
+    api.handler = answer
+    options: dict[str, Any] = {"url": api.build_url("/{parent.n}"), "parent": {"url": api.build_url()}}
+    batches = await api.collect_batches(**options)
+    for done, batch in enumerate(batches, 1):
+        rest = await api.collect_batches(resume=batch.end, **options)
+        assert list_rows(batches[:done] + rest) == [row for child in children for row in child.rows]
+
+
+@pytest.mark.costly
+async def test_a_rate_limit_does_not_end_the_search(api: FakeApi) -> None:
+    server = Server(PAGINGS["page, no hint"])
+
+    async def answer(request: web.Request) -> web.Response:
+        return web.Response(status=429) if len(api.requests) == 3 else await server.answer(request)
+
+    api.handler = answer
+    assert list_rows(await api.collect_batches()) == server.rows
+
+
+async def test_columns_that_change_between_pages_are_refused(api: FakeApi) -> None:
+    orders = iter([["a", "b"], ["b", "a"]])
+    api.handler = respond_with(lambda: web.json_response({"columns": next(orders), "rows": [[1, 2]], "next": "?p=2"}))
+    with pytest.raises(Permanent, match="an earlier one had"):
+        await api.collect_batches()
+
+
+async def test_rows_that_move_to_another_list_are_refused(api: FakeApi) -> None:
+    pages = iter([{"data": ROWS, "next": "?p=2"}, {"results": ROWS}])
+    api.handler = respond_with(lambda: web.json_response(next(pages)))
+    with pytest.raises(Permanent, match="has its rows in 'results'"):
+        await api.collect_batches()
+
+
+async def test_new_links_to_the_same_rows_are_no_endless_copy(api: FakeApi) -> None:
+    api.handler = respond_with(lambda: web.json_response({"data": ROWS, "next": f"?p={len(api.requests)}"}))
+    with pytest.raises(Permanent, match="have the same rows"):
+        await api.collect_batches()
