@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -13,6 +14,7 @@ from typing import NamedTuple
 import duckdb
 from yarl import URL
 
+from tests.bench.whole.api import generate_orders, serve_rows
 from tests.bench.whole.lab import Lab
 
 COLLECT = shlex.quote(str(Path(sys.executable).with_name("collect")))
@@ -88,6 +90,40 @@ def prepare_nested_json(lab: Lab) -> Commands:
             event = {"id": number, "user": {"id": number % 977, "name": f"u{number}"}, "items": items}
             print(json.dumps(event), file=file)
     return _copy_files(lab, "events.jsonl")
+
+
+# ---- An API
+
+DLT_API_PROGRAM = """
+import sys, dlt
+from dlt.sources.rest_api import rest_api_source
+source = rest_api_source({"client": {"base_url": sys.argv[1]}, "resources": ["orders"]}, max_table_nesting=0)
+dlt.pipeline("api", "out/dlt", destination=dlt.destinations.duckdb("out/copy.duckdb"), dataset_name="main").run(source)
+"""
+"""With `max_table_nesting=0`, dlt stores nested values as JSON, as we do, and builds no child tables."""
+
+
+def _build_dlt_command(lab: Lab, program: str, *arguments: str) -> str:
+    if not any(lab.environment.glob("lib/*/site-packages/dlt")):
+        raise MissingToolError(f"{lab.environment} lacks dlt")
+    python = str(lab.environment / "bin" / "python")
+    return f"RUNTIME__DLTHUB_TELEMETRY=false {shlex.join([python, '-c', program, *arguments])}"
+
+
+def copy_api_into_duckdb(lab: Lab) -> Commands:
+    orders = list(generate_orders(200_000))
+    url = lab.enter_context(serve_rows(orders))
+
+    def parse_times(order: dict[str, object]) -> dict[str, object]:
+        return order | {name: datetime.fromisoformat(str(order[name])) for name in ("created_at", "updated_at")}
+
+    def is_equal() -> bool:
+        with duckdb.connect(lab.folder / "out" / "copy.duckdb", read_only=True) as db:
+            rows = db.sql(f"SELECT to_json(struct_pack({', '.join(orders[0])})) FROM orders ORDER BY id").fetchall()
+        return [parse_times(json.loads(text)) for (text,) in rows] == list(map(parse_times, orders))
+
+    ours = f"{COPY} {url}/orders out/copy.duckdb --set source.records=results"
+    return Commands(ours, _build_dlt_command(lab, DLT_API_PROGRAM, url), is_equal)
 
 
 # ---- Databases
@@ -203,12 +239,10 @@ class Routes:
         return self._read_rows("copy") == self._read_rows(self._database)
 
     def copy_incrementally(self) -> Commands:
-        if not any(self._lab.environment.glob("lib/*/site-packages/dlt")):
-            raise MissingToolError(f"{self._lab.environment} lacks dlt")
         urls = [str(URL(url).with_password("unused")) for url in (self._source, self._sink)]  # dlt insists on one
-        dlt = shlex.join([str(self._lab.environment / "bin" / "python"), "-c", DLT_PROGRAM, *urls])
+        dlt = _build_dlt_command(self._lab, DLT_PROGRAM, *urls)
         ours = f"{COPY} {self._source} {self._sink} --incremental version"
-        return Commands(ours, f"RUNTIME__DLTHUB_TELEMETRY=false {dlt}", self._is_equal)
+        return Commands(ours, dlt, self._is_equal)
 
     def copy_changes(self) -> Commands:
         def copy_and_change(command: str) -> None:
@@ -278,5 +312,6 @@ JOBS = {
     **ROUTE_JOBS,
     "mysql": Job("21 tables, MariaDB to PostgreSQL", "pgloader", copy_mysql_tables),
     "duckdb": Job("200 small tables, PostgreSQL to DuckDB", "DuckDB", copy_tables_into_duckdb),
+    "api": Job("200,000 nested rows of an API to DuckDB", "dlt", copy_api_into_duckdb),
     "tables2000": _define_postgresql_job("2,000 small tables, PostgreSQL to PostgreSQL", 2000, SMALL_TABLE),
 }

@@ -14,6 +14,7 @@ MAX_RATIO = 4
 MAX_FAR_RATIO = 1.5
 MAX_GROWTH = 1.5
 MAX_NIGHTLY_RATIO = 0.6
+MAX_API_CPU_RATIO = 0.6
 
 
 class Result(NamedTuple):
@@ -41,6 +42,8 @@ def list_limits(results: Mapping[str, Result]) -> Iterator[Limit]:
         yield Limit("the same, over the slow link", results["far"].ratio, MAX_FAR_RATIO)
     for name in sorted(results.keys() & {"nightly", "nightly-far"}):
         yield Limit(f"time over dlt's ({name})", results[name].ratio, MAX_NIGHTLY_RATIO)
+    if api := results.get("api"):
+        yield Limit("CPU time over dlt's (api)", api.ours.cpu / api.native.cpu, MAX_API_CPU_RATIO)
     if {"tables", "tables2000"} <= results.keys():
         growth = results["tables2000"].ours.seconds / results["tables"].ours.seconds / 10
         yield Limit("time for a table, 2,000 over 200 tables", growth, MAX_GROWTH)
