@@ -443,6 +443,14 @@ class ReadsParents(Capability):
     shares_cursor: bool = False
 
 
+class ChecksFirstRequest(Capability):
+    """The source is an API, which may refuse any request but that of a run. So `check_connection` proves little."""
+
+    @abstractmethod
+    async def check_first_request(self, context: CollectContext) -> None:
+        """Send the request with which `collect` would begin, unless it has side effects. Raise if it fails."""
+
+
 class HandlesFutureTimes(Capability):
     """The source itself keeps a cursor value in the future from hiding later rows. See `plugins.reading.future`."""
 
@@ -450,5 +458,5 @@ class HandlesFutureTimes(Capability):
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsGroups, AcceptsStructs, AcceptsEncodedRows,
     ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents, IdentifiesServer, KeepsScopes,
-    HandlesFutureTimes, ReopensGenerations, TracksNewestRows, ListsKeys, DeletesByKey,
+    HandlesFutureTimes, ReopensGenerations, TracksNewestRows, ListsKeys, DeletesByKey, ChecksFirstRequest,
 )  # fmt: skip

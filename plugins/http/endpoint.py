@@ -2,9 +2,11 @@
 
 import asyncio
 import functools
+import re
 from collections.abc import Collection
 from http import HTTPStatus
 from typing import Any
+from urllib.parse import parse_qsl
 
 import msgspec
 from yarl import URL
@@ -33,6 +35,8 @@ MISSING_PAGE_STATUSES = frozenset({404, 416})
 """These statuses say that a page does not exist. Other errors may also be about a link or cursor that is not valid."""
 MAX_PROBE_WAIT = 65.0
 """Seconds for which a trial request waits for a rate limit. Most limits count by the second or by the minute."""
+USUAL_COUNTERS = frozenset({"page", "page[number]", "offset", "page[offset]", "skip", "$skip"})
+_COUNTER = re.compile(r"\{(page|offset)(:\d+)?\}")
 
 
 class ApiPage(msgspec.Struct):
@@ -120,6 +124,12 @@ class EndpointReader:
             self._client.context.count_changed_values("any field", DUPLICATE_KEY, count)
         return ApiPage(records, rejected, following, len(response.body), len(response.not_finite))
 
+    async def check_first_request(self, values: TemplateValues) -> None:
+        """Request the first page, and raise unless the API answers with a document."""
+        response = await self._request_page(self.choices.endpoint, self.choices.paging, {}, values)
+        if self._classify_page(response, {}) == "accept":
+            self._check_readable(response)
+
     async def _request_page(
         self, endpoint: Endpoint, paging: Paginator, state: PageState, values: TemplateValues
     ) -> HttpResponse:
@@ -195,6 +205,8 @@ class EndpointReader:
             max_bytes=self._options.max_bytes,
             format=endpoint.format,
             cache=endpoint.cache,
+            page=self.choices.paging.find_page_number(state),
+            counters=_list_counters(endpoint),
         )
 
         if "url" in state:  # the previous page has named the URL of this one
@@ -253,6 +265,13 @@ class EndpointReader:
                 f"{response.request}: the response is {response.parse_error}; content type {kind}: {response.excerpt}",
                 code="unreadable",
             )
+
+
+def _list_counters(endpoint: Endpoint) -> frozenset[str]:
+    """Name the parameters that hold a page number or an offset, in the task or in the links of an API."""
+    stated = dict(parse_qsl(endpoint.url.partition("?")[2])) | endpoint.params
+    placed = {name for name, value in stated.items() if _COUNTER.fullmatch(str(value))}
+    return USUAL_COUNTERS.difference(stated).union(placed)  # the task may send a masked cursor as `offset`
 
 
 def _strip_params(link: str, params: Collection[tuple[str, str]]) -> str:

@@ -6,6 +6,7 @@ Credentials stay at the origin of the request: a redirect to another origin gets
 import contextlib
 import functools
 import re
+import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -38,7 +39,10 @@ if TYPE_CHECKING:
 DEFAULT_MAX_BYTES = 16 << 20
 EXCERPT_CHARS = 200
 """Characters of a response body that an error message shows."""
+MAX_PARAMS_CHARS = 100
+"""A longer list of parameters would push the remedy out of an error message."""
 
+_COUNT = re.compile(r"[0-9]{1,9}")
 _LINK = re.compile(r'<([^>]*)>((?:[^,<"]|"(?:[^"\\]|\\.)*")*)')
 _PARAMETER = re.compile(r';\s*([^\s=;,"]+)\s*(?:=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s;,"]*)))?')
 """A parameter of a Link header (RFC 8288)."""
@@ -48,7 +52,7 @@ REDIRECT_STATUSES = frozenset({301, 302, 303, 307, 308})
 
 def _describe_url(url: URL) -> str:
     """Return scheme, host and path. The user and the query are left out, because they may contain credentials."""
-    return f"{url.scheme}://{url.authority.rpartition('@')[2]}{url.path}"
+    return f"{url.scheme}://{url.authority.rpartition('@')[2]}{url.raw_path}"
 
 
 class HttpRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,6 +62,8 @@ class HttpRequest(msgspec.Struct, frozen=True, kw_only=True):
     seconds for the whole exchange. `max_bytes`: limit of the decompressed response. `format`: that of the response.
     `follow`: follow redirects. Otherwise the redirect is the response. `cache`: seconds for which an `HttpClient` may
     take the response from the cache; None: it does not use the cache.
+
+    For error messages, `page` is the number of the page, and `counters` are the parameters whose numbers may be shown.
     """
 
     method: str
@@ -69,9 +75,28 @@ class HttpRequest(msgspec.Struct, frozen=True, kw_only=True):
     format: BodyFormat = "auto"
     follow: bool = True
     cache: float | None = None
+    page: int | None = None
+    counters: frozenset[str] = frozenset()
 
     def __str__(self) -> str:
-        return f"{self.method} {_describe_url(self.url)}"
+        details = []
+        if self.page is not None and self.page > 1:
+            details.append(f"page {self.page}")
+        if params := self._describe_params():
+            details.append(f"parameters: {params}")
+
+        line = f"{self.method} {_describe_url(self.url)}"
+        return f"{line} ({'; '.join(details)})" if details else line
+
+    def _describe_params(self) -> str:
+        """Name the parameters. Any value but a page number or an offset may be a credential or a masked cursor."""
+        described = []
+        for name, value in self.url.query.items():
+            if name in self.counters and _COUNT.fullmatch(value):
+                described.append(f"{name}={value}")
+            elif value.strip("=") and name.isprintable():  # a word without a value may be a token, also in Base64
+                described.append(name)
+        return textwrap.shorten(", ".join(dict.fromkeys(described)), MAX_PARAMS_CHARS, placeholder=" ...")
 
     def mask_credentials(self, text: str) -> str:
         """Mask the parameters and headers that may be credentials, also those that the task has as plain text."""

@@ -76,6 +76,11 @@ class NestedEndpoints:
         """Whether the first request only reads. A POST with no level below it counts as a read-only search."""
         return self._levels[0].repeatable or len(self._levels) == 1
 
+    async def check_first_request(self, values: TemplateValues) -> None:
+        """Send the first request, unless it has side effects, such as ordering a report."""
+        if self.is_read_only:
+            await self._levels[0].check_first_request(values)
+
     def iter_pages(self, position: PageState, values: TemplateValues) -> AsyncGenerator[PageStep, None]:
         """Yield the pages of the last level from `position` on. An empty page only moves the position."""
         return self._iter_level(len(self._levels) - 1, position, values)
@@ -146,10 +151,10 @@ class NestedEndpoints:
         response = None
         repeats = RepeatGuard()
         while state is not None:
-            address = omit_keys(state, "read")  # the count goes on growing in a circle
+            address = omit_keys(state, "read", "number")  # the counts go on growing in a circle
             if address == earlier:
                 raise Permanent(
-                    f"the pages form a circle: {address} was already read; check the option next", code="paging"
+                    "the pages form a circle: one of them leads to an earlier one; check the option next", code="paging"
                 )
             count += 1
             if (count + 1).bit_count() == 1:  # Brent's algorithm: replace the earlier state at doubling intervals

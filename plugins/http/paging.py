@@ -2,7 +2,7 @@
 
 State. The state names the page to request: `{}` (the first page), `{"page": n}`, `{"offset": n}`, `{"cursor": value}`,
 `{"url": path and query}` or `{"params": an object of continuation values}`. It is stored in the shard's position, so a
-shard resumes with exactly that page.
+shard resumes with exactly that page. For error messages, `"number"` counts the pages that have no number.
 
 The end. A page without records ends numbered pages, and so does a page that repeats the one before (`"was"` is its
 checksum), because some servers repeat it past the last page. Cursors and URLs end when there is no next one, or
@@ -180,6 +180,9 @@ class Paginator:
             _check_truncation(page)
         elif self._is_page_promised(page):
             following["promised"] = True
+        number = self.find_page_number(state)
+        if following is not None and number is not None and self.kind != "page":
+            following["number"] = number + 1
         self._compare_totals(page, taken, following)
         if following is not None and self._is_final_page(page, following):
             following["final"] = True
@@ -202,6 +205,10 @@ class Paginator:
         # Without a word from the API, a refusal after a full page may be a limit on the depth.
         looks_past_end = "short" in state or (self._is_chosen and "was" in state and not refused)
         return looks_past_end and not self.explain_expected_page(state, refused=refused)
+
+    def find_page_number(self, state: PageState) -> int | None:
+        """Return the number of a page, counted from 1. The positions of version 3.1.0 may not tell it."""
+        return state.get("number") or self._count_pages(state)
 
     def explain_expected_page(self, state: PageState, *, refused: bool) -> str:
         """Explain why the page with this state should exist; "" if the pages may well have ended before it.

@@ -37,7 +37,7 @@ from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.spelling import has_time_of_day, spell_exactly_like, spell_like
 from collect_node.plugin.types import Field
 from collect_node.plugin.values import infer_type
-from plugins.capabilities import HandlesFutureTimes, ReadsParents
+from plugins.capabilities import ChecksFirstRequest, HandlesFutureTimes, ReadsParents
 from plugins.http.client import HttpClient
 from plugins.http.endpoint import EndpointReader
 from plugins.http.levels import NestedEndpoints, omit_keys
@@ -60,7 +60,7 @@ class TimeWindow(NamedTuple):
     after: PageState
 
 
-class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
+class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes, ChecksFirstRequest):
     """Rows of a REST API, page by page."""
 
     modes = frozenset({"full", "incremental", "range"})
@@ -114,6 +114,11 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
         if self._levels.is_read_only:
             await self._sample_records()
 
+    async def check_first_request(self, context: CollectContext) -> None:
+        now = format_timestamp(self.context.clock())
+        if window := next(self._list_windows(self._build_time_filter(context), now, {}), None):
+            await self._levels.check_first_request({"now": now, "since": window.since, "until": window.until})
+
     async def discover(self) -> list[Stream]:
         records = await self._sample_records()
         columns = transpose_records(records)
@@ -125,10 +130,8 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
         return [Stream(name=name, schema=Schema(fields, ("id",) if has_unique_ids else ()))]
 
     async def _sample_records(self) -> list[Record]:
-        """Return the first records of the source. Requests that name a time ask for the last 24 hours."""
-        now = format_timestamp(self.context.clock())
-        yesterday = format_timestamp(self.context.clock() - 86_400)
-        values = {"now": now, "since": yesterday, "until": now}
+        """Return the first records of the source. `{since}` and `{until}` have no value."""
+        values = {"now": format_timestamp(self.context.clock())}
         async with contextlib.aclosing(self._levels.iter_pages({}, values)) as page_steps:
             async for step in page_steps:
                 if step.page.records or step.after is None:
@@ -151,12 +154,7 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
         if rest.get("done"):
             return
 
-        selection = TimeFilter(
-            context,
-            self.options.formats,
-            server_filters=not self.options.all_placeholders.isdisjoint({"since", "until"}),
-            layout=rest.pop("as", ""),
-        )
+        selection = self._build_time_filter(context, layout=rest.pop("as", ""))
         began = rest.pop("began", format_timestamp(self.context.clock()))
         for choices, options in zip(self._choices, rest.pop("chosen", []), strict=False):
             choices.set_options(options)
@@ -193,6 +191,10 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes):
         if any(choices.options for choices in self._choices):
             state["chosen"] = [choices.options for choices in self._choices]
         return state
+
+    def _build_time_filter(self, context: CollectContext, *, layout: str = "") -> TimeFilter:
+        server_filters = not self.options.all_placeholders.isdisjoint({"since", "until"})
+        return TimeFilter(context, self.options.formats, server_filters=server_filters, layout=layout)
 
     def _warn_of_cursor_ahead(self, since: Since | None, selection: TimeFilter) -> None:
         """Warn of a cursor in the future. Up to version 3.1.0, a single row could move it there."""

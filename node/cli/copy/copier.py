@@ -45,6 +45,7 @@ from node.core.stream_view import describe_with_streams
 from node.execution.jobs.inspection import InspectedStream, InspectJob
 from plugins.concurrency import wait_for_event
 from plugins.registry import Registry
+from plugins.traits import get_traits
 
 POLL_INTERVAL = 0.2
 """Seconds between two updates of the progress bars. The end of a run is noticed at once."""
@@ -101,6 +102,7 @@ class Copier:
         if not self._call.streams:  # the streams are the sheets of files that have not arrived yet
             return
         start = await self._decide()
+        await self._check_api(start)
         await self._confirm(start)
         task, code = await self._run(start)
         await self._report(task, code)
@@ -167,6 +169,19 @@ class Copier:
             await self._inspect_streams(InspectJob(compare=True))
             start = plan_copy_start(self._call)
         return start
+
+    async def _check_api(self, start: CopyStart) -> None:
+        """Send the run's first request before the user is asked, or a destination is changed.
+
+        A run that continues an earlier one needs no such check: it replaces nothing early, and its request has worked.
+        """
+        call = self._call
+        if start.restores:
+            continues = any(stream.saved and stream.saved.cursor is not None for stream in call.streams)
+        else:
+            continues = self._outcome.had_state and start.action in (StartAction.CONTINUE, StartAction.RESUME)
+        if get_traits(call.job.task.spec.source).is_api and not continues:
+            await self._inspect_task(InspectJob(first_request=True))
 
     async def _confirm(self, start: CopyStart) -> None:
         if self._call.node.find_task() is None:

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
 from collect_node.grouping import group_pairs
+from collect_node.plugin.faults import BELOW_CURSOR, CHANGED_LATER, OUTSIDE_RANGE
 from collect_node.plurals import format_count
 from collect_node.schema.copy import CopiedTable, CopyResult
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
@@ -206,7 +207,10 @@ def _add_warnings(result: CopyResult, task: Task, only_table: str) -> None:
     """Add the warnings of the run and of its streams. `only_table` stands for a stream that has no name."""
     assert task.run is not None
     result.warnings += [text for text in task.run.warnings if text not in result.warnings]
-    result.warnings += [f"{count:,} left out: {reason}" for reason, count in task.run.records.dropped.items()]
+    for reason, count in task.run.records.dropped.items():
+        belongs_to_other_run = reason in (BELOW_CURSOR, OUTSIDE_RANGE, CHANGED_LATER)
+        lines = result.notes if belongs_to_other_run else result.warnings
+        lines.append(f"{count:,} left out: {reason}")
     result.warnings += [f"{status.name or only_table}: {text}" for status in task.streams for text in status.warnings]
 
 

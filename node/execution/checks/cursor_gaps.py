@@ -5,7 +5,8 @@ with those of the last published run. If the source finds such a value, the warn
 tell, only that run warns. The fields of other sources vary from record to record, so there only the run warns in which
 a sink adds the column.
 
-A new parent of a source that `ReadsParents` may have old records. Parents are not remembered, so every run warns.
+A new parent of a source that `ReadsParents` may have old records. Parents are not remembered, so a later run cannot
+tell whether it has missed any. Only the first run warns.
 """
 
 import textwrap
@@ -92,7 +93,9 @@ def _list_empty_fields(facts: JobFacts) -> list[str]:
 
 
 def warn_of_shared_cursor(facts: JobFacts, notices: JobNotices) -> None:
-    if facts.job.cursor is not None:
+    job = facts.job
+    is_first_run = job.since is not None and job.cursor is None and not job.reload
+    if is_first_run:
         _warn_of_gap(
             facts,
             notices,

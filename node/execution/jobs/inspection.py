@@ -8,6 +8,8 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import (
+    CollectContext,
+    CollectError,
     Comparable,
     FollowsLog,
     Permanent,
@@ -47,8 +49,9 @@ from node.execution.pipeline.sink_check import (
 from node.execution.stages.mirror_counts import count_grown_mirrors
 from node.spec.streams import fill_stream_name, has_placeholder
 from node.spec.write_modes import hash_filter
-from plugins.capabilities import require_capability
+from plugins.capabilities import ChecksFirstRequest, require_capability
 from plugins.files.stores.inputs import NoMatchingFile
+from plugins.traits import get_traits
 from state.facts import StreamPlan
 
 
@@ -159,6 +162,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
         request: See `read_saved_log`.
         replaced: See `RunPlanner.choose_streams`.
         needs_rows: Fail if the input of one of these streams is empty.
+        first_request: Only send the first request of a run without a cursor; see `ChecksFirstRequest`.
 
     """
 
@@ -179,6 +183,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
     request: str = ""
     replaced: list[str] = []
     needs_rows: list[str] = []
+    first_request: bool = False
 
 
 class TaskInspector:
@@ -194,6 +199,8 @@ class TaskInspector:
     async def inspect(self) -> Inspection:
         if self._call.streams:
             return await self._inspect_copies(self._call.streams)
+        if self._call.first_request:
+            return await self._check_first_request()
         if self._facts.captures_changes:
             return await self._inspect_changes()
 
@@ -230,10 +237,27 @@ class TaskInspector:
             raise self._faults[0]
         return Inspection(inspected, list(self._plugins.notices.pending.warnings))
 
+    async def _check_first_request(self) -> Inspection:
+        """Return the first stream that answers. If none does, raise the first error; the run reports single ones."""
+        async with self._plugins.open_source() as source:
+            streams = await self._list_streams(source)
+
+        errors = []
+        for stream in streams:
+            try:
+                await _send_first_request(stream)
+            except CollectError as error:
+                errors.append(error)
+            else:
+                return Inspection([InspectedStream(name=stream.facts.stream_name, sinks=[])])
+        raise errors[0]
+
     async def _awaits_files(self, source: Source) -> bool:
         """Check the connection. Returns True if the streams are the sheets of files that have not arrived yet."""
         is_download = str(self._facts.spec.source.get("path")).startswith(("http://", "https://"))
         if is_download:  # the check would be a whole download
+            return False
+        if get_traits(self._facts.spec.source).is_api:  # its request depends on the cursor; see `first_request`
             return False
 
         try:
@@ -399,6 +423,14 @@ class TaskInspector:
             if isinstance(sink, Verifiable) and self._call.discard:
                 await sink.discard_unpublished(task)
         return inspected
+
+
+async def _send_first_request(plugins: JobPlugins) -> None:
+    request = plugins.build_request()
+    async with plugins.open_source() as source:
+        if shards := await source.plan(request):
+            context = CollectContext(request=request, shard=shards[0])
+            await require_capability(source, ChecksFirstRequest).check_first_request(context)
 
 
 async def _add_bookmark(

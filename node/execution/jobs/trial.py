@@ -50,6 +50,7 @@ from node.execution.pipeline.transforms import check_batch_type
 from node.spec.effective import compute_lower_bound
 from plugins.capabilities import require_capability
 from plugins.records.json_batches import to_json_batch
+from plugins.traits import get_traits
 
 TRIAL_TIMEOUT = 15.0
 """Seconds that the source gets on a node. The answer must come before a client gives up."""
@@ -158,7 +159,8 @@ async def _narrow_to_target(result: Sample, plugins: JobPlugins, wanted: str) ->
 async def _sample_streams(
     result: Sample, source: Source, plugins: JobPlugins, stream: str, max_records: int, *, queues: bool
 ) -> None:
-    await source.check_connection()
+    if not get_traits(plugins.facts.spec.source).is_api:  # for an API, the first request of the sample is the check
+        await source.check_connection()
     for narrowed in await _narrow_to_streams(result, source, plugins, stream):
         plans = await source.plan(narrowed.build_request())
         result.stream = narrowed.facts.stream_name

@@ -29,6 +29,7 @@ from plugins.files.stores.ranged import MIN_BLOCK_BYTES, open_range_reader
 from plugins.http.echo import EchoFilter
 from plugins.http.fetch import REDIRECT_STATUSES, resolve_redirect
 from plugins.http.session import MAX_REDIRECTS
+from plugins.http.urls import add_params, parse_url
 from plugins.network.net import explain_connection_error
 from plugins.options.masking import mask_text, may_contain_secret
 
@@ -50,11 +51,11 @@ class WebFile(FileLocation):
         self, path: str, headers: Mapping[str, str], params: Mapping[str, str], context: PluginContext
     ) -> None:
         assert context.http is not None, "this host has no HTTP"
-        self._url = URL(path).extend_query(params)
+        self._url = add_params(parse_url(path), params.items())
         self._headers = {**headers, "Accept-Encoding": "identity"}
         self._http = context.http
         self._loop = asyncio.get_running_loop()
-        self._name = str(self._url.with_user(None).with_query(None).with_fragment(None))
+        self._name = str(URL(path).with_user(None).with_query(None).with_fragment(None))
         self._max_download = context.max_download
         self._bound_secrets = EchoFilter(context).bound_secrets
         self._file: StoredFile | None = None

@@ -385,7 +385,7 @@ async def test_a_child_request_is_made_for_each_parent_record(api: FakeApi) -> N
     ]
     (gone,) = [dropped for batch in batches for dropped in batch.dropped]
     assert (gone.count, gone.expected) == (1, False)
-    assert "/rooms/3/visitors: 404" in gone.example
+    assert "/rooms/3/visitors (parameters: page=1): 404" in gone.example
     await check_resumes(api, batches, **options)
 
 
@@ -513,7 +513,7 @@ async def test_the_source_is_checked_and_described_with_its_first_page(api: Fake
     assert (stream.name, stream.schema.key) == ("items", ("id",))
     types = {field.name: str(field.type) for field in stream.schema.fields}
     assert types == {"id": "int64", "ok": "boolean", "at": "text", "tags": "json", "in": "json"}
-    assert [request.query["since"] for request in api.requests] == ["2023-11-13"] * 2
+    assert [request.query_string for request in api.requests] == ["page=1"] * 2
     api.handler = respond_with(lambda: web.Response(status=401, text="who are you?"))
     with pytest.raises(Permanent, match="who are you"):
         await source.check_connection()

@@ -1,12 +1,14 @@
-"""A server gets the URL that the user or the server itself wrote."""
+"""A server gets the URL that the user or the server itself wrote, and an error shows which one has failed."""
 
 import random
 from collections.abc import AsyncIterator
+from typing import Any
 from urllib.parse import unquote, urljoin
 
 import pytest
 from aiohttp import web
 
+from collect_node.plugin import Permanent
 from plugins.http.urls import parse_url, resolve_link
 from tests.plugins.http_server import FakeApi, respond_with, serve_api
 
@@ -104,3 +106,26 @@ async def test_own_parameters_stay_in_the_link_but_not_in_the_position(api: Fake
 )
 def test_what_cannot_be_sent_is_escaped(link: str, target: str) -> None:
     assert str(resolve_link(parse_url("http://host/a/b"), link)) == target
+
+
+@pytest.mark.parametrize(
+    ("options", "shown"),
+    [
+        ({"params": {"p": "{page:0}"}}, "pin, p=2"),
+        ({"params": {"from": "{offset}"}}, "pin, from=2"),
+        ({"params": {"offset": "{cursor}"}, "next": "rows[0].id"}, "pin, offset"),
+        ({"next": "link"}, "page=3, after"),
+    ],
+)
+async def test_an_error_shows_the_request_without_its_values(api: FakeApi, options: dict[str, Any], shown: str) -> None:
+    async def answer(_: web.Request) -> web.Response:
+        number = len(api.requests)
+        if number > 2:
+            return web.Response(status=409)
+        return web.json_response({"rows": [{"id": number}], "link": f"?page={number + 1}&after=77"})
+
+    api.handler = answer
+    url = api.build_url("/ada%2Fapp")
+    with pytest.raises(Permanent) as caught:
+        await api.collect_ids(url=f"{url}?pin=1234&dG9rZW4=", records="rows", **options)
+    assert str(caught.value) == f"GET {url} (page 3; parameters: {shown}): 409 Conflict"

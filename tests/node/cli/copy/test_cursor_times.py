@@ -16,7 +16,6 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
-from collect_node.plugin.faults import BELOW_CURSOR
 from tests.node.cli.copy.conftest import locate_state, run_copy
 from tests.plugins.databases import ScratchDatabase, query_file
 from tests.support.waiting import block_until
@@ -63,7 +62,7 @@ def copy(source: str, *options: str, mode: str = "upsert") -> str:
     key = ["--key", "id"] if mode == "upsert" else []
     done = run_copy(source, "out.db", "--incremental", "at", "--write-mode", mode, "--quiet", *key, *options)
     assert done.returncode == 0, done.stderr
-    return "".join(line for line in (done.stdout + done.stderr).splitlines() if BELOW_CURSOR not in line)
+    return done.stdout + done.stderr
 
 
 def query_sqlite(file: Path, statement: str) -> list[tuple[Any, ...]]:

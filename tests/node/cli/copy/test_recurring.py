@@ -210,13 +210,14 @@ async def test_an_api_warns_of_a_new_field_and_of_the_cursor_that_its_parents_sh
     api.handler = serve_page
     await api.start()
     try:
+        (shared,) = await list_warnings()
+        assert re.search(r"parents share one cursor.*--reload", shared)
         assert await list_warnings() == []
+        assert await list_warnings("--full-refresh", "--yes", *dismiss_warning(shared)) == []
         pages["/all"].append({"id": "b"})
         pages["/a"].append({"id": 6, "at": 6, "currency": "EUR"})
-        shared, column, *_ = await list_warnings()
-        assert re.search(r"parents share one cursor.*--reload", shared)
+        (column,) = await list_warnings()
         assert "currency" in column
-        assert "parents" not in str(await list_warnings(*dismiss_warning(shared)))
         assert await list_warnings("--reload") == []
     finally:
         await api.server.close()

@@ -48,7 +48,7 @@ def copy_afresh(*arguments: str, code: int = 0) -> list[str]:
 
 
 def copy_at_home(*arguments: str, code: int = 0) -> list[str]:
-    return [text for text in read_result(*arguments, code=code).warnings if "not above the cursor" not in text]
+    return read_result(*arguments, code=code).warnings
 
 
 def select_warnings(warnings: list[str], part: str) -> list[str]:
