@@ -4,17 +4,18 @@ from collections.abc import Sequence
 
 from collect_node.plugin.errors import NOT_ADMITTED, READ_ONLY
 from collect_node.schema.tasks import ErrorEntry, Task
-from node.cli.copy.call import CopyCall
+from node.cli.copy.call import INSPECT_ATTEMPTS, CopyCall
 from node.cli.copy.messages import CopyFailed
 from node.cli.copy.steps import STEP_FAILED
 from node.core.scheduling.retries import TEMPORARY_CODES, is_outage
 from node.core.task_view import TaskReader
 from node.systems import find_table_option
-from plugins.traits import TRAITS
+from plugins.traits import TRAITS, get_traits
 from state import merge
 
 FATAL_CODES = ("disk-full", "credentials", NOT_ADMITTED)
 """A node retries these errors, because an operator may remove the cause. A command reports them at once."""
+API_OUTAGE_CODES = ("connection", "timeout", "http-", "unreadable", "empty-answer")
 
 
 def have_steps_failed(reader: TaskReader) -> bool:
@@ -57,6 +58,23 @@ def find_fatal_error(call: CopyCall, task: Task, errors: list[ErrorEntry], *, is
     fatal: tuple[str, ...] = FATAL_CODES if has_begun or is_inspected else (*FATAL_CODES, "unreachable")
     if not (task.run and task.run.records.written):  # later it is a failover, not the address of a replica
         fatal = (*fatal, READ_ONLY)
+    if errors and _is_api_down(call):
+        fatal = (*fatal, *(error.code for error in errors if error.code.startswith(API_OUTAGE_CODES)))
 
     failures = (CopyFailed(error.reason, error.code, fault=error.fault) for error in errors if error.code in fatal)
     return next(failures, None)
+
+
+def _is_api_down(call: CopyCall) -> bool:
+    """Check whether an API has answered no request of the run, in as many attempts as an inspection gets.
+
+    A run that continues is the first to contact its API. The default policy would retry silently for minutes.
+    """
+    spec = call.job.task.spec
+    run = call.node.open_task().live_run
+    if run is None or not get_traits(spec.source).is_api or spec.retry.attempts or spec.targets:
+        return False
+
+    shards = list(run.shards.values())
+    has_answered = any(shard.position is not None or shard.reached is not None for shard in shards)
+    return not has_answered and any(shard.stalled_attempts >= INSPECT_ATTEMPTS for shard in shards)

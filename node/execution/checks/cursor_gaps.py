@@ -94,8 +94,8 @@ def _list_empty_fields(facts: JobFacts) -> list[str]:
 
 def warn_of_shared_cursor(facts: JobFacts, notices: JobNotices) -> None:
     job = facts.job
-    is_first_run = job.since is not None and job.cursor is None and not job.reload
-    if is_first_run:
+    has_earlier_run = job.cursor is not None or bool(job.past and job.past.last_run)
+    if job.since is not None and not has_earlier_run:
         _warn_of_gap(
             facts,
             notices,

@@ -22,6 +22,7 @@ from node.execution.stages.keyless_appends import KeylessAppendStage, appends_fo
 from node.execution.stages.limits import QuotaStage, RateLimitStage, SampleStage
 from node.execution.stages.scoping import ScopeStage
 from node.execution.stages.transforming import TransformStage
+from plugins.capabilities import ReadsParents
 
 _SINGLE_COMMIT = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
 """For a replay of dead letters: one commit and one report, which lists every record that was rejected again."""
@@ -43,7 +44,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
         SharedNamesStage: facts.captures_changes,
         MirrorStage: facts.captures_changes and not facts.writes_to_buffer,
         TableStopsStage: facts.source_class.captures_changes,
-        CursorStage: job.cursor is not None or bool(job.notes),
+        CursorStage: job.cursor is not None or bool(job.notes) or issubclass(facts.source_class, ReadsParents),
     }
     return [stage for stage in is_needed if is_needed[stage]]
 

@@ -117,8 +117,14 @@ def test_a_failed_night_keeps_the_rows_and_the_cursor(api: Api, status: int, opt
         assert db.execute("SELECT id FROM t ORDER BY id").fetchall() == [(7,), (8,)]
 
 
-def test_a_later_run_reports_that_its_api_is_gone(api: Api) -> None:
-    read_result(api.url, "out.db", *BY_ID)
-    api.shutdown()
-    api.server_close()
-    assert read_error(api.url, "out.db", *BY_ID, "--set", "retry.attempts=1")[0] == "connection"
+@pytest.mark.parametrize(("options", "attempts"), [((), range(4, 9)), (("--set", "retry.attempts=5"), range(5, 6))])
+def test_a_later_run_soon_reports_that_its_api_is_down(api: Api, options: tuple[str, ...], attempts: range) -> None:
+    arguments = (api.url, "out.db", *BY_ID, "--set", "retry.delay=0.2", *options)
+    read_result(*arguments)
+    api.status = 503
+    api.queries.clear()
+    assert read_error(*arguments)[0] == "http-503"
+    assert len(api.queries) in attempts
+
+    api.status = 200
+    assert read_result(*arguments).warnings == []
