@@ -128,6 +128,14 @@ class StreamSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         ),
     ] = []
     skip: Annotated[bool | None, about("`true` leaves the table out. It keeps its cursor and its result.", True)] = None
+    source: Annotated[
+        PluginTable | None,
+        about(
+            "For the source `http`: the options of this endpoint. `url` is relative to that of `[source]`, and "
+            "`parent` may name another table.",
+            {"url": "/issues"},
+        ),
+    ] = None
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -414,7 +422,7 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     streams: Annotated[
         dict[str, StreamSpec],
         about(
-            "Settings for single tables or collections: `cursor`, `key`, `mode`, `transform` and `skip`.",
+            "Settings for single tables or collections: `cursor`, `key`, `mode`, `transform`, `skip` and `source`.",
             {"countries": {"mode": "full"}},
         ),
     ] = {}

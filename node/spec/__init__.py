@@ -18,6 +18,9 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     masks        conceals positions and cursors; keeps the masks of an edit that lost a conflict; lists their secrets
     sinks        splits a task with `sinks` into several; says where a sink writes
     streams      decides how each stream is collected, and narrows a spec to one stream
+    stream_patterns   finds the tables of `[streams]` that apply to a stream
+    stream_sources    builds the source of each endpoint, in a task with several endpoints of an API
+    endpoint_rules    checks such a task
     stream_rules checks `[streams]`, `combine_streams` and the use of `{stream}`
     targets      turns a list into targets, and a task into that of one target
     target_templates  fills the untrusted values of a target into a source

@@ -44,7 +44,7 @@ from collect_node.schema.spec import (
 from collect_node.schema.tasks import ProblemItem
 from node.extensions import load_extension
 from node.problems import MAX_ERRORS
-from node.spec import target_rules
+from node.spec import endpoint_rules, target_rules
 from node.spec.companions import explain_incomparable, explain_incomparable_sinks
 from node.spec.credentials import (
     list_credential_warnings,
@@ -62,7 +62,8 @@ from node.spec.rules import check_placement, check_rules, require_mode_section
 from node.spec.sinks import split_sinks
 from node.spec.steps import check_steps, check_task_of_steps
 from node.spec.stream_rules import check_streams
-from node.spec.streams import knows_keys
+from node.spec.stream_sources import has_endpoints, names_endpoints
+from node.spec.streams import has_stream_keys
 from node.spec.tenant_grants import DEFAULT, UPSTREAM, restrict_context
 from node.spec.units import parse_amounts
 from plugins.capabilities import BUFFER_SINK
@@ -278,7 +279,7 @@ class SpecChecker:
         has_places = source_class.uses_paths or spec.targets or has_placed_sides(spec)
         if has_credentials or runs_code or has_places:
             return None
-        if checked.name is not None or knows_keys(source_class) or b"{stream}" in data:
+        if checked.name is not None or has_stream_keys(spec, source_class) or b"{stream}" in data:
             return None
 
         can_ignore = source_class.Options.find_ignored is not PluginOptions.find_ignored
@@ -420,7 +421,7 @@ class SpecChecker:
 
         # A `lag` reads rows twice. Unless the source removes these repeats itself, the sinks need a key.
         if source is None or not source.deduplicates_overlap:
-            _check_lag(spec, plugins.registry, problems, source_keys=knows_keys(source or Source))
+            _check_lag(spec, plugins.registry, problems, source_keys=has_stream_keys(spec, source or Source))
         elif source.misses_late_commits and spec.incremental is not None and spec.incremental.lag is None:
             problems.hints.append(_LATE_COMMITS)
 
@@ -445,10 +446,7 @@ class SpecChecker:
         if "replace_by" in table and not problems.has_error_at(pointer):
             plugins.check_replace_by(spec, table, source or Source, pointer, problems)
         if not problems.has_error_at(pointer):
-            has_cursor = spec.incremental is not None
-            plugins.check_sink(
-                table, spec.mode, pointer, problems, placed=is_placed, source=source, has_cursor=has_cursor
-            )
+            plugins.check_sink(spec, table, pointer, problems, placed=is_placed, source=source)
         if not problems.has_error_at(pointer):
             check_fields(steps, table, pointer, problems)
         if spec.targets is not None and not problems.has_error_at(pointer):
@@ -485,6 +483,34 @@ def _check_source(
     spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool
 ) -> tuple[type[Source] | None, TaskSpec]:
     """Check the source. Returns its class if known, and the spec for further checks, in which it has an address."""
+    if names_endpoints(spec):
+        endpoint_rules.refuse_endpoints_at_sites(spec, problems)
+        target_rules.bind_shared_source(spec, plugins, problems)
+        if problems.has_error_at("/source"):
+            return None, spec
+
+    def check_endpoint(single: TaskSpec, own: SpecProblems) -> type[Source] | None:
+        return _check_source_options(single, plugins, own, placed=placed)[0]
+
+    if has_endpoints(spec):
+        source = endpoint_rules.check_endpoints(spec, plugins.context, problems, check_endpoint)
+    else:
+        endpoint_rules.refuse_stream_options(spec, problems)
+        source, spec = _check_source_options(spec, plugins, problems, placed=placed)
+    if source is None:
+        return None, spec
+
+    _check_cursor(spec, source, problems)
+    _check_source_sharing(spec, source, problems)
+    if spec.diff and (reason := explain_incomparable(source)):
+        problems.add("/diff", f"the task cannot be compared: {reason}", remedy="remove [diff]")
+    return source, spec
+
+
+def _check_source_options(
+    spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool
+) -> tuple[type[Source] | None, TaskSpec]:
+    """Bind the table `[source]` to its connection, and check it. Returns the same as `_check_source`."""
     # The source of such a task is completed by each site or target, so a sample of it is checked here.
     is_template = spec.sites is not None or spec.targets is not None
     if not is_template:
@@ -504,11 +530,6 @@ def _check_source(
         if source is None:
             return None, spec
         spec = msgspec.structs.replace(spec, source=sample)
-
-    _check_cursor(spec, source, problems)
-    _check_source_sharing(spec, source, problems)
-    if spec.diff and source and (reason := explain_incomparable(source)):
-        problems.add("/diff", f"the task cannot be compared: {reason}", remedy="remove [diff]")
     return source, spec
 
 
@@ -590,10 +611,10 @@ def _reads_own_output(source: PluginTable, output: OutputFiles | None) -> bool:
     return matches_pattern(target, pattern)
 
 
-def _check_cursor(spec: TaskSpec, source: type[Source] | None, problems: SpecProblems) -> None:
+def _check_cursor(spec: TaskSpec, source: type[Source], problems: SpecProblems) -> None:
     """Check [incremental]. A source that tracks what is new on its own needs none."""
-    continues = source is not None and source.resumes_last_run
-    if (continues or (source or Source).compares_runs) and spec.incremental is not None:
+    continues = source.resumes_last_run
+    if (continues or source.compares_runs) and spec.incremental is not None:
         problems.add(
             "/incremental",
             "has no meaning for this source: each run continues where the last one ended",
@@ -601,14 +622,14 @@ def _check_cursor(spec: TaskSpec, source: type[Source] | None, problems: SpecPro
         )
 
     has_cursor = spec.incremental is not None or any(rule.cursor for rule in spec.streams.values())
-    finds_new_rows = continues or (source or Source).tracks_changes
+    finds_new_rows = continues or source.tracks_changes
     if spec.mode == "incremental" and not (has_cursor or finds_new_rows):
         require_mode_section("incremental", problems)
 
 
-def _check_source_sharing(spec: TaskSpec, source: type[Source] | None, problems: SpecProblems) -> None:
+def _check_source_sharing(spec: TaskSpec, source: type[Source], problems: SpecProblems) -> None:
     """Check that the source can give its records to each of the tasks NAME.SINK."""
-    if "." in (spec.name or "") and not (source or Source).replayable:
+    if "." in (spec.name or "") and not source.replayable:
         problems.add(
             "/source/plugin",
             "gives each row only once, so each of the 'sinks' would get a part of the rows",

@@ -682,6 +682,11 @@ def add_credentials(table: PluginTable, connection: Connection, name_secret: Cal
     return options | _change_requests(table, add_to_request)
 
 
+def is_public_header(name: str) -> bool:
+    """Check for a header that only describes the request, such as `Accept`. Any other may hold a credential."""
+    return _PUBLIC_HEADER.fullmatch(name) is not None
+
+
 def _replace_credentials(value: Any, path: tuple[str, ...], name_secret: Callable[[str], str]) -> Any:
     """Replace each credential in the options of a connection by a reference to a secret. `path`: the keys above it."""
     if isinstance(value, dict):
@@ -692,7 +697,7 @@ def _replace_credentials(value: Any, path: tuple[str, ...], name_secret: Callabl
         return value
 
     in_header = path[-2:-1] == ("headers",)
-    is_hidden = not _PUBLIC_HEADER.fullmatch(path[-1]) if in_header else is_credential(path[-1], in_request=True)
+    is_hidden = not is_public_header(path[-1]) if in_header else is_credential(path[-1], in_request=True)
     # A name such as `project_key` must not count, because a secret is masked in the records too.
     is_random = path[0] == "params" and rate_credential("", value, in_request=True) >= Certainty.POSSIBLE
     return {"secret": name_secret(value)} if is_hidden or is_random else value

@@ -31,6 +31,7 @@ def list_credential_warnings(spec: TaskSpec) -> list[str]:
     sections = {"source": spec.source, "sink": list(spec.sink), "transform": list(spec.transform)}
     if spec.streams:
         sections |= {f"streams.{name}.transform": rule.transform for name, rule in spec.streams.items()}
+        sections |= {f"streams.{name}.source": rule.source or {} for name, rule in spec.streams.items()}
     if spec.targets:
         sections |= {"targets.source": spec.targets.source or {}, "targets.values": spec.targets.values or []}
     if spec.steps:

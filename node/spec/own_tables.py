@@ -13,6 +13,7 @@ from node.spec.addresses import reads_all_schemas
 from node.spec.connections import strip_connection_url
 from node.spec.effective import drop_operational_options
 from node.spec.model import split_path
+from node.spec.stream_sources import build_stream_source
 from node.spec.streams import fill_stream_name, get_stream_label
 from node.spec.target_templates import MARK
 from node.systems import load_systems
@@ -146,7 +147,8 @@ def fills_from_other_source(before: TaskSpec, after: TaskSpec, stream: str, regi
     """
     old_name = stream or _get_label(before, registry)
     new_name = _get_label(after, registry) or old_name
-    if _is_same_place("source", (before.source, after.source), old_name, registry):
+    sources = (build_stream_source(before, old_name), build_stream_source(after, new_name))
+    if _is_same_place("source", sources, old_name, registry):
         return False
     return any(
         _is_same_place("sink", (fill_stream_name(old, old_name), fill_stream_name(new, new_name)), "", registry)

@@ -31,7 +31,8 @@ from node.spec.functions import DIGEST_MARK, get_function_name, pin_function
 from node.spec.model import DEFAULT_ROOT, SpecContext, split_path
 from node.spec.placeholders import check_placeholders
 from node.spec.problems import MASK, SpecProblems, describe_type, redact_value, suggest_closest_word
-from node.spec.streams import knows_keys
+from node.spec.stream_sources import has_endpoints
+from node.spec.streams import has_stream_keys
 from node.spec.tenant_grants import UPSTREAM, explain_grant, get_tenant_folder, owns_secret
 from plugins.options.decoding import (
     HOST_REMEDY,
@@ -168,25 +169,27 @@ class PluginChecker:
 
     def check_sink(
         self,
+        spec: TaskSpec,
         table: Any,
-        mode: str,
         pointer: str,
         problems: SpecProblems,
         *,
         placed: bool,
         source: type[Source] | None = None,
-        has_cursor: bool = False,
     ) -> None:
-        """Check the table of a sink. It may take its key from the `source`. `has_cursor`: the task names one."""
+        """Check the table of a sink. It may take its key from the `source`."""
         source = source or Source
-        source_keys = knows_keys(source)
+        mode = spec.mode
+        has_cursor = spec.incremental is not None
+        source_keys = has_stream_keys(spec, source)
         usage = _describe_sink_usage(table, mode, source, source_keys=source_keys)
         if self.check_table("sink", table, pointer, problems, placed=placed, usage=usage) is None:
             return
 
         traits = self.registry.get_sink_traits(table)
         # In an incremental task with several tables, one that lacks the cursor column is copied in full.
-        has_full_streams = mode == "incremental" and source.offers_streams and not source.captures_changes
+        offers_streams = source.offers_streams or has_endpoints(spec)
+        has_full_streams = mode == "incremental" and offers_streams and not source.captures_changes
         full = mode == "full" or (has_full_streams and "replace" in traits.modes)
         would_upsert = "upsert" in traits.modes and (source_keys or (has_cursor and traits.upserts_by_default))
         _check_sink_keys(traits, table, pointer, problems, keeps_append=full or would_upsert, source_keys=source_keys)

@@ -12,7 +12,7 @@ import contextlib
 import hashlib
 import re
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -26,6 +26,8 @@ from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, T
 from node.spec.addresses import find_url_table, has_schemas, reads_all_schemas
 from node.spec.connections import bind_table, extract_options, list_sample_connections, strip_connection_url
 from node.spec.effective import deletes_rows, drop_operational_options
+from node.spec.stream_patterns import is_stream_pattern, list_stream_rules
+from node.spec.stream_sources import build_stream_source, has_endpoints, list_defining_options
 from node.spec.target_templates import build_sample_source
 from plugins.capabilities import BUFFER_SINK, ReadsOffsets
 from plugins.options.decoding import OptionErrors, decode_options
@@ -43,7 +45,6 @@ _POSITION = "\0"
 _PATH_OPTION = re.compile(r"(.*_)?(path|url|file|folder|dir|directory|prefix)")
 _UNSAFE_IN_PATH = re.compile(r"[^\w-]")
 _UNSAFE_IN_URL = re.compile(r"[^\w-]", re.ASCII)
-_WILDCARDS = re.compile(r"[*?]|\[.+?\]")
 COMBINE_REMEDY = "or set combine_streams = true to write all tables to one place"
 _Step = tuple[type[Transform], Any]
 """A transform and its options."""
@@ -51,16 +52,10 @@ _Step = tuple[type[Transform], Any]
 # ---- the tables of [streams]
 
 
-def is_stream_pattern(pattern: str) -> bool:
-    return bool(_WILDCARDS.search(pattern))
-
-
 def merge_stream_rules(spec: TaskSpec, name: str) -> StreamSpec:
     """Merge the `[streams]` tables that match a stream. The more specific table wins, and their transforms add up."""
-    patterns = list_matching_patterns(spec.streams, name) if name and spec.streams else []
     merged = StreamSpec()
-    for pattern in sorted(patterns, key=lambda pattern: (pattern == name, len(_WILDCARDS.sub("", pattern)), pattern)):
-        rule = spec.streams[pattern]
+    for rule in list_stream_rules(spec, name):
         given = {key: value for key, value in msgspec.structs.asdict(rule).items() if value is not None}
         merged = replace(merged, **given | {"transform": [*merged.transform, *rule.transform]})
     return merged
@@ -83,7 +78,12 @@ def hash_stream_rules(spec: TaskSpec, name: str, registry: PluginRegistry) -> st
     rule = merge_stream_rules(spec, name)
     find = registry.get_transform
     transforms = [drop_operational_options(find(table["plugin"]), table) for table in rule.transform]
-    settings = msgspec.json.encode(replace(rule, skip=None, transform=transforms), order="sorted")
+    settings = msgspec.json.encode(replace(rule, skip=None, transform=transforms, source=None), order="sorted")
+    if rule.source is not None:
+        source = registry.get_source(spec.source["plugin"])
+        requests = [drop_operational_options(source, table) for table in list_defining_options(spec, name)]
+        if any(requests):
+            settings += msgspec.json.encode(requests, order="sorted")
     return "" if settings == b"{}" else hashlib.blake2b(settings, digest_size=8).hexdigest()
 
 
@@ -108,7 +108,7 @@ def _drop_default_mode(spec: TaskSpec, table: PluginTable, registry: PluginRegis
     if spec.mode == "incremental" and table.get("mode") == "append":
         with contextlib.suppress(CollectError):  # only other nodes have the plugin
             can_upsert = "upsert" in registry.get_sink_traits(table).modes
-            if not (can_upsert and knows_keys(registry.get_source(spec.source["plugin"]))):
+            if not (can_upsert and has_stream_keys(spec, registry.get_source(spec.source["plugin"]))):
                 return {name: value for name, value in table.items() if name != "mode"}
     return table
 
@@ -146,6 +146,11 @@ def _describe_missing_field(field: str) -> str:
 def knows_keys(source: type[Source]) -> bool:
     """Check whether a source can tell the primary keys of its streams."""
     return source.captures_changes or source.describes_streams
+
+
+def has_stream_keys(spec: TaskSpec, source: type[Source]) -> bool:
+    """Check whether a sink without a key may get one for each stream, from the source or from `[streams]`."""
+    return knows_keys(source) or has_endpoints(spec)
 
 
 def needs_source_key(spec: TaskSpec, registry: PluginRegistry) -> bool:
@@ -525,17 +530,28 @@ def narrow_spec(spec: TaskSpec, stream: StreamPlan | None, registry: PluginRegis
         fill_stream_name(table, label) if label else locate_stream_sink(table, stream, registry) for table in spec.sink
     ]
 
-    section = spec.incremental
-    if section is None or section.field != stream.cursor_field:  # `start` and `lag` are values of the task's field
-        section = IncrementalSpec(field=stream.cursor_field) if stream.cursor_field else None
     return replace(
         spec,
         mode=stream.mode,
-        incremental=section,
+        source=build_stream_source(spec, stream.name),
+        incremental=_narrow_incremental(spec, stream.cursor_field),
         sink=_apply_sink_settings(sinks, stream.sinks),
         transform=[*spec.transform, *merge_stream_rules(spec, stream.name).transform],
         streams={},
     )
+
+
+def narrow_to_endpoint(spec: TaskSpec, name: str) -> TaskSpec:
+    """Return a task with the source and the cursor field of one endpoint, for use before its stream has a plan."""
+    section = _narrow_incremental(spec, choose_cursor_field(spec, merge_stream_rules(spec, name)))
+    mode: Literal["full", "incremental"] = "full" if section is None else "incremental"
+    return replace(spec, source=build_stream_source(spec, name), mode=mode, incremental=section, streams={})
+
+
+def _narrow_incremental(spec: TaskSpec, field: str) -> IncrementalSpec | None:
+    if spec.incremental is not None and spec.incremental.field == field:
+        return spec.incremental
+    return IncrementalSpec(field=field) if field else None  # `start` and `lag` are values of the task's field
 
 
 def _keep_schemas(spec: TaskSpec) -> TaskSpec:
@@ -627,7 +643,7 @@ def has_several_streams(spec: TaskSpec, source: type[Source]) -> bool:
     if source.captures_changes:
         return not get_stream_label(spec.source, source)
     if not source.offers_streams:
-        return False
+        return has_endpoints(spec)
 
     if spec.targets is not None:
         spec = replace(spec, source=build_sample_source(spec.source))

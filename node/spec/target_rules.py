@@ -15,6 +15,7 @@ from node.spec import streams
 from node.spec.effective import has_placed_sides
 from node.spec.plugins import PluginChecker, describe_plugin_usage
 from node.spec.problems import SpecProblems, escape_pointer
+from node.spec.stream_sources import list_stream_options
 from node.spec.target_templates import MARK, PLACES, SourceRenderer, TemplateError, list_used_fields, match_names
 from node.spec.targets import build_list_spec, build_targets, explain_loose_secret, has_variable_connection
 from node.systems import find_table_option
@@ -28,10 +29,12 @@ def refuse_stray_placeholders(spec: TaskSpec, problems: SpecProblems) -> None:
     """Report `{target.FIELD}` where nothing fills it in. Raises InvalidSpec, because other errors would mislead."""
     if spec.targets is None:
         parts = {"source": {name: spec.source.get(name) for name in (*PLACES, "connection")}}
+        parts["streams"] = {name: {"source": rule.source} for name, rule in spec.streams.items()}
         message = "has {target.FIELD}, but there is no list of targets"
         remedy = "add [targets] to the task, or --targets to `collect copy`"
     else:
-        parts = msgspec.to_builtins(replace(spec, source={}, targets=replace(spec.targets, values=None)))
+        rules = {name: replace(rule, source=None) for name, rule in spec.streams.items()}
+        parts = msgspec.to_builtins(replace(spec, source={}, streams=rules, targets=replace(spec.targets, values=None)))
         if len(spec.sink) == 1:
             parts["sink"] = spec.sink[0]
         message = "has {target.FIELD}, which is filled in only in [source]"
@@ -68,7 +71,7 @@ def check_target_rules(spec: TaskSpec, plugins: PluginChecker, problems: SpecPro
     if has_placed_sides(spec):
         problems.add("/targets", "needs source and sink on the same node", remedy="use one [placement] for the task")
 
-    if not list_used_fields(spec.source):
+    if not list_used_fields(spec.source, *list_stream_options(spec)):
         problems.hints.append(_SAME_SOURCE)
     if (section.source is None) == (section.values is None):
         problems.add(
@@ -125,7 +128,7 @@ def check_target_source(
             return None, {}
         sample = renderer.render_source(template)
     except TemplateError as error:
-        problems.add("/".join(["/source", *(escape_pointer(str(key)) for key in error.path)]), error.reason)
+        _report_template_error(error, problems)
         return None, {}
 
     context = plugins.context
@@ -148,6 +151,18 @@ def check_target_source(
     if source is not None:
         _check_source_kind(spec, source, problems)
     return source, sample
+
+
+def _report_template_error(error: TemplateError, problems: SpecProblems) -> None:
+    problems.add("/".join(["/source", *(escape_pointer(str(key)) for key in error.path)]), error.reason)
+
+
+def bind_shared_source(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems) -> None:
+    """Give `[source]` the plugin of its connection, and also the address unless a list chooses the connection."""
+    try:
+        _bind_template(spec, plugins, problems)
+    except TemplateError as error:
+        _report_template_error(error, problems)
 
 
 def _bind_template(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems) -> PluginTable:

@@ -62,8 +62,8 @@ class TemplateError(ValueError):
         self.reason = reason
 
 
-def list_used_fields(source: PluginTable) -> list[str]:
-    return sorted({name for _, text in walk_texts(source) for name in PLACEHOLDER.findall(text)})
+def list_used_fields(*sources: PluginTable) -> list[str]:
+    return sorted({name for _, text in walk_texts(list(sources)) for name in PLACEHOLDER.findall(text)})
 
 
 def match_names(template: str, names: Iterable[str]) -> Iterator[str]:
@@ -102,10 +102,17 @@ class SourceRenderer:
         """Return the source without placeholders. Raises TemplateError."""
         self._source = source
         self._traits = get_traits(source)
+        self._has_relative_urls = "connection" in source and "connection_url" not in source
         rendered: PluginTable = self._render_value(source, ())
         query = source.get("query")
         if isinstance(query, str) and MARK in query and rendered.keys() & {"url", "path"}:
             rendered["query"] = self._bind_query(query, rendered)
+        return rendered
+
+    def render_endpoint(self, options: PluginTable) -> PluginTable:
+        """Do the same for the options of one stream of the source that was rendered last."""
+        self._has_relative_urls = True
+        rendered: PluginTable = self._render_value(options, ())
         return rendered
 
     def _render_value(self, value: Any, path: ValuePath) -> Any:
@@ -234,8 +241,8 @@ class SourceRenderer:
         return self._fill(template, _SEGMENT)
 
     def _render_url(self, template: str) -> str:
-        if "connection" in self._source and "connection_url" not in self._source:
-            return self._render_resource(template)  # it is relative to the connection
+        if self._has_relative_urls:
+            return self._render_resource(template)
         if start := PLACEHOLDER.match(template):
             return self._render_whole_url(start[0], template[start.end() :])
 

@@ -20,6 +20,7 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.connections import bind_table, extract_options, find_foreign_recipient
 from node.spec.credentials import has_url_password, list_url_credentials
 from node.spec.problems import suggest_closest_word
+from node.spec.stream_sources import build_stream_source, has_endpoints, list_endpoint_names, list_stream_options
 from node.spec.target_templates import MARK, Scalar, SourceRenderer, TemplateError, list_used_fields
 from plugins.options.decoding import OptionErrors, decode_options
 
@@ -50,7 +51,7 @@ class ListBuilder:
     def __init__(self, spec: TaskSpec) -> None:
         assert spec.targets is not None
         self._key = spec.targets.key
-        self._used = list_used_fields(spec.source)
+        self._used = list_used_fields(spec.source, *list_stream_options(spec))
         self._targets: dict[str, Target] = {}
         self._errors: list[Target] = []
         self._rows = 0
@@ -177,9 +178,7 @@ def render_task(
         if has_variable_connection(template):
             name = renderer.render_source({"connection": template["connection"]})["connection"]
             template = bind_table(template, find_connection(name), plugin)
-        source = renderer.render_source(template)
-        if "connection" in source:
-            _require_own_host(source, plugin)
+        rendered = _render_sources(replace(spec, source=template, targets=None), renderer, plugin)
     except (TemplateError, InvalidOption, OptionErrors) as error:
         raise Permanent(str(error), code="target") from None
 
@@ -187,7 +186,24 @@ def render_task(
         for secret, is_variable in renderer.secrets.items():
             if reason := explain_loose_secret(secret, find_hosts(secret), is_variable=is_variable):
                 raise Permanent(reason, code="target")
-    return replace(spec, source=source, targets=None)
+    return rendered
+
+
+def _render_sources(spec: TaskSpec, renderer: SourceRenderer, plugin: type[Source]) -> TaskSpec:
+    """Fill the values of a target into `[source]` and into the options of each endpoint."""
+    spec = replace(spec, source=renderer.render_source(spec.source))
+    sources = [spec.source]
+    if has_endpoints(spec):
+        spec.streams = {
+            name: replace(rule, source=rule.source and renderer.render_endpoint(rule.source))
+            for name, rule in spec.streams.items()
+        }
+        sources = [build_stream_source(spec, name) for name in list_endpoint_names(spec)]
+
+    if "connection" in spec.source:
+        for source in sources:
+            _require_own_host(source, plugin)
+    return spec
 
 
 def has_variable_connection(source: PluginTable) -> bool:

@@ -34,7 +34,8 @@ from node.execution.pipeline.sink_check import TaskIdentity, decode_identity
 from node.spec.connections import strip_connection_url
 from node.spec.effective import compute_lower_bound
 from node.spec.schedule import format_run_instant
-from node.spec.streams import REPEATED_ROWS, merge_stream_rules
+from node.spec.stream_sources import has_endpoints
+from node.spec.streams import REPEATED_ROWS, hash_stream_rules, merge_stream_rules
 from node.targets.origins import hash_reading, hash_source
 from node.targets.starts import KnownTable, read_valid_history
 from node.targets.states import TargetTableState, decode_table_state, encode_table_state
@@ -234,12 +235,22 @@ class TablePlanner(planning.RunPlanner):
             PlannedTable(plugins=plugins, plan=plan, state=state, is_hidden=is_hidden, rejected=rejected)
         )
 
+    def _hash_rules(self, name: str) -> str:
+        """Leave out the values of the target. A change of the list is no edit of the task, and must drop no rows."""
+        return hash_stream_rules(self._spec, name, self._facts.registry)
+
     def _describe_table(self, stream: StreamPlan) -> TargetTableState:
+        template = self._template
+        address = self._address
+        if has_endpoints(self._spec):  # a part of the address is in `[streams]`
+            template = hash_parts(template, self._hash_rules(stream.name))
+            address = hash_parts(address, hash_stream_rules(self._facts.spec, stream.name, self._facts.registry))
+
         server = self._server
         return TargetTableState(
             stream=StreamState(stream),
-            template=self._template,
-            address=self._address,
+            template=template,
+            address=address,
             listing=self._listing,
             database=server.database and hash_parts(server.database),
             reading=server.database and hash_reading(self._facts, stream.name, server),

@@ -3,6 +3,7 @@
 command       the options of the command
 session       one call: its questions, its signals and its exit code
 arguments     turns the arguments into a task, and writes it as a task file
+headers       `--header`
 logins        the caller's passwords for a task file, and the prompt
 saving        adapts a task to a mesh, and lists what the mesh needs for it
 job           a checked task, its state folder and its locks

@@ -4,7 +4,7 @@ import copy
 import dataclasses
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any
@@ -22,6 +22,7 @@ from node.cli.copy.change_events import choose_event_source
 from node.cli.copy.files import detect_database_format, detect_lake_format, detect_member_format, hash_value
 from node.cli.copy.folders import explain_folder, is_local_folder, list_table_folders, locate_manifest
 from node.cli.copy.functions import add_functions, is_function_address
+from node.cli.copy.headers import add_headers
 from node.cli.copy.samples import apply_limit
 from node.cli.failures import UsageError
 from node.cli.inputs import parse_value
@@ -30,7 +31,9 @@ from node.cli.passwords import complete_connection
 from node.spec import addresses
 from node.spec.addresses import has_schemas
 from node.spec.connections import BASE_SCHEMES, Connection, join_address
-from node.spec.streams import is_stream_pattern, name_stream_folder
+from node.spec.stream_patterns import is_stream_pattern
+from node.spec.stream_sources import fill_endpoint_name
+from node.spec.streams import name_stream_folder
 from node.spec.target_templates import MARK, PLACEHOLDER
 from node.spec.targets import get_list_source
 from node.systems import find_table_option, load_systems
@@ -38,7 +41,7 @@ from plugins.caller import CALLER
 from plugins.capabilities import ReadsOffsets
 from plugins.files.outputs import MANIFEST_FILE, is_table_of_targets
 from plugins.options.credential_names import Certainty, is_credential, rate_credential
-from plugins.options.decoding import list_secrets
+from plugins.options.decoding import list_secrets, suggest_nearest_name
 from plugins.registry import Registry
 from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX, decode_folder_name, matches_name, qualify_name
 from plugins.traits import get_traits
@@ -76,6 +79,7 @@ class CopyArguments:
     functions: tuple[str, ...] = ()
     limit: int | None = None
     targets: str = ""
+    headers: tuple[str, ...] = field(default=(), repr=False)
 
     @property
     def channel(self) -> int | None:
@@ -84,7 +88,7 @@ class CopyArguments:
 
     def list_task_options(self) -> list[str]:
         """List the options that were given, and that a task file replaces."""
-        spelled = {"tables": "table", "sink_format": "format", "functions": "transform"}
+        spelled = {"tables": "table", "sink_format": "format", "functions": "transform", "headers": "header"}
         names = [
             argument.name
             for argument in fields(self)
@@ -175,6 +179,8 @@ class DraftTask:
     served: dict[str, str] = field(default_factory=dict)
     """The functions that the calling process serves, each with the folder of its socket."""
     has_default_name: bool = False
+    secret_headers: Collection[str] = ()
+    """The names of headers whose values are credentials, whatever these names suggest."""
 
 
 def resolve_address(role: str, address: str) -> ConnectionSpec:
@@ -227,6 +233,7 @@ def build_task(
         _check_follow(task, arguments, address=sink_url)
 
     table, arguments = _route_tables(task, arguments, stem, address=sink_url)
+    secret_headers = add_headers(task, arguments.headers)
     _set_write_mode(sink, arguments)
     _set_cursor(task, arguments.incremental)
     if arguments.follow and not reads_offsets:
@@ -237,6 +244,7 @@ def build_task(
         apply_setting(task, setting)
     if reads_offsets and task["source"] is source and task["sink"] is sink:
         choose_event_source(task, registry, has_events=has_events, follows=arguments.follow)
+    _refuse_unknown_endpoints(task, arguments)
     _add_expressions(task, arguments)
     _choose_hash_or_list(sink, arguments.sink_table or table)
     _keep_row_order(task, source, sink)
@@ -248,6 +256,7 @@ def build_task(
 
     draft = DraftTask(table=task, connections=connections, named=named, served=add_functions(task, arguments.functions))
     draft.has_default_name = not any(setting.startswith("name=") for setting in arguments.settings)
+    draft.secret_headers = secret_headers
     apply_limit(task, arguments.limit)
     _extract_all_secrets(draft, registry)
     return draft
@@ -305,6 +314,16 @@ def _extract_all_secrets(draft: DraftTask, registry: Registry) -> None:
     for role in ("source", "sink"):
         extract_secrets(draft, role, task[role], registry, prefix=prefix)
     extract_secrets(draft, "source", get_list_source(task), registry, prefix=f"{prefix}_targets")
+    for options in list_endpoint_options(task):
+        # The credentials are in nested tables such as `headers`, which this copy shares with the task.
+        extract_secrets(draft, "source", options | {"plugin": "http"}, registry, prefix=prefix)
+
+
+def list_endpoint_options(task: Table) -> list[Table]:
+    """Return each `source` in the `streams` of a task that has not been checked."""
+    streams = task.get("streams")
+    rules = streams.values() if isinstance(streams, dict) else ()
+    return [rule["source"] for rule in rules if isinstance(rule, dict) and isinstance(rule.get("source"), dict)]
 
 
 def _add_targets(task: Table, address: str) -> list[Connection]:
@@ -571,6 +590,9 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
     if not get_traits(source).is_sql and (arguments.query or arguments.schema):
         raise UsageError(f"{'--query' if arguments.query else '--schema'} needs an SQL database as the source")
 
+    if _names_endpoints(source):
+        return _select_endpoints(task, arguments)
+
     option = _choose_table_option(task, arguments)
     if not option or arguments.query:
         return _name_only_table(source, arguments, stem)
@@ -589,6 +611,39 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
     if tables:
         task["streams"] = {"*": {"skip": True}} | {name: {"skip": False} for name in tables}
     return STREAM_PLACEHOLDER
+
+
+def _names_endpoints(source: object) -> bool:
+    return isinstance(source, dict) and get_traits(source).is_api and STREAM_PLACEHOLDER in str(source.get("url"))
+
+
+def _select_endpoints(task: Table, arguments: CopyArguments) -> str:
+    """Do as `_select_tables` for an API with `{stream}` in its URL. Raises UsageError."""
+    tables = arguments.tables
+    if not (tables and all(tables)) or any(map(is_stream_pattern, tables)):
+        raise UsageError(
+            "the source has {stream}, and an API cannot list its endpoints; "
+            "name each without wildcards, as in --table issues --table labels"
+        )
+    if len(tables) > 1 or _takes_several_tables(task["sink"], arguments):
+        task["streams"] = {name: {"skip": False} for name in tables}
+        return STREAM_PLACEHOLDER
+
+    task["source"].update(fill_endpoint_name(task["source"], tables[0]), stream=tables[0])
+    return tables[0]
+
+
+def _refuse_unknown_endpoints(task: Table, arguments: CopyArguments) -> None:
+    """Raise UsageError for a misspelt name in `--set streams.NAME`. Its mask would miss the table that was meant."""
+    if not (_names_endpoints(task["source"]) and isinstance(task.get("streams"), dict)):
+        return
+    for name, rule in task["streams"].items():
+        if name in arguments.tables or is_stream_pattern(name) or not isinstance(rule, dict):
+            continue
+        if not rule.get("skip"):
+            remedy = f"add --table {name}, or --set streams.{name}.skip=true if it is only a parent"
+            hint = suggest_nearest_name(name, arguments.tables, remedy)
+            raise UsageError(f"--set streams.{name}: no --table has this name; {hint}")
 
 
 def _choose_table_option(task: Table, arguments: CopyArguments) -> str:
@@ -630,10 +685,14 @@ def _select_schema(source: Table, schema: str) -> None:
 
 def _needs_table_rules(sink: Table, arguments: CopyArguments) -> bool:
     """Check for `--set streams.…`. A single table is then selected like several, unless that changes its place."""
+    has_rules = any(setting.startswith("streams.") for setting in arguments.settings)
+    return has_rules and _takes_several_tables(sink, arguments)
+
+
+def _takes_several_tables(sink: Table, arguments: CopyArguments) -> bool:
     traits = get_traits(sink)
     is_folder = traits.is_file or (traits.is_lake and arguments.sink.endswith("/"))
-    takes_several = bool(is_folder or find_table_option(sink["plugin"])) and not _takes_one_table(sink, arguments)
-    return takes_several and any(setting.startswith("streams.") for setting in arguments.settings)
+    return bool(is_folder or find_table_option(sink["plugin"])) and not _takes_one_table(sink, arguments)
 
 
 def _choose_schema(source: Table, arguments: CopyArguments) -> tuple[str, tuple[str, ...]]:
@@ -748,7 +807,8 @@ def extract_secrets(draft: DraftTask, role: str, table: object, registry: Regist
         return
 
     for parent, key in list(_find_texts(table)):
-        if rate_credential(key, in_request=True) >= Certainty.POSSIBLE:
+        is_secret_header = parent is table.get("headers") and key in draft.secret_headers
+        if is_secret_header or rate_credential(key, in_request=True) >= Certainty.POSSIBLE:
             stem = re.sub(r"[^A-Z0-9]+", "_", f"{prefix}_{role}_{key}".upper())[:60]
             names = [stem, *(f"{stem}_{number + 2}" for number in range(len(draft.secrets)))]
             name = next(name for name in names if name not in draft.secrets)

@@ -23,6 +23,10 @@ def copy_data(
         RepeatedOption,
         Parameter(name=["-t", "--table"], help="A table to copy; by default all. Repeat it, or use wildcards."),
     ] = (),
+    header: Annotated[
+        RepeatedOption,
+        Parameter(name=["-H", "--header"], help="An HTTP header, as 'Name: value' or @FILE. Its value is kept secret."),
+    ] = (),
     schema: Annotated[Text, Parameter(help="Copy only this schema of the source. By default all are copied.")] = "",
     query: Annotated[Text, Parameter(help="Copy the result of this SELECT.")] = "",
     where: Annotated[RepeatedOption, Parameter(help="Copy only the rows that meet this SQL condition.")] = (),
@@ -82,6 +86,7 @@ def copy_data(
         collect copy 'mysql://me@db/{target.db}' all.db --targets customers.csv
         collect copy customers.toml --target acme --reload
         collect copy https://api.example.org/items - | jq .
+        collect copy 'https://api.example.org/{stream}' api.db -t issues -t labels
         collect copy task.toml
     """
     if unknown := next((word for word in (source, sink) if word.startswith("-") and word != "-"), None):
@@ -100,7 +105,7 @@ def copy_data(
         source=source, sink=sink, tables=table, schema=schema, query=query, sink_table=sink_table, key=key,
         incremental=incremental, source_format=source_format, sink_format=sink_format, settings=settings,
         follow=follow, keep_slot=keep_slot, where=where, compute=compute, targets=targets,
-        functions=transform, limit=limit, write_mode=write_mode or "", replace_by=replace_by,
+        functions=transform, limit=limit, write_mode=write_mode or "", replace_by=replace_by, headers=header,
     )  # fmt: skip
     if save is not None and target:
         raise UsageError("--save writes a task for all targets; leave out --target")

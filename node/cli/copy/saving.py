@@ -10,7 +10,7 @@ from pathlib import Path
 
 from collect_node.platform.paths import to_native_path, to_portable_path
 from collect_node.plugin.tree import get_fixed_prefix
-from node.cli.copy.arguments import DraftTask, Table, to_task_name
+from node.cli.copy.arguments import DraftTask, Table, list_endpoint_options, to_task_name
 from node.cli.copy.job import CopyJob
 from node.cli.failures import UsageError
 from node.cli.hosts import find_host, list_private_addresses
@@ -66,6 +66,7 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path, takeov
 
     private_hosts: dict[str, list[str]] = {}
     credentials = []
+    endpoint_secrets = find_secret_names(list_endpoint_options(draft.table))
     for role, table in _list_endpoints(draft).items():
         if connection := table.get("connection"):
             if connection in read_local_connections():  # any other connection has come from the mesh
@@ -79,14 +80,18 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path, takeov
 
         # A Python function gets no secret that is bound to a host.
         binding = "" if get_function_name(table) else f" --host {shlex.quote(host or 'HOST')}"
-        credentials += [f"collect secrets set {secret}{binding}" for secret in sorted(find_secret_names([table]))]
+        secrets = find_secret_names([table])
+        if role == "source":
+            secrets |= endpoint_secrets
+        credentials += [f"collect secrets set {secret}{binding}" for secret in sorted(secrets)]
 
     if private_hosts:  # in one step, because a second line `allow` would take the place of the first
         allowed = json.dumps(list(dict.fromkeys(itertools.chain(*private_hosts.values()))))
         hosts = " and ".join(private_hosts)
         steps.append(f"Allow the address of {hosts} in node.toml, and restart the node: [network] allow = {allowed}")
     steps += [f"Store the credential: {command}" for command in credentials]
-    for secret in sorted(find_secret_names([draft.table.get("transform"), draft.table.get("streams")])):
+    mask_secrets = find_secret_names([draft.table.get("transform"), draft.table.get("streams")]) - endpoint_secrets
+    for secret in sorted(mask_secrets):
         steps.append(f"Store the value that the command has used, or the task stops: collect secrets set {secret}")
     for function in filter(None, map(get_function_name, [draft.table["source"], *draft.table.get("transform", ())])):
         steps.append(f'Allow the function in node.toml, and restart the node: [exec] functions = ["{function}"]')

@@ -59,7 +59,7 @@ from node.files import CannotStart, OutdatedDirectory
 from node.logs import keep_only_critical_logs, report_loop_error
 from node.problems import Refused
 from node.spec.addresses import STANDARD_STREAM, get_scheme, split_suffix
-from node.spec.streams import is_stream_pattern
+from node.spec.stream_patterns import is_stream_pattern
 from node.spec.toml import format_task_file
 from node.tuning import freeze_loaded_objects, tune_arrow
 from plugins.caller import CALLER

@@ -29,6 +29,7 @@ from node.core.scheduling.task import LiveTask, TaskKey
 from node.spec.companions import is_companion
 from node.spec.edits import apply_spec_changes
 from node.spec.effective import BulkKind, EffectiveSpec, find_bulk_kind
+from node.spec.stream_sources import has_endpoints
 from sharding.ids import TaskId, is_single_batch
 from state import facts as model
 from state import merge
@@ -561,6 +562,7 @@ class Steward:
         # A source that resumes its last run has one shard for each stream, and so only one if the streams are combined.
         # A comparison (a companion task) is always planned.
         sharded = self._sharded(source) and not (self._resumes(source) and spec.combine_streams)
+        sharded = sharded or has_endpoints(spec)
         run = create_run(
             task, request, token, self.scheduler.wall_ms, definition=definition, sharded=sharded or is_companion(spec)
         )

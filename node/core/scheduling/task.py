@@ -29,6 +29,7 @@ from node.spec.connections import list_connection_keys
 from node.spec.effective import EffectiveSpec, get_placement, get_program_name, has_placed_sides
 from node.spec.functions import list_function_offers
 from node.spec.schedule import compute_start_delay, find_next_instant, format_instant_after, format_run_instant
+from node.spec.stream_sources import list_stream_options
 from node.spec.streams import list_all_transforms
 from node.spec.target_templates import MARK
 from node.spec.targets import build_list_spec
@@ -563,9 +564,10 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
     if transforms or "function" in spec.source:
         plugins += [PROGRAM_PREFIX + offer for offer in list_function_offers(spec)]
 
+    tables = [spec.source, *list_stream_options(spec), *spec.sink, *transforms]
     return TaskRequirements(
         plugins=frozenset(plugins),
-        secrets=find_secret_names([spec.source, *spec.sink, *transforms]).union(list_connection_keys(spec)),
+        secrets=find_secret_names(tables).union(list_connection_keys(spec)),
         roots=roots,
         origin=origin,
         placement=spec.placement,

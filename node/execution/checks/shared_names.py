@@ -18,6 +18,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
 from node.execution.pipeline.transforms import ShardTransforms, check_batch_type
 from node.spec import streams
+from node.spec.stream_patterns import is_stream_pattern
 from plugins.tables.names import matches_name
 
 MAX_SAMPLED_SHARDS = 16
@@ -81,7 +82,7 @@ class _NameSearch:
         """A misspelt name in `exclude` would copy its table. A table that has matched once may disappear."""
         binder = self._binder
         _, excluded = streams.list_stream_filters(binder.spec.source, self._facts.source_class)
-        unbound = [name for name in excluded if not (streams.is_stream_pattern(name) or binder.is_bound(_TABLES, name))]
+        unbound = [name for name in excluded if not (is_stream_pattern(name) or binder.is_bound(_TABLES, name))]
         if not unbound:
             return
         source = await self._open_source()
@@ -105,7 +106,7 @@ class _NameSearch:
         wanted, _ = streams.list_stream_filters(binder.spec.source, source)
         # An explicit `skip = false` selects tables too. `collect copy --table` writes its patterns that way.
         wanted += [name for name, rule in binder.spec.streams.items() if rule.skip is False]
-        unbound = [name for name in wanted if streams.is_stream_pattern(name) and not binder.is_bound(_TABLES, name)]
+        unbound = [name for name in wanted if is_stream_pattern(name) and not binder.is_bound(_TABLES, name)]
         if not unbound:
             return
         plugin = await self._open_source()
@@ -125,9 +126,7 @@ class _NameSearch:
             return plugin.describe_names(options).hides
 
         rules = self._binder.spec.streams.items()
-        return [
-            name for name, rule in rules if streams.is_stream_pattern(name) and any(map(hides_fields, rule.transform))
-        ]
+        return [name for name, rule in rules if is_stream_pattern(name) and any(map(hides_fields, rule.transform))]
 
     def bind_named_tables(self, tables: Sequence[str]) -> None:
         """Check the option `stream` of the transforms, and the patterns of `[streams]` that hide a field."""

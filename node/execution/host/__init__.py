@@ -11,6 +11,7 @@
     credentials        the connections and secrets that a job has read
     notices            the warnings, alerts and log lines of a job
     plugins            creates and initializes the plugins that a task names
+    endpoint_source    presents the endpoints of an API as one source with several streams
     plugin_context     what a plugin can use: rate limit, counters, named locks
     plugin_calls       the calls that plugins make to their node; the cache and the settings as they see them
     job_calls          the arguments and results of the jobs that belong to no run

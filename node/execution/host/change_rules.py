@@ -12,6 +12,7 @@ from collect_node.plugin.changes import ChangeContext, TableRules
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job
 from node.spec import streams
+from node.spec.stream_patterns import is_stream_pattern
 from plugins.capabilities import BUFFER_SINK
 from plugins.registry import PluginRegistry
 
@@ -87,7 +88,7 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
 
     # Only a job that plans or publishes has `past`. A job for one shard of a larger run does not.
     created_ms = job.past.created_ms[0] if job.past else None
-    named_tables = frozenset(name for name in spec.streams if not streams.is_stream_pattern(name))
+    named_tables = frozenset(name for name in spec.streams if not is_stream_pattern(name))
     commit_seconds = FILE_COMMIT_SECONDS if keeps_files else ChangeContext().commit_seconds
     return ChangeContext(
         owner=format_owner(job.key.task, created_ms, spec.sink),

@@ -187,7 +187,7 @@ class JobCredentials:
             raise Permanent(f"the tenant {tenant} may not use the secret {name!r}; {remedy}", code="secret")
 
         value, _ = used[name] = used.get(name) or self._host.secrets.get_with_hosts(name)
-        self.secret_values.add(value)
+        self.secret_values.update(connections.iter_credential_forms(value))
         self.used.first_secrets.setdefault(name, value)
         return value
 

@@ -39,6 +39,7 @@ from node.execution.host.binding import NameBinder
 from node.execution.host.change_rules import build_change_context, locate_change_sink
 from node.execution.host.credentials import JobCredentials, UsedCredentials
 from node.execution.host.dead_letters import ReplaySource
+from node.execution.host.endpoint_source import EndpointSource
 from node.execution.host.facts import BufferFacts, JobFacts, read_job_facts
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugin_calls import CheckRunReading, FindSinkOwner, PluginSettings, SinkOwner, TenantCache
@@ -55,7 +56,8 @@ from node.spec.effective import get_program_name, has_keys_in_all_sinks
 from node.spec.functions import get_function_name
 from node.spec.masks import hides_values
 from node.spec.own_tables import OWN_TABLES, explain_own_tables, list_namesakes, would_read_copies, writes_into_source
-from node.spec.streams import bind_transform, fill_stream_name, has_placeholder, merge_stream_rules
+from node.spec.stream_sources import has_endpoints
+from node.spec.streams import bind_transform, fill_stream_name, has_placeholder, merge_stream_rules, narrow_to_endpoint
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program
 from plugins.http.session import CONNECTIONS_PER_HOST, MAX_CONNECTIONS
 from plugins.options.decoding import decode_options
@@ -200,11 +202,20 @@ class JobPlugins:
                 self.facts.stream,
                 has_tables=self.facts.follows_log,
             )
+        if has_endpoints(self.facts.spec):
+            return EndpointSource(self.facts, self._create_endpoint)
+
         await self.credentials.prefetch_password(self.facts.spec.source)
         plugin_class, context = self.prepare_source()
         source = plugin_class()
         await source.initialize(context)
         return source
+
+    async def _create_endpoint(self, name: str) -> Source:
+        plugins = self.derive_for_spec(narrow_to_endpoint(self.facts.spec, name))
+        plugins.notices = self.notices
+        plugins.budget = self.budget
+        return await plugins.create_source()
 
     def prepare_source(self) -> tuple[type[Source], PluginContext]:
         """Return the class of the source, and the context to initialize it with."""

@@ -49,6 +49,7 @@ from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
+from node.spec.stream_patterns import is_stream_pattern
 from plugins.capabilities import HasReferences, IdentifiesServer, ReadsOffsets, ReadsSmallStreams, References
 from plugins.files.stores.inputs import NoMatchingFile
 from plugins.options.decoding import suggest_nearest_name
@@ -197,7 +198,14 @@ class RunPlanner:
             try:
                 is_skipped = streams.merge_stream_rules(self._facts.spec, name).skip
                 if not is_skipped and self._plugins.binder.admit_table(name, is_first_look=True):
-                    stream = await choose_stream(self._facts, source, name, labels[name], was_replaced=name in replaced)
+                    stream = await choose_stream(
+                        self._facts,
+                        source,
+                        name,
+                        labels[name],
+                        rules_hash=self._hash_rules(name),
+                        was_replaced=name in replaced,
+                    )
                     self._temporary.clear()
             except Exception as error:  # noqa: BLE001 -- the other streams continue
                 stream = self._mark_stream_failed(stream, error)
@@ -206,6 +214,9 @@ class RunPlanner:
         await check_cursor_field(self._facts, source, chosen)
         await self._plugins.raise_held_alerts()
         return chosen + await self._plan_absent_streams(names, unmatched)
+
+    def _hash_rules(self, name: str) -> str:
+        return streams.hash_stream_rules(self._facts.spec, name, self._facts.registry)
 
     async def _plan_absent_streams(self, names: Sequence[str], unmatched: Collection[str]) -> list[StreamPlan]:
         """Plan the streams that earlier runs or `[streams]` name, but that are not among the `names` of the source.
@@ -445,7 +456,9 @@ async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugi
     return plugins.derive_plugins(replace(narrowed.facts.job, since=since))
 
 
-async def choose_stream(facts: JobFacts, source: Source, name: str, label: str, *, was_replaced: bool) -> StreamPlan:
+async def choose_stream(
+    facts: JobFacts, source: Source, name: str, label: str, *, rules_hash: str, was_replaced: bool
+) -> StreamPlan:
     """Decide the settings and the generation of a stream, and where it starts reading."""
     job = facts.job
     spec = facts.spec
@@ -457,7 +470,6 @@ async def choose_stream(facts: JobFacts, source: Source, name: str, label: str, 
     has_cursor |= source.compares_runs or isinstance(source, ReadsOffsets)
 
     reset = streams.find_last_reset(job.stream_resets, name)
-    rules_hash = streams.hash_stream_rules(spec, name, facts.registry)
     has_same_rules = state is not None and state.plan.rules_hash == rules_hash
     if state and has_same_rules and (job.is_command or state.plan.task_generation == job.generation):
         was_replaced = streams.replaces_copy(state.plan)  # a command with other options has another state
@@ -486,7 +498,7 @@ async def choose_stream(facts: JobFacts, source: Source, name: str, label: str, 
 
 def _is_required_stream(facts: JobFacts, name: str) -> bool:
     """Check whether the source must have this table. One that is skipped, or that a pattern selects, may disappear."""
-    return not (streams.is_stream_pattern(name) or streams.merge_stream_rules(facts.spec, name).skip)
+    return not (is_stream_pattern(name) or streams.merge_stream_rules(facts.spec, name).skip)
 
 
 def _plan_empty_inbox(states: Mapping[str, StreamState]) -> list[StreamPlan]:
@@ -527,9 +539,9 @@ def find_unmatched_patterns(facts: JobFacts, names: Sequence[str]) -> list[str]:
     """
     unmatched = [pattern for pattern in facts.spec.streams if not any(matches_name(pattern, name) for name in names)]
     for pattern in unmatched:
-        is_needed = not streams.is_stream_pattern(pattern) or facts.spec.streams[pattern].skip is False
+        is_needed = not is_stream_pattern(pattern) or facts.spec.streams[pattern].skip is False
         # An unmatched pattern is itself recorded as a missing stream. That entry does not prove that it ever matched.
-        known = [name for name in facts.job.stream_states if name != pattern or not streams.is_stream_pattern(name)]
+        known = [name for name in facts.job.stream_states if name != pattern or not is_stream_pattern(name)]
         if is_needed and not any(matches_name(pattern, name) for name in known):
             hint = suggest_nearest_name(pattern, names, f"check the name; it has: {', '.join(names[:50])}")
             problem = Phrase("no-stream", f"has no table {pattern!r}, which [streams] names", {"name": pattern})

@@ -21,6 +21,7 @@ from node.spec.effective import drop_operational_options, has_keys_in_all_sinks,
 from node.spec.functions import get_function_name
 from node.spec.masks import hides_cursor, hides_field, hides_values
 from node.spec.model import split_path
+from node.spec.stream_sources import has_endpoints
 from node.spec.streams import choose_cursor_field, merge_stream_rules
 from node.spec.write_modes import hash_filter
 from node.systems import find_table_option
@@ -51,6 +52,19 @@ async def draft_bookmarks(
     plugins: JobPlugins, source: Source, streams: Sequence[JobPlugins], *, is_named: bool, is_piped: bool
 ) -> dict[str, BookmarkDraft]:
     """Identify the source of each stream. `is_piped`: its path is a temporary one."""
+    if not has_endpoints(plugins.facts.spec):
+        return await _draft_for_source(plugins, source, streams, is_named=is_named, is_piped=is_piped)
+
+    drafts: dict[str, BookmarkDraft] = {}
+    for stream in streams:  # each endpoint is a source of its own
+        async with stream.open_source() as endpoint:
+            drafts |= await _draft_for_source(stream, endpoint, [stream], is_named=is_named, is_piped=is_piped)
+    return drafts
+
+
+async def _draft_for_source(
+    plugins: JobPlugins, source: Source, streams: Sequence[JobPlugins], *, is_named: bool, is_piped: bool
+) -> dict[str, BookmarkDraft]:
     table = plugins.facts.spec.source
     options = drop_operational_options(type(source), table)
     options = {name: value for name, value in options.items() if name not in (*CONNECTION_KEYS, *source.stream_filters)}

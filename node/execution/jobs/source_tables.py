@@ -11,6 +11,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.probe import MAX_STREAMS, limit_probe, list_streams
 from node.spec import streams
 from node.spec.connections import CONNECTION_KEYS
+from node.spec.stream_patterns import is_stream_pattern
 from node.systems import load_systems
 from plugins.tables.names import INTERNAL_PREFIX, matches_name
 
@@ -42,9 +43,9 @@ async def list_source_tables(plugins: JobPlugins) -> list[SourceTable]:
     plugin = facts.source_class
     only_table = spec.source.get(table_option)
     wanted, excluded = streams.list_stream_filters(spec.source, plugin)
-    patterns = [pattern for pattern in excluded if streams.is_stream_pattern(pattern)]
+    patterns = [pattern for pattern in excluded if is_stream_pattern(pattern)]
     named = {only_table or "", *wanted, *spec.streams} - {"", *discovered}
-    missing = [ConnectionStream(name=name) for name in sorted(named) if not streams.is_stream_pattern(name)]
+    missing = [ConnectionStream(name=name) for name in sorted(named) if not is_stream_pattern(name)]
 
     tables = []
     for stream in [*missing, *listing.streams]:

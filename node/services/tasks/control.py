@@ -82,11 +82,11 @@ from node.spec.kept_history import dismiss_history
 from node.spec.leftovers import list_leftover_warnings
 from node.spec.masks import hides_cursor, hides_values
 from node.spec.model import RequestBody
+from node.spec.stream_patterns import is_stream_pattern
 from node.spec.streams import (
     extract_destinations,
     get_stream_label,
     has_placeholder,
-    is_stream_pattern,
     list_changed_rules,
     selects_stream,
 )

@@ -34,6 +34,7 @@ from node.spec.credentials import list_credential_warnings
 from node.spec.effective import decode_spec
 from node.spec.leftovers import list_leftover_warnings
 from node.spec.problems import diff_specs
+from node.spec.stream_patterns import is_stream_pattern
 from plugins.registry import Registry
 
 
@@ -113,7 +114,7 @@ class TaskEdits:
 
         filters = [names for spec in (before, after) for names in streams.list_stream_filters(spec.source, source)]
         named = {*before.streams, *after.streams, *itertools.chain(*filters)}
-        names = [name for name in named if not streams.is_stream_pattern(name)]
+        names = [name for name in named if not is_stream_pattern(name)]
         old = {name for name in names if streams.selects_stream(before, name, source)}
         new = {name for name in names if streams.selects_stream(after, name, source)}
         if added := sorted(new - old):

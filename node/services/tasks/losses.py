@@ -51,6 +51,8 @@ from node.spec.endpoints import describe_endpoint
 from node.spec.kept_history import HISTORY_EFFECT, HISTORY_NOTICE
 from node.spec.masks import hides_values
 from node.spec.own_tables import fills_from_other_source
+from node.spec.stream_patterns import is_stream_pattern
+from node.spec.stream_sources import build_stream_source
 from node.spec.write_modes import Content, PlannedWrite, describe_question, find_stated_mode, hash_filter
 from plugins.capabilities import BUFFER_SINK
 from plugins.registry import Registry
@@ -473,7 +475,8 @@ class TaskLosses:
         if self._is_history(stream) or not _is_selected(stream.name, after, self._source):
             return Content.NOTHING
 
-        if after.source != before.source and fills_from_other_source(before, after, stream.name, self._registry):
+        has_other_options = build_stream_source(after, stream.name) != build_stream_source(before, stream.name)
+        if has_other_options and fills_from_other_source(before, after, stream.name, self._registry):
             return Content.FOREIGN
         is_in_place = list(map(_name_endpoint, before.sink)) == list(map(_name_endpoint, after.sink))
         is_filtered = is_in_place and hash_filter(after) not in ("", hash_filter(before))
@@ -652,7 +655,7 @@ def _follows_deletes(sink: PluginTable, *, changes: bool) -> bool:
 
 def _is_selected(name: str, spec: TaskSpec, source: type[Source]) -> bool:
     """Check whether a task still reads a stream. The copy of a table that was taken out of the task stays."""
-    if not name or streams.is_stream_pattern(name):
+    if not name or is_stream_pattern(name):
         return True
     wanted, excluded = streams.list_stream_filters(spec.source, source)
     is_wanted = not wanted or bool(list_matching_patterns(wanted, name))

@@ -33,6 +33,7 @@ from node.spec.effective import compute_lower_bound, find_ranges_to_collect
 from node.spec.problems import diff_specs
 from node.spec.schedule import find_first_start
 from node.spec.sinks import describe_destinations
+from node.spec.stream_sources import has_endpoints, list_endpoint_names
 from plugins.no_source import NO_ROWS
 from state.commands import Home
 from state.facts import HIDDEN_VALUE
@@ -126,7 +127,9 @@ class TaskPreviews:
         if not eligible:
             plan.warnings.append(_describe_no_node(reasons))
         source = self._host.registry.find_source(spec.source["plugin"])
-        if source is not None and not source.sharded:
+        if has_endpoints(spec):
+            plan.shards = len(list_endpoint_names(spec))
+        elif source is not None and not source.sharded:
             plan.shards = 1
         elif spec.range is None or spec.range.step is None:
             plan.shards = spec.limits.shards or SHARDS_PER_NODE * max(1, len(eligible))

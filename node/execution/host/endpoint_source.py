@@ -1,0 +1,103 @@
+"""Presents the endpoints of an API as one source with several streams; see `node.spec.stream_sources`.
+
+Only jobs about the whole task need it, such as a plan or a preview. A shard gets the plugin of its endpoint directly.
+"""
+
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+
+from collect_node.plugin import (
+    Batch,
+    CollectContext,
+    CollectError,
+    CollectRequest,
+    PluginOptions,
+    ShardPlan,
+    Source,
+    Stream,
+)
+from node.execution.host.facts import JobFacts
+from node.execution.host.records import close_stream
+from node.spec.connections import list_requests
+from node.spec.stream_sources import build_stream_source, list_endpoint_names
+from node.spec.streams import hash_stream_rules, merge_stream_rules
+
+
+class EndpointSource(Source[PluginOptions]):
+    """Passes each call to the plugin of one endpoint, which `create_endpoint` makes from its name."""
+
+    def __init__(self, facts: JobFacts, create_endpoint: Callable[[str], Awaitable[Source]]) -> None:
+        self.options = PluginOptions()
+        self._facts = facts
+        self._create_endpoint = create_endpoint
+        self._endpoints: dict[str, Source] = {}
+        self._has_signed_in = False
+
+    @staticmethod
+    def has_streams(options: PluginOptions) -> bool:  # noqa: ARG004 -- the contract's
+        return True
+
+    async def list_streams(self) -> list[str]:
+        return list_endpoint_names(self._facts.spec)
+
+    async def check_connection(self) -> None:
+        """Pass if any endpoint answers, because the fault of one must not stop the others."""
+        errors = []
+        for name in await self.list_streams():
+            if merge_stream_rules(self._facts.spec, name).skip:
+                continue
+            try:
+                await (await self._open_endpoint(name)).check_connection()
+            except CollectError as error:
+                errors.append(error)
+            else:
+                return
+        if errors:
+            raise errors[0]
+
+    async def has_field(self, stream: Stream, field: str) -> bool:
+        """Look for the task's cursor field in a sample, unless the user or an earlier run has decided."""
+        facts = self._facts
+        name = stream.name
+        _, *parents = list_requests(build_stream_source(facts.spec, name))
+        may_order_report = any(parent.get("method", "GET") != "GET" for parent in parents)
+        if facts.spec.streams[name].cursor or may_order_report:
+            return True
+
+        state = facts.job.stream_states.get(name)
+        definition = (facts.job.generation, hash_stream_rules(facts.spec, name, facts.registry))
+        if state and state.published_with_records and (state.plan.task_generation, state.plan.rules_hash) == definition:
+            if state.plan.cursor_field == field:
+                return True
+            if state.plan.missing_field == field:
+                return False
+
+        (sample,) = await (await self._open_endpoint(name)).discover()
+        columns = sample.schema.index_fields()
+        return not columns or field in columns or field.partition(".")[0] in columns
+
+    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
+        endpoint = await self._open_endpoint(request.stream)
+        # The shards start at the same moment, in several processes. They find this token in the cache.
+        if endpoint.options.auth is not None and not self._has_signed_in:
+            await endpoint.warm_up()
+            self._has_signed_in = True
+        return await endpoint.plan(request)
+
+    async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+        batches = (await self._open_endpoint(context.request.stream)).collect(context)
+        try:
+            async for batch in batches:
+                yield batch
+        finally:
+            await close_stream(batches)
+
+    async def shutdown(self) -> None:
+        async with contextlib.AsyncExitStack() as stack:
+            for endpoint in self._endpoints.values():
+                stack.push_async_callback(endpoint.shutdown)
+
+    async def _open_endpoint(self, name: str) -> Source:
+        if name not in self._endpoints:
+            self._endpoints[name] = await self._create_endpoint(name)
+        return self._endpoints[name]
