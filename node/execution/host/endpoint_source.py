@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from collect_node.plugin import (
     Batch,
     CollectContext,
-    CollectError,
     CollectRequest,
+    Permanent,
     PluginOptions,
     ShardPlan,
     Source,
@@ -20,7 +20,7 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.records import close_stream
 from node.spec.connections import list_requests
 from node.spec.stream_sources import build_stream_source, list_endpoint_names
-from node.spec.streams import hash_stream_rules, merge_stream_rules
+from node.spec.streams import hash_stream_rules
 
 
 class EndpointSource(Source[PluginOptions]):
@@ -40,21 +40,6 @@ class EndpointSource(Source[PluginOptions]):
     async def list_streams(self) -> list[str]:
         return list_endpoint_names(self._facts.spec)
 
-    async def check_connection(self) -> None:
-        """Pass if any endpoint answers, because the fault of one must not stop the others."""
-        errors = []
-        for name in await self.list_streams():
-            if merge_stream_rules(self._facts.spec, name).skip:
-                continue
-            try:
-                await (await self._open_endpoint(name)).check_connection()
-            except CollectError as error:
-                errors.append(error)
-            else:
-                return
-        if errors:
-            raise errors[0]
-
     async def has_field(self, stream: Stream, field: str) -> bool:
         """Look for the task's cursor field in a sample, unless the user or an earlier run has decided."""
         facts = self._facts
@@ -72,7 +57,13 @@ class EndpointSource(Source[PluginOptions]):
             if state.plan.missing_field == field:
                 return False
 
-        (sample,) = await (await self._open_endpoint(name)).discover()
+        endpoint = await self._open_endpoint(name)
+        try:
+            (sample,) = await endpoint.discover()
+        except Permanent:
+            if "since" in endpoint.options.all_placeholders:  # the API may require it, and a sample has none
+                return True
+            raise
         columns = sample.schema.index_fields()
         return not columns or field in columns or field.partition(".")[0] in columns
 
