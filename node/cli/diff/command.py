@@ -48,6 +48,9 @@ def compare_task(
     target: Annotated[str | None, Parameter(help="With a list of targets: the id of the one to compare.")] = None,
     targets: Annotated[str | None, Parameter(help="With SINK: as for `collect copy`.")] = None,
     settings: Annotated[RepeatedOption, Parameter(name="--set", help="With SINK: as for `collect copy`.")] = (),
+    header: Annotated[
+        RepeatedOption, Parameter(name=["-H", "--header"], help="With SINK: as for `collect copy`.")
+    ] = (),
     where: Annotated[RepeatedOption, Parameter(help="With SINK: as for `collect copy`.")] = (),
     compute: Annotated[RepeatedOption, Parameter(help="With SINK: as for `collect copy`.")] = (),
     transform: Annotated[RepeatedOption, Parameter(help="With SINK: as for `collect copy`.")] = (),
@@ -77,7 +80,14 @@ def compare_task(
         raise UsageError("--site needs a task with `sites`, and no sink")
     if not sink:
         _refuse_copy_options(
-            {"--targets": targets, "--set": settings, "--where": where, "--compute": compute, "--transform": transform}
+            {
+                "--targets": targets,
+                "--set": settings,
+                "--where": where,
+                "--compute": compute,
+                "--transform": transform,
+                "--header": header,
+            }
         )
 
     options = {
@@ -96,7 +106,7 @@ def compare_task(
 
         arguments = CopyArguments(
             source=ref, sink=sink, tables=stream, settings=settings, where=where, compute=compute, functions=transform,
-            targets=targets or "",
+            targets=targets or "", headers=header,
         )  # fmt: skip
         comparison = Comparison(task="", quick=quick, repair=repair, confirmed=yes, target=target or "")
         return print_results([compare_addresses(arguments, comparison, _parse_rate_flag(rate))], output)

@@ -57,7 +57,7 @@ class EndpointSource(Source[PluginOptions]):
             if state.plan.missing_field == field:
                 return False
 
-        endpoint = await self._open_endpoint(name)
+        endpoint = await self.open_endpoint(name)
         try:
             (sample,) = await endpoint.discover()
         except Permanent:
@@ -68,7 +68,7 @@ class EndpointSource(Source[PluginOptions]):
         return not columns or field in columns or field.partition(".")[0] in columns
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        endpoint = await self._open_endpoint(request.stream)
+        endpoint = await self.open_endpoint(request.stream)
         # The shards start at the same moment, in several processes. They find this token in the cache.
         if endpoint.options.auth is not None and not self._has_signed_in:
             await endpoint.warm_up()
@@ -76,7 +76,7 @@ class EndpointSource(Source[PluginOptions]):
         return await endpoint.plan(request)
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        batches = (await self._open_endpoint(context.request.stream)).collect(context)
+        batches = (await self.open_endpoint(context.request.stream)).collect(context)
         try:
             async for batch in batches:
                 yield batch
@@ -88,7 +88,8 @@ class EndpointSource(Source[PluginOptions]):
             for endpoint in self._endpoints.values():
                 stack.push_async_callback(endpoint.shutdown)
 
-    async def _open_endpoint(self, name: str) -> Source:
+    async def open_endpoint(self, name: str) -> Source:
+        """Return the plugin of an endpoint. It is shut down with this source."""
         if name not in self._endpoints:
             self._endpoints[name] = await self._create_endpoint(name)
         return self._endpoints[name]
