@@ -244,6 +244,26 @@ async def test_a_node_signs_in_once_and_restarts_only_an_edited_table(api: Track
     api.assert_copied(node.root / "o.db", *task["streams"])
 
 
+async def test_a_saved_task_continues_the_command(
+    api: Tracker, node: RunningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(node.root)
+    command = (
+        api.url + "/a/{stream}", "o.db", "-t", "issues", "-t", "labels", "--incremental", "version",
+        "--set", 'source.params.since="{since}"', "--set", 'streams.issues.key=["id"]',
+    )  # fmt: skip
+    read_result(*command)
+    assert run_copy(*command, "--save", "task.toml").returncode == 0
+    task = tomllib.loads((node.root / "task.toml").read_text())
+
+    api.change_rows()
+    async with AsyncClient(node.url) as client:
+        await client.submit(task)
+        assert (await wait_for_task(client, task["name"])).state == "succeeded"
+    assert api.has_got_cursor("issues")
+    api.assert_copied(node.root / "o.db", "issues", "labels")
+
+
 def test_a_command_reads_the_endpoints_of_each_target(api: Tracker) -> None:
     task = build_task({"plugin": "http", "url": api.url + "/{target.id}"})
     Path("task.json").write_text(json.dumps(task | {"targets": {"values": [{"id": "a"}, {"id": "b"}]}}))
