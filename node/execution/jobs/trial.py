@@ -32,6 +32,7 @@ from node.core.protocol.jobs import Job, JobKey
 from node.execution.checks.shared_names import bind_shared_names
 from node.execution.host.change_rules import build_change_context
 from node.execution.host.dead_letters import DeadLetters
+from node.execution.host.endpoint_source import EndpointSource
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
@@ -157,11 +158,12 @@ async def _narrow_to_target(result: Sample, plugins: JobPlugins, wanted: str) ->
 
 
 async def _sample_streams(
-    result: Sample, source: Source, plugins: JobPlugins, stream: str, max_records: int, *, queues: bool
+    result: Sample, whole: Source, plugins: JobPlugins, stream: str, max_records: int, *, queues: bool
 ) -> None:
     if not get_traits(plugins.facts.spec.source).is_api:  # for an API, the first request of the sample is the check
-        await source.check_connection()
-    for narrowed in await _narrow_to_streams(result, source, plugins, stream):
+        await whole.check_connection()
+    for narrowed in await _narrow_to_streams(result, whole, plugins, stream):
+        source = await whole.open_endpoint(narrowed.facts.stream_name) if isinstance(whole, EndpointSource) else whole
         plans = await source.plan(narrowed.build_request())
         result.stream = narrowed.facts.stream_name
         result.shards = len(plans)
