@@ -277,6 +277,29 @@ class RenewedSecret(Protocol[ValueT_co]):
         """Make the value due, because a server has refused it."""
 
 
+class Successor(msgspec.Struct, frozen=True):
+    """The `value` with which a server has replaced a credential. `attachment`: what came with it, up to 24 KiB."""
+
+    value: str
+    attachment: bytes = b""
+
+    def __repr__(self) -> str:
+        return "Successor(...)"
+
+
+class Rotation(Protocol):
+    """Keeps the successor of a single-use refresh token, encrypted, for all tasks and commands that state the token."""
+
+    async def read(self) -> Successor | None:
+        """Return the newest successor, or None if the stated token was never replaced. Raises Retryable."""
+
+    def hold(self) -> AbstractAsyncContextManager[Successor | None]:
+        """Keep all others from spending the token during the block, which gets the result of `read`."""
+
+    async def store(self, successor: Successor) -> None:
+        """Keep a new successor, or tell the user why that is impossible. Call it within `hold`."""
+
+
 async def _keep_secret(_path: Sequence[str | int], _value: str) -> bool:
     return False
 
@@ -324,6 +347,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
             that holds a snapshot beyond its own job asks every second, which also keeps its process alive.
         replace_secret: `await replace_secret(path, value)` stores a new value for the secret that the option at `path`
             names, such as `("config", "refresh_token")`. Returns False if the option is not a secret. Raises OSError.
+        open_rotation: `(token, url)` returns the `Rotation` of a token in `options`, which the server at `url` issues.
         scope: For a sink that shares its destination: the rows that are its own. It must leave all others alone.
         site: The value of `scope`, if that is a site. For plugins that were written for version 3.0.0.
         connection_url: The URL of the named connection that the plugin uses, or "". Paths must stay below it.
@@ -373,6 +397,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     warn: Callable[[str], None] = _ignore_notice
     is_run_reading: Callable[[], Awaitable[bool]] | None = None
     replace_secret: Callable[[Sequence[str | int], str], Awaitable[bool]] = _keep_secret
+    open_rotation: Callable[[str, str], Rotation] | None = None
     scope: Scope = NO_SCOPE
     site: str = ""
     read_only: bool = False

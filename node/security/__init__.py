@@ -1,6 +1,7 @@
 """Decides which nodes may take part in the mesh, under which identity, and which clients may use the API.
 
     keys            the node's own key, its boot counter, and the cluster key
+    rotations       the successors of single-use tokens
     keyring         the current cluster key and its rotation
     data_keys       the keys that encrypt the data directory
     roster          public keys, addresses and revocations of all members

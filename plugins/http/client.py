@@ -28,15 +28,19 @@ class HttpClient:
         """The server's clock at its last response, in seconds since 1970, rounded up. None if it did not tell."""
 
     async def send_request(self, build_request: Callable[[Credentials | None], HttpRequest]) -> HttpResponse:
-        """Build the request with the current credentials and send it. After a 401, sign in again and retry once."""
+        """Build the request with the current credentials and send it. After a 401, sign in again and retry."""
         session = self._session
-        cache = self.context.cache
-        credentials = None if session is None else await session.get_credentials(self._send_sign_in, cache)
-        response = await self._fetch_masked_response(build_request(credentials), credentials)
-        if response.status != 401 or session is None or not session.can_renew:
-            return response
-        credentials = await session.get_credentials(self._send_sign_in, cache, refused=credentials)
-        return await self._fetch_masked_response(build_request(credentials), credentials)
+        if session is None:
+            return await self._fetch_masked_response(build_request(None), None)
+
+        credentials = None
+        renewals = 0
+        while True:
+            credentials = await session.get_credentials(self._send_sign_in, self.context, refused=credentials)
+            response = await self._fetch_masked_response(build_request(credentials), credentials)
+            if response.status != 401 or renewals >= session.max_renewals:
+                return response
+            renewals += 1
 
     async def warm_up(self, url: URL | None) -> None:
         """Sign in. Unless the node has a proxy, also open a pooled connection to the server of `url`."""
@@ -44,7 +48,7 @@ class HttpClient:
 
         context = self.context
         if self._session is not None:
-            await self._session.get_credentials(self._send_sign_in, context.cache)
+            await self._session.get_credentials(self._send_sign_in, context)
         if url and context.http and not getattr(context.network, "proxy", ""):
             await prewarm_connection(context.http(), url)
 

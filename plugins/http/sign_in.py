@@ -2,10 +2,16 @@
 
 A process signs in once for all shards with the same credentials. After a 401 it signs in again, once for each request.
 Other processes and nodes find the token in the cache.
+
+A server may replace the refresh token at each use, and revoke the previous access token with it. So a refresh token is
+spent under the lock of its `Rotation`. The access token is kept with the successor, since the cache may be out of date.
 """
 
 import asyncio
 import base64
+import contextlib
+import hashlib
+import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Annotated, Literal
 
@@ -13,7 +19,7 @@ import msgspec
 from yarl import URL
 
 from collect_node.plugin import Permanent, PluginContext
-from collect_node.plugin.context import Cache
+from collect_node.plugin.context import Rotation, Successor
 from collect_node.plugin.options import (
     NEEDS_SECRET,
     AnySecret,
@@ -30,16 +36,22 @@ from collect_node.plugin.options import (
 from plugins.http.answer import check_selector, classify_response
 from plugins.http.fetch import HttpRequest, HttpResponse
 from plugins.http.selector import Selector
+from plugins.options.decoding import MASK
 
 Send = Callable[[HttpRequest], Awaitable[HttpResponse]]
 
 RENEWAL_MARGIN = 30.0
-"""A token is renewed this many seconds before it expires."""
+"""A token is renewed this many seconds before it expires, but not within the first three quarters of its life."""
+MAX_ROTATED_RENEWALS = 3
+"""How often a request is repeated after a 401, if the sign-in of another process may have revoked its token."""
+CANCEL_GRACE = 10.0
+"""Seconds for which a cancelled job still waits for the successor of a refresh token."""
 MAX_TOKEN_TTL = 3600.0
 """The longest time that a token is cached, in seconds."""
 MAX_SESSIONS = 1000
 """Sessions that a process keeps."""
 
+_WRAPPER = re.compile(r"(\w+(?:\.\w+)*)\.\w+")
 _REQUIRED_FIELDS = {"bearer": "token", "oauth2": "token_url", "login": "url"}
 _USED_FIELDS = {
     "bearer": {"token"},
@@ -111,12 +123,34 @@ class Credentials(msgspec.Struct, frozen=True):
     token: str = ""
     headers: Mapping[str, str] = {}
     until: float = float("inf")
+    margin: float = RENEWAL_MARGIN
+    refresh_token: str = ""
+    """Set if the server has replaced the one that the task states."""
+
+    @property
+    def due_at(self) -> float:
+        return self.until - self.margin
 
     @property
     def secret_values(self) -> list[str]:
-        """The token, the encoded user and password, and the values of the cookies."""
+        """The tokens, the encoded user and password, and the values of the cookies."""
         cookies = [cookie.partition("=")[2] for cookie in self.headers.get("Cookie", "").split("; ")]
-        return [self.headers.get("Authorization", "").partition(" ")[2], *cookies]
+        return [self.headers.get("Authorization", "").partition(" ")[2], self.refresh_token, *cookies]
+
+
+class _MemoryRotation:
+    """A `Rotation` for a single caller on a host without storage, such as a test."""
+
+    _successor: Successor | None = None
+
+    async def read(self) -> Successor | None:
+        return self._successor
+
+    def hold(self) -> contextlib.AbstractAsyncContextManager[Successor | None]:
+        return contextlib.nullcontext(self._successor)
+
+    async def store(self, successor: Successor) -> None:
+        self._successor = successor
 
 
 class AuthSession:
@@ -127,41 +161,93 @@ class AuthSession:
         self._clock = clock
         self._lock = asyncio.Lock()
         self._credentials: Credentials | None = None
-        self._refresh_token = auth.refresh_token
+        self._key = msgspec.json.encode(auth).decode()
+        self._digest = hashlib.blake2b(self._key.encode(), digest_size=16).digest()
+        self._memory = _MemoryRotation()
 
     @property
-    def can_renew(self) -> bool:
-        """Whether signing in again may help after a 401."""
-        return self._auth.type in ("oauth2", "login")
+    def max_renewals(self) -> int:
+        """How often signing in again may help a request after a 401."""
+        if self._credentials is not None and self._credentials.refresh_token:
+            return MAX_ROTATED_RENEWALS
+        return 1 if self._auth.type in ("oauth2", "login") else 0
 
-    async def get_credentials(self, send: Send, cache: Cache, *, refused: Credentials | None = None) -> Credentials:
+    async def get_credentials(
+        self, send: Send, context: PluginContext, *, refused: Credentials | None = None
+    ) -> Credentials:
         """Return the credentials for a request. `refused`: credentials that the API no longer accepts."""
         async with self._lock:
             grant = self._credentials
-            if grant is None or grant is refused or self._clock() > grant.until - RENEWAL_MARGIN:
-                self._credentials = grant = await self._renew_credentials(send, cache, refused=refused is not None)
+            if grant is None or grant is refused or self._clock() > grant.due_at:
+                self._credentials = grant = await self._renew_credentials(send, context, refused)
             return grant
 
-    async def _renew_credentials(self, send: Send, cache: Cache, *, refused: bool) -> Credentials:
+    async def _renew_credentials(self, send: Send, context: PluginContext, refused: Credentials | None) -> Credentials:
         auth = self._auth
         if auth.type == "bearer":
             return _build_bearer(str(auth.token))
         if auth.type == "basic":
             return Credentials(headers={"Authorization": _format_basic_auth(auth.user, auth.password or "")})
 
-        key = msgspec.json.encode(auth).decode()
-        if not refused:  # otherwise the cache may hold the token that was just refused
-            hits = await cache.get("token", [key])
+        if refused is None:  # otherwise the cache may hold the token that was just refused
+            hits = await context.cache.get("token", [self._key])
             if hits:
-                return msgspec.msgpack.decode(hits[key], type=Credentials)
+                return msgspec.msgpack.decode(hits[self._key], type=Credentials)
 
         if auth.type == "login":
             grant = await self._log_in(send)
+        elif auth.refresh_token:
+            grant = await self._refresh_credentials(send, context, refused)
         else:
-            grant = await self._fetch_token(send)
-        ttl = min(MAX_TOKEN_TTL, grant.until - RENEWAL_MARGIN - self._clock())
-        await cache.put("token", {key: msgspec.msgpack.encode(grant)}, ttl=ttl)
+            grant = self._read_grant(await self._request_token(send))
+        if not grant.refresh_token:
+            ttl = min(MAX_TOKEN_TTL, grant.due_at - self._clock())
+            await context.cache.put("token", {self._key: msgspec.msgpack.encode(grant)}, ttl=ttl)
         return grant
+
+    async def _refresh_credentials(
+        self, send: Send, context: PluginContext, refused: Credentials | None
+    ) -> Credentials:
+        """Take the access token of the last rotation if it is still good. Otherwise spend the refresh token."""
+        rotation: Rotation = self._memory
+        if context.open_rotation is not None:
+            rotation = context.open_rotation(str(self._auth.refresh_token), self._auth.token_url)
+
+        if grant := self._find_usable_grant(await rotation.read(), refused):
+            return grant
+        async with rotation.hold() as successor:
+            if grant := self._find_usable_grant(successor, refused):  # the previous holder has fetched it
+                return grant
+            return await _finish_despite_cancel(self._spend_refresh_token(send, rotation, successor))
+
+    def _find_usable_grant(self, successor: Successor | None, refused: Credentials | None) -> Credentials | None:
+        if successor is None or not successor.attachment:
+            return None
+        digest, token, until, margin = msgspec.msgpack.decode(successor.attachment)
+        grant = msgspec.structs.replace(_build_bearer(token, until), margin=margin, refresh_token=successor.value)
+        has_same_options = digest == self._digest  # another task may ask for another scope
+        return grant if has_same_options and grant != refused and self._clock() <= grant.due_at else None
+
+    async def _spend_refresh_token(self, send: Send, rotation: Rotation, successor: Successor | None) -> Credentials:
+        spent = successor.value if successor else str(self._auth.refresh_token)
+        response = await self._request_token(send, spent)
+
+        # An API that wraps its answer has the refresh token beside the access token.
+        wrapper = _WRAPPER.fullmatch(self._auth.token_path)
+        paths = ["refresh_token", f"{wrapper[1]}.refresh_token"] if wrapper else ["refresh_token"]
+        issued = str(next(filter(None, (Selector(path).extract_value(response) for path in paths)), spent))
+        if issued == MASK:  # the server has repeated the token that the task states
+            issued = spent
+        if successor is None and issued == spent:
+            return self._read_grant(response)
+
+        attachment = b""
+        try:
+            grant = self._read_grant(response)
+            attachment = msgspec.msgpack.encode((self._digest, grant.token, grant.until, grant.margin))
+        finally:  # a wrong `token_path` must not cost the refresh token
+            await rotation.store(Successor(issued, attachment))
+        return msgspec.structs.replace(grant, refresh_token=issued)
 
     async def _log_in(self, send: Send) -> Credentials:
         auth = self._auth
@@ -182,12 +268,12 @@ class AuthSession:
             )
         return Credentials(headers=sent)
 
-    async def _fetch_token(self, send: Send) -> Credentials:
-        """Fetch an OAuth 2 token. Servers want the client in the header or in the form, so both are tried."""
+    async def _request_token(self, send: Send, refresh_token: str = "") -> HttpResponse:
+        """Ask for an OAuth 2 token. Servers want the client in the header or in the form, so both are tried."""
         auth = self._auth
         form = {"grant_type": "client_credentials", "scope": auth.scope, **(auth.body or {})}
-        if self._refresh_token:
-            form |= {"grant_type": "refresh_token", "refresh_token": self._refresh_token}
+        if refresh_token:
+            form |= {"grant_type": "refresh_token", "refresh_token": refresh_token}
 
         client = {"client_id": auth.client_id, "client_secret": auth.client_secret or ""}
         headers = {"Content-Type": "application/x-www-form-urlencoded", "Accept": "application/json", **auth.headers}
@@ -197,12 +283,21 @@ class AuthSession:
             response = await send(HttpRequest(method="POST", url=URL(auth.token_url), headers=sent, body=body))
             if response.status not in (400, 401):
                 break
-        classify_response(response, (), self._clock())
 
-        token = self._extract_token(response, auth.token_path or "access_token")
-        self._refresh_token = Selector("refresh_token").extract_value(response) or self._refresh_token
-        lifetime = Selector("expires_in").extract_value(response)
-        return _build_bearer(token, self._clock() + float(lifetime) if lifetime else float("inf"))
+        if refresh_token and response.status in (400, 401, 403) and b"invalid_grant" in response.body:
+            raise Permanent(
+                f"{response.summary}; the refresh token has expired, was revoked or was used elsewhere: "
+                "authorize the client again, and state the new token in auth.refresh_token",
+                code=f"http-{response.status}",
+            )
+        classify_response(response, (), self._clock())
+        return response
+
+    def _read_grant(self, response: HttpResponse) -> Credentials:
+        token = self._extract_token(response, self._auth.token_path or "access_token")
+        lifetime = float(Selector("expires_in").extract_value(response) or "inf")
+        grant = _build_bearer(token, self._clock() + lifetime)
+        return msgspec.structs.replace(grant, margin=min(RENEWAL_MARGIN, lifetime / 4))
 
     @staticmethod
     def _extract_token(response: HttpResponse, path: str) -> str:
@@ -228,6 +323,18 @@ def get_auth_session(auth: Auth, context: PluginContext) -> AuthSession:
             del _sessions[next(iter(_sessions))]
         _sessions[key] = AuthSession(auth, context.clock)
     return _sessions[key]
+
+
+async def _finish_despite_cancel(exchange: Awaitable[Credentials]) -> Credentials:
+    """Delay a cancellation until the exchange has ended, because the server may have replaced the token already."""
+    task = asyncio.ensure_future(exchange)
+    try:
+        return await asyncio.shield(task)
+    except asyncio.CancelledError:
+        with contextlib.suppress(Exception):
+            async with asyncio.timeout(CANCEL_GRACE):
+                await task
+        raise
 
 
 def _build_bearer(token: str, until: float = float("inf")) -> Credentials:

@@ -30,6 +30,7 @@ from node.execution.host.facts import decode_job_spec
 from node.execution.host.job_calls import JobCall
 from node.execution.host.plugin_calls import CheckRunReading, RaiseAlert
 from node.execution.host.roots import build_roots
+from node.execution.host.rotation import ROTATION_EVENT
 from node.execution.jobs.backlog import BacklogJob
 from node.execution.jobs.inspection import InspectedStream, InspectJob
 from node.execution.jobs.omissions import OmissionsJob
@@ -98,7 +99,10 @@ class RunService(Service):
 
 
 class GroupCounts(TaskLogs):
-    """Keeps the number of small tables, and of their rows, that the plan of the current run has copied."""
+    """Keeps the number of small tables, and of their rows, that the plan of the current run has copied.
+
+    Also prints what has become of a rotated token.
+    """
 
     tables = 0
     rows = 0
@@ -107,6 +111,8 @@ class GroupCounts(TaskLogs):
         if event == GROUP_EVENT:
             self.tables = int(fields["tables"])
             self.rows = int(fields["rows"])
+        elif event == ROTATION_EVENT:
+            print(fields["text"], file=sys.stderr, flush=True)
         super().log_event(event, **fields)
 
 

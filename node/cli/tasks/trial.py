@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import sys
 from collections.abc import AsyncIterator
 from decimal import Decimal
 from pathlib import Path
@@ -198,7 +199,7 @@ async def open_job(
         sandboxes=sandboxes,
         secrets=Secrets(config.node.data_dir / "secrets", os.environ | connections, cipher=load_secrets_cipher(config)),
         metrics=PluginCounters().get_metrics,
-        log=lambda *_, **__: None,
+        log=_print_rotation,
         http=web.get_session,
         network=rules,
         programs=list_programs(config),
@@ -216,6 +217,14 @@ async def open_job(
     finally:
         await web.close()
         await sandboxes.close()
+
+
+def _print_rotation(event: str, /, **fields: Any) -> None:
+    """Print what has become of a rotated token. A command shows no other line of a job's log."""
+    from node.execution.host.rotation import ROTATION_EVENT
+
+    if event == ROTATION_EVENT:
+        print(fields["text"], file=sys.stderr, flush=True)
 
 
 def _format_value(value: Any) -> str:

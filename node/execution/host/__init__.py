@@ -9,6 +9,7 @@
     plugin_host        what a process provides for all its jobs
     facts              what follows from a job and its task alone; it never changes
     credentials        the connections and secrets that a job has read
+    rotation           lets one job at a time spend a single-use token, and keeps its successor
     notices            the warnings, alerts and log lines of a job
     plugins            creates and initializes the plugins that a task names
     endpoint_source    presents the endpoints of an API as one source with several streams

@@ -10,7 +10,6 @@ from urllib.parse import unquote
 import msgspec
 
 from collect_node.plugin import InvalidOption, Permanent, Plugin, Retryable
-from collect_node.plugin.context import SecretHosts
 from collect_node.plugin.local_faults import may_be_local
 from collect_node.schema.access import TenantPolicy
 from node.execution.host.facts import JobFacts
@@ -99,7 +98,7 @@ class JobCredentials:
         table: Mapping[str, Any],
         reserved_keys: frozenset[str],
         connection: connections.Connection | None,
-    ) -> tuple[Any, SecretHosts]:
+    ) -> tuple[Any, dict[str, Sequence[str] | None]]:
         """Return the options of a plugin, and the secrets in them."""
         credentials: dict[str, str] = {}
         secrets: dict[str, Sequence[str] | None] = {}

@@ -17,6 +17,7 @@ from node.calls import Ask, Call, R, decode_call
 from node.core.protocol.jobs import DeadLetter, JobKey
 from node.problems import Refused
 from node.remote.session_calls import SESSION_CALLS
+from node.security.rotations import RotationRecord
 from sharding.ownership import Token
 from state.envelope import chunk_by_size
 from state.facts import BoundNames, Fields, PrunedRunsSummary, StreamState
@@ -160,6 +161,21 @@ class ReplaceSecret(Call[None], name="secret-replace"):
     name: str
     value: str
     task: str
+
+
+class ReadRotation(Call[RotationRecord | None], name="rotation.read"):
+    """Find the newest successor of a credential on any live node."""
+
+    key: bytes
+
+
+class StoreRotation(Call[list[str]], name="rotation.store"):
+    """Write the successor of a credential to the disk of this node, and send it to all others.
+
+    Answer: the names of the nodes whose version is too old to use it.
+    """
+
+    record: RotationRecord
 
 
 class CheckRunReading(Call[bool], name="run.reading"):

@@ -151,7 +151,7 @@ class TaskLocks:
                 lock = await self.ask(call)
             except Refused as refused:
                 if deadline is not None and read_boottime() + LOCK_RETRY_DELAY > deadline:
-                    raise Retryable(str(refused), code="locked", after=refused.retry_after) from None
+                    raise Retryable(str(refused), code="locked", after=refused.retry_after) from refused
             else:
                 return AcquiredLock(lock.token or 0, sent + lock.expires_in)
             await asyncio.sleep(LOCK_RETRY_DELAY)

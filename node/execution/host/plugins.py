@@ -46,6 +46,7 @@ from node.execution.host.plugin_calls import CheckRunReading, FindSinkOwner, Plu
 from node.execution.host.plugin_context import RateLimiter, TaskLocks, Unlimited
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.records import protect_verbatim_fields
+from node.execution.host.rotation import JobRotation
 from node.execution.host.row_origins import Provenance, SourceFindings
 from node.execution.host.shared_rate import SharedRate, TenantResources, qualify_rate_key
 from node.extensions import load_extension
@@ -549,8 +550,17 @@ class JobPlugins:
             replace_secret=lambda path, value: self.credentials.replace_secret(
                 table, path, value, self.notices.key.task
             ),
+            open_rotation=functools.partial(self._open_rotation, secrets),
             is_run_reading=is_run_reading,
         )
+
+    def _open_rotation(self, secrets: dict[str, Sequence[str] | None], stated: str, issuer: str) -> JobRotation:
+        def protect(successor: str) -> None:
+            self.credentials.secret_values.add(successor)
+            secrets.setdefault(successor, secrets.get(stated))  # it is bound to the same hosts
+
+        tenant = self.facts.job.tenant
+        return JobRotation(stated, issuer, host=self.process_host, notices=self.notices, tenant=tenant, protect=protect)
 
 
 def _complete_since(facts: JobFacts, since: Since, sinks: Sequence[SinkTraits]) -> Since:

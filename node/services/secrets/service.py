@@ -4,6 +4,7 @@ No answer contains a value. `node.execution.host.secrets` keeps the
 values of one node.
 """
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Annotated
 
@@ -19,11 +20,13 @@ from node.api.route import delete, get, put
 from node.api.signature import From, Param
 from node.execution.host.secrets import is_valid_secret_name
 from node.problems import Refused, build_not_found, build_parameter_error, build_refusal
+from node.runtime.calls import run_concurrently
 from node.security.secret_catalog import SecretCatalog
 from node.service import Service, ServiceHost
 from node.services.secrets.connection_tests import ConnectionTester
 from node.services.secrets.connections import ConnectionRoutes
 from node.services.secrets.distribution import SecretDistribution, SecretValue
+from node.services.secrets.rotations import RotationKeeper, RotationRecords
 from node.spec.model import RequestBody
 from node.spec.problems import MASK, SpecProblems
 from node.spec.tenant_grants import may_use_secret, owns_secret, parse_secret_owner
@@ -79,13 +82,14 @@ SecretName = Annotated[str, From(_check_secret_name)]
 
 class SecretService(Service):
     tag = "secrets"
-    shared_records = (SecretCatalog,)
+    shared_records = (SecretCatalog, RotationRecords)
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self._distribution = SecretDistribution(host)
         tester = ConnectionTester(host)
-        self.parts = (self._distribution, tester, ConnectionRoutes(host, self._distribution, tester))
+        self._rotations = RotationKeeper(host)
+        self.parts = (self._distribution, self._rotations, tester, ConnectionRoutes(host, self._distribution, tester))
 
     @get("/v1/secrets", role="viewer", scope="tenant")
     async def list_secrets(self, caller: Caller) -> list[Secret]:
@@ -157,7 +161,8 @@ class SecretService(Service):
         await self._distribution.delete_orphaned_versions(epochs)
 
     async def run(self) -> None:
-        await self._distribution.sync_forever()
+        async with run_concurrently(self._distribution.sync_forever(), self._rotations.update_files_forever()) as loops:
+            await asyncio.gather(*loops)
 
 
 async def _read_secret(request: web.Request) -> SecretBody:
