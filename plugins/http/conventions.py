@@ -13,7 +13,9 @@ from plugins.http.fetch import HttpResponse
 from plugins.http.records import PageContent
 from plugins.http.selector import Selector
 
-USUAL_PAGE_SIZES = frozenset({10, 15, 20, 25, 30, 40, 50, 100, 200, 250, 500, 1000, 2000, 5000, 10_000})
+USUAL_PAGE_SIZES = frozenset(
+    {10, 12, 15, 20, 24, 25, 30, 40, 50, 60, 100, 150, 200, 250, 300, 500, 1000, 2000, 5000, 10_000}
+)
 
 _PAGE_NAME = re.compile(r"(current)?page(number|num|no|index)?")
 _OFFSET_NAME = re.compile(r"(page|result)?offset|skip|start(at|index|position|row)?")
@@ -94,6 +96,8 @@ def looks_full(response: HttpResponse, content: PageContent, envelope: Envelope)
         for name, value in (*response.request.url.query.items(), *envelope.numbers.items())
         if _PAGE_SIZE_NAME.fullmatch(normalize_name(name)) or _LIMIT_NAME.fullmatch(normalize_name(name))
     }
+    if not sizes and any(_list_repeated_numbers(envelope, response)):  # it is a page, but of an unknown size
+        return True
     return content.count in USUAL_PAGE_SIZES or str(content.count) in sizes
 
 

@@ -331,3 +331,9 @@ async def test_new_links_to_the_same_rows_are_no_endless_copy(api: FakeApi) -> N
     api.handler = respond_with(lambda: web.json_response({"data": ROWS, "next": f"?p={len(api.requests)}"}))
     with pytest.raises(Permanent, match="have the same rows"):
         await api.collect_batches()
+
+
+async def test_a_page_number_alone_leads_to_a_search(api: FakeApi) -> None:
+    server = Server(Paging("pageNo", "page", lambda to, _: {"pageNo": to - 1 if to else 4}), size=7)
+    api.handler = server.answer
+    assert list_rows(await api.collect_batches()) == server.rows
