@@ -67,7 +67,7 @@ def list_conventions(
     response: HttpResponse, content: PageContent, envelope: Envelope, path: Selector
 ) -> list[Convention]:
     """List the ways of paging that fit a first page. `path`: that of its records."""
-    conventions = []
+    conventions: list[Convention] = []
     token = envelope.find_token()
     if token is not None:
         conventions += _list_for_token(token, response)

@@ -89,9 +89,9 @@ def is_empty_envelope(response: HttpResponse) -> bool:
     return total is not None and total.value == 0 and is_single_record(document)
 
 
-def find_columns(holder: Any) -> list[str]:
+def find_columns(holder: dict[str, Any]) -> list[str]:
     """Return the column names that stand beside the rows in this object, as texts or as objects with a `name`."""
-    for key, value in holder.items() if isinstance(holder, dict) else ():
+    for key, value in holder.items():
         if key in COLUMN_KEYS and isinstance(value, list):
             names = [column.get("name") if isinstance(column, dict) else column for column in value]
             if all(isinstance(name, str) for name in names) and len(set(names)) == len(names):
