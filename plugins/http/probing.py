@@ -77,18 +77,18 @@ class Prober:
         return bool(sample.content.entries) and set(self._rows).isdisjoint(sample.rows)
 
     async def _test_page(self, convention: Convention) -> Proof | None:
-        one = await self._request_page(convention, {"page": 1})
-        if one is None:
+        page_one = await self._request_page(convention, {"page": 1})
+        if page_one is None:
             return None
 
-        if self._is_new(one):
-            zero = await self._request_page(convention, {"page": 0})
-            if zero is not None and zero.rows == self._rows:
-                return Proof(convention._replace(first=0), one)
-        elif one.rows == self._rows:
-            two = await self._request_page(convention, {"page": 2})
-            if two is not None and self._is_new(two):
-                return Proof(convention._replace(first=1), two)
+        if self._is_new(page_one):
+            page_zero = await self._request_page(convention, {"page": 0})
+            if page_zero is not None and page_zero.rows == self._rows:
+                return Proof(convention._replace(first=0), page_one)
+        elif page_one.rows == self._rows:
+            page_two = await self._request_page(convention, {"page": 2})
+            if page_two is not None and self._is_new(page_two):
+                return Proof(convention._replace(first=1), page_two)
         return None
 
     async def _test_offset(self, convention: Convention) -> Proof | None:
