@@ -451,6 +451,19 @@ class ChecksFirstRequest(Capability):
         """Send the request with which `collect` would begin, unless it has side effects. Raise if it fails."""
 
 
+class ChoosesOptions(Capability):
+    """The source chooses options that the task leaves open. It knows them once it has read its first records."""
+
+    @property
+    @abstractmethod
+    def chosen_options(self) -> dict[str, Any]:
+        """The choices as plain options. A table among them adds to the table that the task states."""
+
+    @abstractmethod
+    def describe_choices(self) -> str:
+        """Name the choices, as in "rows: results; pages: next"; "" if there are none."""
+
+
 class HandlesFutureTimes(Capability):
     """The source itself keeps a cursor value in the future from hiding later rows. See `plugins.reading.future`."""
 
@@ -459,4 +472,5 @@ INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsGroups, AcceptsStructs, AcceptsEncodedRows,
     ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents, IdentifiesServer, KeepsScopes,
     HandlesFutureTimes, ReopensGenerations, TracksNewestRows, ListsKeys, DeletesByKey, ChecksFirstRequest,
+    ChoosesOptions,
 )  # fmt: skip

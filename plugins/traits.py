@@ -22,6 +22,7 @@ class PluginTraits(msgspec.Struct, frozen=True, kw_only=True):
         has_slot: It reads a log through a replication slot, which may be temporary.
         has_safe_errors: Its errors about the server or a schema never quote a record.
         discovers_views: `discover` also returns views, which `list_streams` leaves out.
+        stores_documents: The sink takes typed values, but has no columns whose types it would infer.
         is_file: It is a format of plain files.
         is_streamable: Its files can be printed one after the other, and still form a valid whole.
         has_sheets: One file holds several tables, of which the option `sheet` chooses one.
@@ -51,6 +52,7 @@ class PluginTraits(msgspec.Struct, frozen=True, kw_only=True):
     has_slot: bool = False
     has_safe_errors: bool = False
     discovers_views: bool = False
+    stores_documents: bool = False
     is_file: bool = False
     is_streamable: bool = False
     has_sheets: bool = False
@@ -83,7 +85,8 @@ TRAITS: Mapping[str, PluginTraits] = _TraitsByName(
         "sqlalchemy": PluginTraits(is_sql=True, has_foreign_driver=True),
         "postgresql-changes": PluginTraits(has_schemas=True, has_slot=True, has_safe_errors=True),
         "mysql-changes": PluginTraits(has_safe_errors=True),
-        "mongodb": PluginTraits(discovers_views=True),
+        "mongodb": PluginTraits(discovers_views=True, stores_documents=True),
+        "kafka": PluginTraits(stores_documents=True),
         **dict.fromkeys(("avro", "csv", "json", "lines", "xml"), PluginTraits(is_file=True)),
         "jsonl": PluginTraits(is_file=True, is_streamable=True),
         "excel": PluginTraits(is_file=True, has_sheets=True),

@@ -23,7 +23,7 @@
     testing       the contract suite, for the tests of your plugin; `table_suite` adds that for table sinks
 
 `ordering`, `exact_json`, `times`, `hosts` and `tree` have tools for cursors, numbers, times, hosts and files.
-`spelling` writes a computed cursor as the source would.
+`spelling` writes a computed cursor as the source would, and `text_times` recognises times in text.
 `duplicate_keys` finds JSON objects that repeat a key, and `nesting` limits the depth of values.
 The node and the client share `functions`, which calls a user's function, and `packing`, which encodes values for
 another process.

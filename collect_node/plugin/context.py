@@ -339,6 +339,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
             Name its kind, table and column with `notices.Notice.attach`.
         report_columns: For a sink that makes a column only with its first value: `(missing, present)` names the fields
             that still lack one, and those that have one. See `SchemaEvolution.report_columns`.
+        infers_times: For a sink: the source writes times as text, so `SchemaEvolution` gives their new columns a type.
+        report_times: Tells the user the names of these columns.
         report_writes: For a sink: takes a `WriteReport` for `collect show`. It replaces the last one for its place.
         refresh: The remedy of replacing the copy of this task or stream, for an error or a warning.
         warn: Adds a warning to the run, which `collect show` and `collect copy` print. Equal texts are shown once.
@@ -392,6 +394,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     count_changed_values: Callable[[str, str, int], None] = _ignore_notice
     report_schema_change: Callable[[str], None] = _ignore_notice
     report_columns: Callable[[Sequence[str], Sequence[str]], None] = _ignore_notice
+    infers_times: bool = False
+    report_times: Callable[[Sequence[str]], None] = _ignore_notice
     report_writes: Callable[[WriteReport], None] = _ignore_notice
     refresh: Rerun = Rerun()
     warn: Callable[[str], None] = _ignore_notice

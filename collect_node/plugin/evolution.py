@@ -20,6 +20,10 @@ through it. Afterwards `schema` says which columns the destination must have.
     "NA" from a CSV file, unless the column is text   becomes null, and is counted; an empty field is not counted
     two fields for one column, as `Id` and `id`    stop the stream; if they come in different batches, they are counted
 
+With `PluginContext.infers_times`, a new column whose first values are all ISO 8601 texts gets their type. The sink
+decides that, not the source, so cursors, transforms and text sinks see the texts. A key stays text, because two
+spellings of a time are two keys. A later value that would gain or lose a zone does not fit.
+
 Each change to an existing destination is reported to the user.
 
 A batch does not know the keys of earlier batches. So each value has one standard spelling, and only a text key in that
@@ -44,6 +48,7 @@ from collect_node.plugin.errors import Permanent, RecordError, RecordsRefused
 from collect_node.plugin.exact_json import JsonText, from_json, to_json
 from collect_node.plugin.notices import ADDED_COLUMN, SCHEMA_CHANGE, WIDENED_COLUMN, Notice
 from collect_node.plugin.remedies import SetOption
+from collect_node.plugin.text_times import INSTANT_KINDS, has_zone, infer_time_type, parse_times
 from collect_node.plugin.types import Field, Schema, Type
 from collect_node.plugin.values import (
     ZERO_DATE,
@@ -242,7 +247,8 @@ class SchemaEvolution:
         fold_case: Returns the same text for all names that mean the same column.
         is_verbatim: Gets a column, the field that the batch declares for it, and its values. Returns whether the sink
             checks and converts these values itself.
-        replaced: The columns of the rows that this run replaces. Adding one of them again is not reported.
+        replaced: The columns of the rows that this run replaces. Adding one of them again is not reported, and a text
+            column among them does not become a time.
 
     """
 
@@ -300,6 +306,9 @@ class SchemaEvolution:
         if not isinstance(batch.records, Columns):
             return None
         from collect_node.plugin import arrow
+
+        if any(map(self._may_spell_times, batch.schema.fields)):
+            return None
 
         table = batch.records.table
         fields = self._adopt_declared_fields(batch.schema)
@@ -431,13 +440,46 @@ class SchemaEvolution:
     # ---- the schema
 
     def _infer_open_fields(self, declared: Schema, columns: Mapping[str, list[Any]]) -> Schema:
-        """Give a new field that is declared only for its position the type that it would get without the schema."""
+        """Infer the types of new fields that are declared only for their position, or whose texts may be times."""
         inferred = {}
         for field in declared.fields:
             has_no_type = field.inferred and field.type == types.NULL and field.native is None
-            if has_no_type and self._fold_case(field.name) not in self._columns:
-                inferred[field.name] = replace(field, type=infer_type(columns.get(field.name, ())))
+            column = self._columns.get(self._fold_case(field.name))
+            values = columns.get(field.name, ())
+            if has_no_type and column is None:
+                inferred[field.name] = replace(field, type=self._infer_type(field.name, values))
+            elif self._may_spell_times(field) and (column is None or column.type == types.NULL):
+                inferred[field.name] = replace(field, type=self._choose_time_type(field.name, values) or field.type)
         return Schema(tuple((declared.index_fields() | inferred).values()), declared.key) if inferred else declared
+
+    def _infer_type(self, name: str, values: Sequence[Any]) -> Type:
+        """Infer the type of a field that has no column yet."""
+        return self._choose_time_type(name, values) or infer_type(values)
+
+    def _may_spell_times(self, field: Field) -> bool:
+        """Check whether a transform has found a field to be text, while its column is, or may become, a time."""
+        if not (self._context.infers_times and field.inferred and field.type == types.TEXT):
+            return False
+        column = self._columns.get(self._fold_case(field.name))
+        return column is None or column.type.kind in ("null", *INSTANT_KINDS)
+
+    def _choose_time_type(self, name: str, values: Sequence[Any]) -> Type | None:
+        """Choose and report the type of a new column whose texts are times. None: it is no such column."""
+        if not self._context.infers_times or name in self._key or name in self._overrides or name in self._fixed:
+            return None
+        spelled = infer_time_type(values)
+        if spelled is None:
+            return None
+
+        folded = self._fold_case(name)
+        was_text = any(self._fold_case(old.name) == folded and old.type.kind == "text" for old in self._replaced)
+        stored = self._choose_field(Field(name, spelled)).type.kind
+        would_gain_zone = stored == "timestamp" and spelled.kind != "timestamp"
+        if was_text or would_gain_zone or stored not in INSTANT_KINDS:
+            return None
+
+        self._context.report_times([name])
+        return spelled
 
     def _adopt_declared_fields(self, declared: Schema) -> dict[str, Field]:
         """Add and widen columns for the schema of a batch, and return its fields by name."""
@@ -535,11 +577,12 @@ class SchemaEvolution:
         """Convert the values of one field. Adds the index and the reason of each misfit to `errors`."""
         column = self._columns.get(self._fold_case(name))
         if column is None:
-            column = self._add_column(Field(name, infer_type(values), inferred=True))
+            column = self._add_column(Field(name, self._infer_type(name, values), inferred=True))
         if self._is_verbatim(column, field, values):
             return values
         if column.type == types.NULL and column.name not in self._fixed:  # the field has had no value so far
-            column = self._widen_column(column, self._choose_field(Field(name, infer_type(values), inferred=True)))
+            found = Field(name, self._infer_type(name, values), inferred=True)
+            column = self._widen_column(column, self._choose_field(found))
 
         # Read the texts that have a meaning of their own: markers such as "NA", codes such as "+4930", and JSON.
         own = None if field is None or field.inferred else field.type
@@ -651,6 +694,12 @@ class SchemaEvolution:
         if (own is None or own.kind == column.type.kind) and has_python_form(values, column.type):
             return values, {}
 
+        has_text_times = self._context.infers_times and own is None and column.type.kind in INSTANT_KINDS
+        if has_text_times and column.type.unit == "us":  # a shortcut
+            parsed = parse_times(values, column.type.kind)
+            if parsed is not None:
+                return parsed, {}
+
         on_special = functools.partial(self._handle_special_value, column)
         converted, misfits = convert_column(values, own, column.type, on_special)
 
@@ -661,7 +710,20 @@ class SchemaEvolution:
                 self._count_changed_values(column, "a binary value was stored as Base64 text", blobs)
             if column.name not in self._fixed:
                 self._count_other_kinds(column, values, converted)
+                if has_text_times:
+                    misfits = self._find_zone_changes(column, values) | misfits
         return converted, misfits
+
+    def _find_zone_changes(self, column: Field, values: list[Any]) -> dict[int, str]:
+        """Return the reasons of the texts that would gain or lose a zone in a column of times, by index."""
+        texts = {
+            index: text for index, text in enumerate(values) if type(text) is str and not ZERO_DATE.fullmatch(text)
+        }
+        if column.type.kind == "timestamp":
+            return {index: "it has no time zone" for index, text in texts.items() if not has_zone(text)}
+        if self._choose_field(Field(column.name, Type("timestamp"))).type.kind == column.type.kind:
+            return {}  # the sink has no type with a zone, and stores such times in UTC
+        return {index: "it would lose its time zone" for index, text in texts.items() if has_zone(text)}
 
     def _count_other_kinds(self, column: Field, values: list[Any], converted: list[Any]) -> None:
         """Count the values that an inferred column has turned into its own kind. A CSV file has only texts."""

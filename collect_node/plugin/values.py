@@ -21,6 +21,7 @@ from typing import Any
 
 from collect_node.plugin import times, types
 from collect_node.plugin.exact_json import MAX_EXPONENT, JsonText, OutOfRange, from_json, parse_exact_number, to_json
+from collect_node.plugin.text_times import has_zone
 from collect_node.plugin.types import INTEGER_RANGES, NANOSECONDS, Type
 
 Converter = Callable[[Any], Any]
@@ -494,15 +495,11 @@ def widen_for_values(current: Type, values: Sequence[Any]) -> Type:
     if current.kind in ("date", *types.TIMED_KINDS):
         # A date may gain a time of day, but no zone. The other kinds may gain microseconds.
         wider = Type("datetime") if current.kind == "date" else Type(current.kind)
-        candidates = [value for value in values if current.kind != "date" or not _has_zone(value)]
+        candidates = [value for value in values if current.kind != "date" or not has_zone(value)]
         if any(_fits_type(value, wider) for value in candidates):
             return types.widen_type(current, wider) or current
 
     return infer_type(values) if current == types.NULL else current
-
-
-def _has_zone(value: Any) -> bool:
-    return re.search(r":.*[Zz+-]", str(value)) is not None
 
 
 def _fits_type(value: Any, target: Type) -> bool:

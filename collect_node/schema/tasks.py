@@ -74,6 +74,7 @@ class Run(msgspec.Struct, kw_only=True):
     - `error_code`: a short, stable word for the cause of `error`, once the run has ended.
     - `fault`: `error` as a value. It is null if the run has failed under version 3.0.0.
     - `warnings`: what to know about its result, for example that it was not read from one snapshot.
+    - `notes`: what needs no action, such as the options that its source has chosen.
     - `sink_bytes_per_day`: the bytes of data files that the task has written into lake tables in the last 24 hours, as
       of this run.
     - `sink_wait`: why changes are not in a lake table yet, and until when.
@@ -104,6 +105,7 @@ class Run(msgspec.Struct, kw_only=True):
     fault: Fault | None = None
     notices: dict[str, Notice] | None = None
     hosts: list[str] = []
+    notes: list[str] = []
 
     def __post_init__(self) -> None:
         """Complete the answer of a node of version 3.1.0."""

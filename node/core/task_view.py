@@ -38,7 +38,7 @@ from node.core.conflict_view import explain_superseded_task, list_conflict_warni
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.forecast.prediction import estimate_remaining_seconds
 from node.core.machine import Core
-from node.core.protocol.empty_fields import describe_empty_fields, select_source_fields
+from node.core.protocol.run_notes import list_notes, select_source_fields
 from node.core.scheduling.bound_names import describe_held_names
 from node.core.scheduling.dead_letters import hide_position, hide_record
 from node.core.scheduling.dependencies import list_awaited_tasks
@@ -378,7 +378,8 @@ class TaskReader:
             schema_changes=list(totals.schema_changes),
             notices=totals.notices or {},
             hosts=self._name_nodes(shards.collect_nodes()),
-            warnings=[*totals.warnings, *describe_empty_fields(totals.fields)],
+            warnings=list(totals.warnings),
+            notes=list_notes(totals.fields),
         )
         run.error = error or None
         if fact:

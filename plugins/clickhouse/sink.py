@@ -279,7 +279,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, ReopensGenerations
         if self.context.scope:
             shared = await find_storage(self._db, write.visible) if write.is_load else stored
             kept = shared or kept
-        stager.adopt_columns(kept, merge_columns((), self._run.columns.get(write.name, [])))
+        stager.adopt_columns(kept, merge_columns((), self._run.columns.get(write.name, [])), replaced=stored)
         return stager
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:

@@ -52,7 +52,7 @@ class TableStager:
         self._days: tuple[str, str] | None = None
         self.columns: list[Field] = []
 
-    def adopt_columns(self, stored: Table | None, staged: list[Field]) -> None:
+    def adopt_columns(self, stored: Table | None, staged: list[Field], *, replaced: Table | None = None) -> None:
         """Start from the columns of the destination, and those that other shards have staged."""
         context = self._preparer.context
 
@@ -70,6 +70,7 @@ class TableStager:
             overrides={name: types.parse_type(word) for name, word in context.options.types.items()},
             fixed=self._fixed.native if self._fixed else (),
             key=key,
+            replaced=replaced.schema.fields if replaced else (),
         )
 
     async def stage_batch(self, batch: Batch, first: int) -> None:

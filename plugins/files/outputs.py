@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 from pathlib import Path
 
 from plugins.files.writing.commits import OWNER_FILE, WORK_SUFFIX
@@ -9,10 +10,16 @@ from plugins.files.writing.manifest import MANIFEST_FILE
 from plugins.files.writing.scope_list import SCOPES_FOLDER
 from plugins.tables.scopes import is_shared_owner
 
-__all__ = ["MANIFEST_FILE", "NO_PARTS", "WORK_SUFFIX", "is_table_of_targets", "locate_parts"]
+__all__ = ["MANIFEST_FILE", "NO_PARTS", "WORK_SUFFIX", "is_table_of_targets", "locate_parts", "remove_work_folders"]
 
 NO_PARTS = "no-parts"
 """The code of the error for a manifest without files, which an empty table of JSON Lines has."""
+_WORK_PATH = re.compile(rf"/\.(?P<name>[^/]+){re.escape(WORK_SUFFIX)}/\.?data\.[a-z]+")
+
+
+def remove_work_folders(text: str) -> str:
+    """Replace each path at which `collect copy` builds a single file by the path of that file."""
+    return _WORK_PATH.sub(r"/\g<name>", text)
 
 
 def locate_parts(file: Path) -> Path:

@@ -270,6 +270,7 @@ class Writer:
             fixed=foreign,
             key=key,
             fold_case=str.lower,
+            replaced=table.schema.fields if starts_over else (),
         )
         return evolution, foreign
 

@@ -24,7 +24,7 @@ from collect_node.platform.paths import require_valid_name, to_native_path, to_p
 from collect_node.plugin.tree import is_pattern
 from node.cli.failures import CommandError, UsageError
 from node.spec import addresses
-from plugins.files.outputs import WORK_SUFFIX
+from plugins.files.outputs import WORK_SUFFIX, remove_work_folders
 from plugins.files.stores.compression import detect_codec_by_suffix
 from plugins.files.stores.inputs import COMPRESSORS, CORRUPTION_ERRORS, StoredFile, list_members
 from plugins.tables.names import INTERNAL_PREFIX
@@ -32,7 +32,6 @@ from state.storage.durable import replace_file
 
 HOST_ROOT = "host"
 """The private node's root for the whole file system."""
-_WORK_PATH = re.compile(rf"/\.(?P<name>[^/]+){re.escape(WORK_SUFFIX)}/\.?data\.[a-z]+")
 _DELIVERED = "delivered"
 _FILTER_MARK = " filter="
 _NO_ROWS = "no rows"
@@ -87,7 +86,7 @@ def check_names(path: object) -> None:
 
 def shorten_paths(text: str) -> str:
     """Spell the paths in a text as the user would: relative to the current folder, and without work folders."""
-    text = _WORK_PATH.sub(r"/\g<name>", text)
+    text = remove_work_folders(text)
     text = text.replace(f"{to_node_path('.').rstrip('/')}/", "")
     absolute = rf"(?<![\w/@.-]){HOST_ROOT}:(?![0-9]+\b|port\b| )([A-Za-z]:/|UNC/|)"
     return re.sub(absolute, lambda match: to_native_path(f"/{match[1]}"), text)
@@ -108,7 +107,8 @@ def find_target(path: object) -> Path | None:
     """Return the single file that a sink with this `path` builds, or None."""
     local = to_local_path(path)
     text = local.as_posix() if local else ""
-    return Path(_WORK_PATH.sub(r"/\g<name>", text)) if _WORK_PATH.search(text) else None
+    target = remove_work_folders(text)
+    return None if target == text else Path(target)
 
 
 def detect_lake_format(path: str) -> str:

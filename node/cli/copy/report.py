@@ -192,6 +192,7 @@ def add_run(
     result.dead_letters = sum(table.dead_letters for table in result.tables)
 
     _add_warnings(result, task, only)
+    result.notes += [text for text in task.run.notes if text not in result.notes]
     if task.run.records.dead:
         result.warnings += describe_rejections(letters, names_tables=bool(statuses))
 

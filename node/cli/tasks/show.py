@@ -547,6 +547,7 @@ def build_run_row(run: Run) -> dict[str, Any]:
         "changed values": changed_values or None,
         "schema changes": "; ".join(run.schema_changes) or None,
         "warnings": "; ".join(run.warnings) or None,
+        "notes": "; ".join(run.notes) or None,
         "held back": ", ".join(run.held_back) or None,
         "new fields": _format_new_fields(run.new_fields),
         "rate": None if run.rate is None else f"{run.rate:,.0f}/s",

@@ -269,5 +269,7 @@ def _print_sample(result: "Sample") -> None:
 
     for reason, count in result.left_out.items():
         print(f"left out: {count:,} {sanitize_text(reason)}")
+    for note in result.notes:
+        print(sanitize_text(note))
     if result.note:
         print(result.note)

@@ -11,7 +11,7 @@ from collect_node.schema.tasks import Anomaly, ForecastRange
 from node.core.forecast.baseline import Baseline, Season
 from node.core.forecast.prediction import MovingAverage
 from node.core.forecast.streams import MAX_STREAMS, SchemaTracker
-from node.core.protocol.empty_fields import select_source_fields
+from node.core.protocol.run_notes import select_source_fields
 from node.spec.effective import EffectiveSpec
 from node.spec.schedule import find_next_instant, load_timezone
 from node.spec.units import format_duration

@@ -3,7 +3,7 @@
 - `messages`: all messages between nodes, and their encoding
 - `jobs`: `Job` and `JobReport`: what a steward asks of an executor, and what the executor answers
 - `streams`: narrows a job to one stream
-- `empty_fields`: how jobs report the fields that are null in every row, and the warning about them
+- `run_notes`: how jobs report their choices and the fields that are null in every row, and the notes about them
 - `leases`: questions and answers about majority leases, and what a voter stores
 - `effects`: what the core asks the runtime to do
 

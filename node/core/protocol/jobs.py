@@ -149,7 +149,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     stands for a record to skip.
     `passed`: for each of the `letters`, how many transforms its record has passed already.
     `letter_types`: for each of the `letters`, its `DeadLetter.types`. `letter_runs`: the run that has rejected it.
-    `known`: the fields that published runs have found, for the transforms; see also `empty_fields`.
+    `known`: the fields that published runs have found, for the transforms; see also `run_notes`.
     `policy`: what the tenant may use. The node that runs the job sets it.
     `pause`: the job runs only under its slot's majority lease (`on_partition = "pause"`).
     `notes`: only for a job that plans: the source state that earlier runs have left.

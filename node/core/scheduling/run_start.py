@@ -9,8 +9,8 @@ from msgspec import json, structs
 from collect_node.plugin import Range, ShardPlan, ordering
 from collect_node.schema.spec import Limits, RangeSpec
 from node.core.forecast.past_runs import GOOD_STATES
-from node.core.protocol.empty_fields import EMPTY, FILLED
 from node.core.protocol.jobs import CONCURRENCY_HINT, PRIVATE_MESH_ID, Job, hash_position
+from node.core.protocol.run_notes import EMPTY, FILLED
 from node.core.protocol.streams import narrow_job
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.dead_letters import (

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from collect_node.plugin import ShardPlan
 from collect_node.plugin.notices import ADDED_COLUMN
 from collect_node.plugin.tables import DELETED_AT
-from node.core.protocol.empty_fields import EMPTY
 from node.core.protocol.jobs import hash_position
+from node.core.protocol.run_notes import EMPTY
 from node.execution.checks.rewinds import check_gaps, format_gap
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.facts import JobFacts

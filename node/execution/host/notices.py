@@ -8,8 +8,8 @@ from collect_node.plugin.context import WriteReport
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.faults import NO_FAULT, TABLE_STOPPED, Fault
 from collect_node.plugin.notices import ARRAY_BOUNDS, LOST_BOUNDS, Notice, NoticeText, read_schema_change
-from node.core.protocol.empty_fields import EMPTY, FILLED
 from node.core.protocol.jobs import JobCounts
+from node.core.protocol.run_notes import EMPTY, FILLED, TIMES
 from node.execution.host.facts import JobFacts
 from node.execution.host.letter_masks import list_cursor_texts, mask_message
 from node.execution.host.plugin_calls import AlertEnd, RaiseAlert
@@ -64,7 +64,7 @@ class JobNotices:
         self.pending.add_notices(JobCounts(schema_changes=(masked,), notices={masked: notice}))
 
     def report_columns(self, missing: Sequence[str], present: Sequence[str]) -> None:
-        """Note which fields lack a column in a sink, unless an earlier run has done so. See `empty_fields`."""
+        """Note which fields lack a column in a sink, unless an earlier run has done so. See `run_notes`."""
         job = self._facts.job
         if job.target and job.past and job.past.last_run and job.is_command:
             return  # the sink remembers no fields for a target, so a fresh container would name them every night
@@ -86,8 +86,16 @@ class JobNotices:
         if draft := (job.bookmarks or {}).get(stream):
             known.update(draft.empty_fields)
         for suffix, names in ((EMPTY, missing), (FILLED, present)):
-            if new := [self._mask_notice(name) for name in names if name not in known]:
-                self.pending.fields = merge_fields(self.pending.fields, {stream + suffix: new})
+            self.add_note(suffix, [name for name in names if name not in known])
+
+    def report_times(self, names: Sequence[str]) -> None:
+        self.add_note(TIMES, names)
+
+    def add_note(self, suffix: str, parts: Sequence[str]) -> None:
+        """Add parts to the note with this suffix; see `run_notes`."""
+        if parts:
+            masked = list(map(self._mask_notice, parts))
+            self.pending.fields = merge_fields(self.pending.fields, {self._facts.stream_name + suffix: masked})
 
     def report_writes(self, report: WriteReport) -> None:
         since_ms = int(report.waits_since * 1000)

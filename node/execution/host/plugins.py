@@ -33,8 +33,8 @@ from collect_node.plugin.data import Bookmark, Checkpoint, SinkContent
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
-from node.core.protocol.empty_fields import select_source_fields
 from node.core.protocol.jobs import CONCURRENCY_HINT, CONNECTION_TEST, Job, JobKey
+from node.core.protocol.run_notes import select_source_fields
 from node.execution.host.binding import NameBinder
 from node.execution.host.change_rules import build_change_context, locate_change_sink
 from node.execution.host.credentials import JobCredentials, UsedCredentials
@@ -546,6 +546,8 @@ class JobPlugins:
             refresh=self.facts.suggest_rerun(stream=self.facts.stream_name),
             warn=self.notices.warn,
             report_columns=self.notices.report_columns,
+            infers_times=TRAITS[self.facts.source].is_api,
+            report_times=self.notices.report_times,
             report_writes=self.notices.report_writes,
             replace_secret=lambda path, value: self.credentials.replace_secret(
                 table, path, value, self.notices.key.task

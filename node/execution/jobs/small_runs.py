@@ -33,8 +33,8 @@ from collect_node.plugin import (
     types,
 )
 from collect_node.plugin.data import list_batch_fields
-from node.core.protocol.empty_fields import EMPTY
 from node.core.protocol.jobs import FixedPlan, JobCounts
+from node.core.protocol.run_notes import EMPTY
 from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
 from node.execution.host.dead_letters import DeadLetters

@@ -24,11 +24,13 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.data import SelectorMatches
+from collect_node.plugin.text_times import INSTANT_KINDS, infer_time_type
 from collect_node.plugin.values import infer_type
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import StreamStatus
 from node.core.plan_view import describe_stream_plan
 from node.core.protocol.jobs import Job, JobKey
+from node.core.protocol.run_notes import CHOICES, PROPOSED_KEY, TIMES, list_notes
 from node.execution.checks.shared_names import bind_shared_names
 from node.execution.host.change_rules import build_change_context
 from node.execution.host.dead_letters import DeadLetters
@@ -48,10 +50,11 @@ from node.execution.jobs.source_tables import SourceTable, list_source_tables
 from node.execution.jobs.target_list import find_target, read_targets, render_spec
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.transforms import check_batch_type
+from node.execution.stages.choices import propose_key
 from node.spec.effective import compute_lower_bound
-from plugins.capabilities import require_capability
+from plugins.capabilities import ChoosesOptions, require_capability
 from plugins.records.json_batches import to_json_batch
-from plugins.traits import get_traits
+from plugins.traits import TRAITS, get_traits
 
 TRIAL_TIMEOUT = 15.0
 """Seconds that the source gets on a node. The answer must come before a client gives up."""
@@ -75,6 +78,7 @@ class Sample(msgspec.Struct, kw_only=True):
     `columns`: for each sink with typed columns, by its plugin: field -> the type that it would store.
     `streams`: how each stream would be collected. `stream`: the one from which the records are.
     `warnings`: how a run could harm the source, and the selectors that find nothing.
+    `notes`: what a run would choose, and a proposed key.
     `selectors`: what each selector of a crawl has found.
     `tables`: all tables in the database of the source, if they were asked for.
     `target`: the one from which the records are. `targets`: how many the list has.
@@ -95,6 +99,7 @@ class Sample(msgspec.Struct, kw_only=True):
     tables: list[SourceTable] = []
     target: str = ""
     targets: int = 0
+    notes: list[str] = []
 
 
 def build_trial_job(data: bytes, run: str = "try") -> Job:
@@ -172,10 +177,20 @@ async def _sample_streams(
                 await _fill_sample(result, source, narrowed, plans, max_records)
             finally:  # also when the time is up
                 result.selectors += source.list_selector_matches()
+                result.notes = _list_notes(result, source, narrowed)
         else:
             result.note = QUEUE_NOTE
         if result.records:
             break
+
+
+def _list_notes(result: Sample, source: Source, plugins: JobPlugins) -> list[str]:
+    if not isinstance(source, ChoosesOptions):
+        return []
+    choices = plugins.notices.mask_text(source.describe_choices())
+    times = [name for name, kind in result.fields.items() if kind in INSTANT_KINDS]
+    key = propose_key(plugins.facts, result.records)
+    return list_notes({CHOICES: [choices] if choices else [], TIMES: times, PROPOSED_KEY: key})
 
 
 async def _sample_tables(result: Sample, source: Source, plugins: JobPlugins, wanted: str, max_records: int) -> None:
@@ -266,6 +281,7 @@ async def read_short_sample(plugins: JobPlugins) -> Sample:
     ]
     result.target = format_value(result.target)
     result.warnings = list(map(format_value, result.warnings[:MAX_FIELDS]))
+    result.notes = list(map(format_value, result.notes))
     result.selectors = [
         SelectorMatches(
             format_value(each.name), format_value(each.selector), each.hits, each.tried, format_value(each.example)
@@ -343,7 +359,11 @@ def _describe_types(result: Sample, schema: Schema, plugins: JobPlugins) -> None
         if field is None or field.type.kind == "null":  # a transform may name a field without knowing its type
             field = fields[name] = Field(name, infer_type(values), inferred=True)
         is_inferred_text = field.inferred and field.type.kind == "text"
-        if is_inferred_text and values and all(type(value) is str for value in values):
+        time_type = infer_time_type(values) if is_inferred_text and _may_become_time(name, plugins) else None
+        if time_type is not None:
+            fields[name] = Field(name, time_type, inferred=True)
+            result.fields[name] = str(time_type)
+        elif is_inferred_text and values and all(type(value) is str for value in values):
             result.fields[name] = _describe_texts(values)
         else:
             result.fields[name] = str(field.type)
@@ -355,6 +375,18 @@ def _describe_types(result: Sample, schema: Schema, plugins: JobPlugins) -> None
         if columns := {name: _format_column(column) for name, column in chosen.items() if column}:
             label = f"{table['plugin']} {index + 1}" if table["plugin"] in result.columns else table["plugin"]
             result.columns[label] = columns
+
+
+def _may_become_time(name: str, plugins: JobPlugins) -> bool:
+    """Check whether a sink would give a new column the type of the times that its texts spell."""
+    if not TRAITS[plugins.facts.source].is_api:
+        return False
+    return any(
+        plugins.facts.get_sink_traits(index).typed
+        and not get_traits(table).stores_documents
+        and name not in (*(table.get("key") or ()), *table.get("types", ()))
+        for index, table in enumerate(plugins.facts.spec.sink)
+    )
 
 
 def _describe_texts(texts: Sequence[str]) -> str:

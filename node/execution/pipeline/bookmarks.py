@@ -19,8 +19,8 @@ from collect_node.plugin.ordering import advance_cursor
 from collect_node.plugin.remedies import Rerun, SetOption
 from collect_node.plurals import format_count
 from collect_node.schema.spec import TaskSpec
-from node.core.protocol.empty_fields import EMPTY, select_source_fields
 from node.core.protocol.jobs import BookmarkDraft, FixedPlan, Job
+from node.core.protocol.run_notes import EMPTY, select_source_fields
 from node.execution.host.checkpoints import CheckpointCipher
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins

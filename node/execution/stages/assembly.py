@@ -16,6 +16,7 @@ from node.execution.pipeline.stage import Stage
 from node.execution.pipeline.transforms import needs_transforms
 from node.execution.stages.buffering import BufferStage
 from node.execution.stages.change_streams import MirrorStage, SharedNamesStage, TableStopsStage
+from node.execution.stages.choices import ChoicesStage
 from node.execution.stages.cursor_warnings import CursorStage
 from node.execution.stages.error_documents import ErrorDocumentStage, may_replace_by_document
 from node.execution.stages.keyless_appends import KeylessAppendStage, appends_for_lack_of_key
@@ -23,6 +24,7 @@ from node.execution.stages.limits import QuotaStage, RateLimitStage, SampleStage
 from node.execution.stages.scoping import ScopeStage
 from node.execution.stages.transforming import TransformStage
 from plugins.capabilities import ReadsParents
+from plugins.traits import TRAITS
 
 _SINGLE_COMMIT = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
 """For a replay of dead letters: one commit and one report, which lists every record that was rejected again."""
@@ -38,6 +40,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
         ErrorDocumentStage: may_replace_by_document(facts),
         TransformStage: needs_transforms(plugins),
         KeylessAppendStage: appends_for_lack_of_key(facts),
+        ChoicesStage: TRAITS[facts.source].is_api,
         SampleStage: facts.spec.limit is not None,
         ScopeStage: bool(job.target),
         BufferStage: facts.writes_to_buffer,
@@ -53,8 +56,9 @@ def can_skip_stages(plugins: JobPlugins) -> bool:
     """Check whether a member of a bundle, which has at most one batch, can do without its stages.
 
     A quota applies only after the first batch, and a member whose batch may be an error message leaves its bundle.
+    The result of a member has no room for notes.
     """
-    return set(list_stages(plugins)) <= {QuotaStage, ErrorDocumentStage}
+    return set(list_stages(plugins)) <= {QuotaStage, ErrorDocumentStage, ChoicesStage}
 
 
 def build_pipeline(

@@ -28,6 +28,7 @@ from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.options import about
 from collect_node.plugin.tables import check_type_names
 from plugins.files.formats import parquet_columns
+from plugins.files.outputs import remove_work_folders
 from plugins.files.stores.store import FileStore, NewFile
 from plugins.files.writing.commits import PartFile
 from plugins.files.writing.parts import PartWriter
@@ -125,12 +126,28 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         published = self._read_published_columns()
         self._kept_fields = () if context.replaces else parquet_columns.parse_columns(published).schema.fields
         """The columns of the published files that stay next to those of this run."""
-        self._start_evolution(stored)
+        self._start_evolution(stored, self._read_replaced_fields() if self.context.infers_times else ())
         return checkpoint
 
     # ---- the schema
 
-    def _start_evolution(self, stored: Schema) -> None:
+    def _read_replaced_fields(self) -> Sequence[Field]:
+        """Return the columns of the earlier result. `collect copy` has moved a single file out of its work folder."""
+        import pyarrow as pa
+        import pyarrow.parquet as pq
+
+        from collect_node.plugin import arrow
+
+        target = remove_work_folders(self.options.path)
+        if self._newest_columns or target == self.options.path:
+            return parquet_columns.parse_columns(self._newest_columns).schema.fields
+        try:
+            columns = pq.read_schema(self.context.roots.resolve(target))
+        except (OSError, pa.ArrowException):  # it does not exist, or is no Parquet file
+            return ()
+        return [Field(column.name, arrow.from_arrow_type(column.type)) for column in columns]
+
+    def _start_evolution(self, stored: Schema, replaced: Sequence[Field] = ()) -> None:
         from plugins.files.formats.parquet_tables import check_special_value
 
         self._evolution = SchemaEvolution(
@@ -139,6 +156,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
             choose_field=lambda field: parquet_columns.choose_field(field, self._large_integers),
             on_special=check_special_value,
             overrides=self._overrides,
+            replaced=replaced,
         )
 
     def _update_columns(self) -> None:

@@ -4,12 +4,12 @@ The rules are conservative: a column gets a type only if every sampled value is 
 type. Anything that may be a code, such as 01067, +49 30 or a number with 16 digits, makes the column text.
 """
 
-import datetime as dt
 import re
 from collections.abc import Callable, Collection, Iterable
 
 from collect_node.plugin import Type, types
 from collect_node.plugin.exact_json import FLOAT_DIGITS
+from collect_node.plugin.text_times import TIME_OF_DAY, infer_time_type
 from collect_node.plugin.values import build_converter
 
 NULL_TEXTS = ("", "NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N")
@@ -20,20 +20,13 @@ SPARE_DIGITS = 4
 """An inferred decimal has room for values with this many more digits than those of the sample."""
 
 _INTEGER = rf"-?(?:0|[1-9]\d{{0,{FLOAT_DIGITS - 1}}})"
-_DATE = r"[1-9]\d{3}-\d\d-\d\d"
-_MINUTE = r"(?:[01]\d|2[0-3]):[0-5]\d"
-_TIME = rf"{_MINUTE}:[0-5]\d(?:\.\d{{1,6}})?"
-_INSTANT = rf"{_DATE}[T ](?:{_TIME}|{_MINUTE})"
 _PATTERNS = {
     kind: re.compile(pattern, re.ASCII)
     for kind, pattern in {
         "int64": _INTEGER,
         "float64": rf"{_INTEGER}(?:\.\d+)?(?:[eE][+-]?\d{{1,3}})?|NaN|nan|-?(?:[iI]nf|Infinity)",
         "boolean": "true|false|True|False|TRUE|FALSE",
-        "date": _DATE,
-        "datetime": rf"{_INSTANT}|{_DATE}",
-        "timestamp": rf"{_INSTANT}(?:Z|[+-]\d\d(?::?\d\d)?)",
-        "time": _TIME,
+        "time": TIME_OF_DAY,
     }.items()
 }
 
@@ -45,8 +38,8 @@ def infer_text_type(texts: Iterable[str | None], null_texts: Collection[str] = (
     kind = next(kinds, "text")
     if kind == "float64":
         return _infer_fraction_type(distinct)
-    if kind in ("date", "datetime", "timestamp") and not _can_parse(distinct, dt.datetime.fromisoformat):
-        return types.TEXT
+    if kind == "text":
+        return infer_time_type(distinct) or types.TEXT
     return Type(kind)
 
 

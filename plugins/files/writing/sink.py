@@ -188,6 +188,8 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         self.columns: list[str] = []
         """The format's description of the columns, stored with each commit. Assign a new list to change it."""
         self._published_columns: list[str] = []
+        self._newest_columns: list[str] = []
+        """Those of the last published run, even if the task starts over."""
         self._parts: dict[str, PartWriter] = {}
         self._finished: list[PartFile] = []
         self._position: Position = None
@@ -488,6 +490,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         # read the log last: a publish changes it before it removes the chain
         log = read_log(self._store)
         self._published_columns = log.get_columns(context.generation) if self.keeps_columns else []
+        self._newest_columns = log.get_columns(log.runs[-1].generation) if log.runs else []
         self._published_end = self._find_published_end(log, is_new=is_new)
         end = self._published_end or ShardEnd.from_commits(commits)
         self.columns = next((commit.columns for commit in reversed(commits) if commit.columns), [])

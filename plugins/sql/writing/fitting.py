@@ -395,6 +395,8 @@ class TableFitter(SinkPart):
         folded = await self.ownership.find_fixed_columns(plan.name)
         fixed = {field.name for field in stored if db.fold_case(field.name) in folded or field.type == types.NULL}
         key = [declared.get(name, Field(name, types.TEXT)) for name in plan.key]
+        is_remade = plan.table != plan.name and not plan.inherits
+        replaced = await self.schemas.describe_columns(plan.name) if is_remade and self._context.infers_times else {}
 
         def count_changed_values(field: str, reason: str, count: int) -> None:
             fitted.changed[field, reason] += count
@@ -411,6 +413,7 @@ class TableFitter(SinkPart):
             key=plan.key,
             fold_case=db.fold_case,
             is_verbatim=lambda column, field, _values: db.writer.is_verbatim(column, field),
+            replaced=[column.field for column in replaced.values()],
         )
 
     def _choose_column(self, field: Field, key: Sequence[Field]) -> Field:

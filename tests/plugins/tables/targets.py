@@ -133,7 +133,7 @@ class DuckDbTarget(SqlTarget):
 
     def read_table(self, name: str) -> list[Record]:
         columns = self.describe_table(name)
-        listed = ", ".join(f"{column}::text" if "TIME" in kind else column for column, kind in columns.items())
+        listed = ", ".join(f'"{column}"::text' if "TIME" in kind else column for column, kind in columns.items())
         rows = self.fetch_rows(f"SELECT {listed} FROM {name}") if columns else []
         return [dict(zip(columns, row, strict=True)) for row in rows]
 

@@ -190,6 +190,7 @@ export class Preview {
         ? h('p.quiet', null, `${count(rows, 'row')} of the sample ${rows === 1 ? 'is' : 'are'} filtered out.`)
         : h('p.notice', null, `${count(rows, 'row')} left out: ${reason}`))),
       [sample.note, ...sample.warnings].filter(Boolean).map((text) => h('p.notice', null, prose(capitalize(text)))),
+      (sample.notes ?? []).map((text) => h('p.quiet', null, text)),
       this.subject.showsSinks && sample.sinks.map((sink) =>
         h('p.quiet', null, 'Sink: ', h('span.address', null, sink))),
     ];

@@ -55,6 +55,7 @@ export function renderRunFacts(task, run) {
       ['Filtered out', skipped > 0 && count(skipped, 'row')],
       ['Rejected', dead > 0 && count(dead, 'row')],
     ]),
+    (run.notes ?? []).map((text) => h('p.quiet', null, text)),
   ];
 }
 

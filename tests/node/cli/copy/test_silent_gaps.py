@@ -42,13 +42,14 @@ def serve_rows(*rows: dict[str, Any]) -> None:
 
 
 def copy_afresh(*arguments: str, code: int = 0) -> list[str]:
-    """Copy without a state folder, and return the warnings."""
+    """Copy without a state folder, and return the warnings, and the notes on null fields."""
     shutil.rmtree(locate_state(), ignore_errors=True)
     return copy_at_home(*arguments, code=code)
 
 
 def copy_at_home(*arguments: str, code: int = 0) -> list[str]:
-    return read_result(*arguments, code=code).warnings
+    result = read_result(*arguments, code=code)
+    return result.warnings + [text for text in result.notes if NO_COLUMN in text]
 
 
 def select_warnings(warnings: list[str], part: str) -> list[str]:
@@ -187,7 +188,7 @@ def test_a_task_warns_of_its_key_and_names_a_null_field_once(url: str, tmp_path:
                 serve_rows({"id": 1, "at": version, "closed": None})
                 run = client.run(task).tasks[0].run
                 assert run is not None
-                assert (select_warnings(run.warnings, NO_COLUMN), run.new_fields) == (named, {})
+                assert (select_warnings(run.notes, NO_COLUMN), run.new_fields) == (named, {})
                 assert any('set key = ["id"] in the sink' in text for text in run.warnings)
 
             serve_rows({"id": 1, "at": 3})

@@ -1,0 +1,50 @@
+"""The stage that tells the user what a source has chosen, and proposes a key."""
+
+from collections.abc import Sequence
+
+from collect_node.plugin import Batch, Record
+from node.core.protocol.run_notes import CHOICES, PROPOSED_KEY
+from node.execution.host.facts import JobFacts
+from node.execution.pipeline.stage import Stage
+from node.execution.stages.keyless_appends import ID_FIELDS, appends_for_lack_of_key
+from plugins.capabilities import ChoosesOptions
+
+
+def propose_key(facts: JobFacts, records: Sequence[Record]) -> list[str]:
+    """Return a field such as `id` if it tells the records apart, and a sink without a key could upsert by it."""
+    could_upsert = any(
+        not table.get("key") and "upsert" in facts.get_sink_traits(index).modes
+        for index, table in enumerate(facts.spec.sink)
+    )
+    if not (could_upsert and records):
+        return []
+
+    fields = {name.casefold(): name for name in records[0]}
+    for name in filter(None, map(fields.get, ID_FIELDS)):
+        ids = {record[name] for record in records if isinstance(record.get(name), int | str)}
+        if len(ids) == len(records):
+            return [name]
+    return []
+
+
+class ChoicesStage(Stage):
+    """Reports the choices of a source that `ChoosesOptions`."""
+
+    _has_seen_records = False
+    _told = ""
+
+    async def apply(self, batch: Batch) -> Batch:
+        source = self.source.plugin
+        choices = source.describe_choices() if isinstance(source, ChoosesOptions) else ""
+        if choices and choices != self._told:
+            self._told = choices
+            self.plugins.notices.add_note(CHOICES, choices.split("; "))
+
+        if batch.records and not self._has_seen_records:
+            self._has_seen_records = True
+            facts = self.plugins.facts
+            is_command = facts.job.is_command or bool(facts.job.bookmarks)  # one that is queued in bulk has only these
+            # A task gets the proposal from `collect try`, and an append that needs a key gets a warning.
+            if is_command and not appends_for_lack_of_key(facts):
+                self.plugins.notices.add_note(PROPOSED_KEY, propose_key(facts, batch.records))
+        return batch
