@@ -463,6 +463,15 @@ class ChoosesOptions(Capability):
     def describe_choices(self) -> str:
         """Name the choices, as in "rows: results; pages: next"; "" if there are none."""
 
+    @abstractmethod
+    async def make_choices(self, context: CollectContext) -> None:
+        """Read up to the first records, unless that may have side effects."""
+
+    @staticmethod
+    @abstractmethod
+    def list_open_forms(table: dict[str, Any]) -> list[dict[str, Any]]:
+        """List the forms of a task's source that lack some of the options which could have been chosen."""
+
 
 class HandlesFutureTimes(Capability):
     """The source itself keeps a cursor value in the future from hiding later rows. See `plugins.reading.future`."""

@@ -581,8 +581,8 @@ class SchemaEvolution:
         if self._is_verbatim(column, field, values):
             return values
         if column.type == types.NULL and column.name not in self._fixed:  # the field has had no value so far
-            found = Field(name, self._infer_type(name, values), inferred=True)
-            column = self._widen_column(column, self._choose_field(found))
+            inferred = Field(name, self._infer_type(name, values), inferred=True)
+            column = self._widen_column(column, self._choose_field(inferred))
 
         # Read the texts that have a meaning of their own: markers such as "NA", codes such as "+4930", and JSON.
         own = None if field is None or field.inferred else field.type

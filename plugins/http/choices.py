@@ -5,6 +5,7 @@ page, and holds for the rest of the run: for later parents and windows and, thro
 """
 
 import asyncio
+import itertools
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -21,6 +22,7 @@ from plugins.http.paging import Paginator
 from plugins.http.probing import FetchSample, Prober, Sample
 from plugins.http.records import PageContent, is_single_record
 from plugins.http.selector import Selector
+from plugins.http.template import PAGING_PLACEHOLDERS, find_placeholders
 
 MAX_DOUBTFUL_CONVENTIONS = 3
 """The conventions to try if a page only looks full, or if an uncertain hint comes again for another parent."""
@@ -29,6 +31,21 @@ MAX_DOUBTFUL_CONVENTIONS = 3
 def add_options(endpoint: Endpoint, options: Mapping[str, Any]) -> Endpoint:
     params = {**endpoint.params, **options.get("params", {})}
     return msgspec.structs.replace(endpoint, **{**options, "params": params})
+
+
+def list_open_forms(table: dict[str, Any]) -> list[dict[str, Any]]:
+    """List the forms of a source's options without the paging, the rows or both."""
+    unpaged = {name: value for name, value in table.items() if name not in ("next", "params")}
+    for name, value in table.get("params", {}).items():
+        if find_placeholders(value).keys().isdisjoint(PAGING_PLACEHOLDERS):
+            unpaged.setdefault("params", {})[name] = value
+
+    forms = []
+    for base, omitted in itertools.product((unpaged, table), (("records", "columns"), ("records",), ())):
+        form = {name: value for name, value in base.items() if name not in omitted}
+        if form != table and form not in forms:
+            forms.append(form)
+    return forms
 
 
 class Choices:

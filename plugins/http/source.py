@@ -10,7 +10,7 @@ start date in the API's spelling. `as` is the form of the times. `began` is the 
 """
 
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from yarl import URL
@@ -37,7 +37,8 @@ from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.spelling import has_time_of_day, spell_exactly_like, spell_like
 from collect_node.plugin.types import Field
 from collect_node.plugin.values import infer_type
-from plugins.capabilities import ChecksFirstRequest, HandlesFutureTimes, ReadsParents
+from plugins.capabilities import ChecksFirstRequest, ChoosesOptions, HandlesFutureTimes, ReadsParents
+from plugins.http.choices import list_open_forms
 from plugins.http.client import HttpClient
 from plugins.http.endpoint import EndpointReader
 from plugins.http.levels import NestedEndpoints, omit_keys
@@ -60,7 +61,7 @@ class TimeWindow(NamedTuple):
     after: PageState
 
 
-class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes, ChecksFirstRequest):
+class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutureTimes, ChecksFirstRequest):
     """Rows of a REST API, page by page."""
 
     modes = frozenset({"full", "incremental", "range"})
@@ -106,6 +107,16 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes, ChecksFi
         *parents, own = (choices.list_labels() for choices in self._choices)
         return "; ".join([*own, *(f"parent {label}" for labels in parents for label in labels)])
 
+    list_open_forms = staticmethod(list_open_forms)
+
+    async def make_choices(self, context: CollectContext) -> None:
+        if any(endpoint.method != "GET" for endpoint in self.options.endpoints):
+            return
+        async with contextlib.aclosing(self.collect(context)) as batches:
+            async for batch in batches:
+                if batch.records or batch.dropped:
+                    return
+
     async def warm_up(self) -> None:
         await self._client.warm_up(parse_origin(self.options.endpoints[0].url))
 
@@ -148,7 +159,7 @@ class HttpSource(Source[HttpOptions], ReadsParents, HandlesFutureTimes, ChecksFi
         parts = [_spell_bounds(part, request.range.from_) for part in parts]
         return [ShardPlan(key=f"{index:04d}", affinity=self._host, covers=part) for index, part in enumerate(parts)]
 
-    async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+    async def collect(self, context: CollectContext) -> AsyncGenerator[Batch, None]:
         position: Position = context.resume
         rest = dict(position or {})
         if rest.get("done"):

@@ -12,9 +12,10 @@ from collect_node.platform.paths import to_native_path, to_portable_path
 from collect_node.plugin.tree import get_fixed_prefix
 from node.cli.copy.arguments import DraftTask, Table, list_endpoint_options, to_task_name
 from node.cli.copy.job import CopyJob
-from node.cli.failures import UsageError
+from node.cli.failures import CommandError, UsageError
 from node.cli.hosts import find_host, list_private_addresses
 from node.cli.local_connections import read_local_connections
+from node.cli.output import print_warning
 from node.core.scheduling.eligibility import find_secret_names
 from node.spec import addresses
 from node.spec.connections import unbind_table
@@ -35,6 +36,32 @@ CONNECTION_HINT = (
 
 def _list_endpoints(draft: DraftTask) -> dict[str, Table]:
     return {"source": draft.table["source"], "sink": draft.table["sink"], "targets": get_list_source(draft.table)}
+
+
+async def write_choices(draft: DraftTask, job: CopyJob) -> None:
+    """Ask an API for its first page, and add the options that its source chooses to the task."""
+    from node.cli.tasks.trial import open_job
+    from node.execution.jobs.choices import add_choices, read_stream_choices
+    from node.execution.jobs.trial import build_trial_job
+
+    try:
+        async with open_job(build_trial_job(job.task.data), job.config, {}, "source", is_command=True) as plugins:
+            choices = await read_stream_choices(plugins)
+    except CommandError as error:  # perhaps only the nodes can reach it
+        print_warning(f"the API could not be read, so each run will choose its rows and pages: {error}")
+        return
+
+    for stream, chosen in choices.items():
+        if chosen:
+            section = draft.table.setdefault("streams", {}).setdefault(stream, {}) if stream else draft.table
+            section["source"] = add_choices(section.get("source", {}), chosen)
+
+
+def can_write_choices(job: CopyJob) -> bool:
+    """Check for an API that can be asked now. Each target has its own choices, and a refresh token may be spent."""
+    source = job.task.spec.source
+    has_refresh_token = "refresh_token" in (source.get("auth") or {})
+    return get_traits(source).is_api and not job.task.spec.targets and not has_refresh_token
 
 
 def relate_paths(draft: DraftTask) -> dict[str, Path]:

@@ -48,7 +48,14 @@ from node.cli.copy.messages import (
 )
 from node.cli.copy.report import print_summary
 from node.cli.copy.samples import apply_limit
-from node.cli.copy.saving import choose_task_name, list_mesh_steps, list_takeover_steps, relate_paths
+from node.cli.copy.saving import (
+    can_write_choices,
+    choose_task_name,
+    list_mesh_steps,
+    list_takeover_steps,
+    relate_paths,
+    write_choices,
+)
 from node.cli.copy.workers import start_workers
 from node.cli.failures import FAILED, INTERRUPTED, OK, PARTLY, CommandError, UsageError
 from node.cli.inputs import confirm_losses
@@ -481,6 +488,8 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
     if name != draft.table["name"]:
         arguments = dataclasses.replace(arguments, settings=(*arguments.settings, f'name="{name}"'))
         draft, job = _prepare_saved_task(arguments, connections, registry)
+    if can_write_choices(job):
+        run_loop(write_choices(draft, job))
     steps = list_mesh_steps(draft, relate_paths(draft), file, takeover)
 
     try:

@@ -3,6 +3,7 @@
     job                carries out one job; turns exceptions into error codes
     bundle             runs many small jobs of one shape, without a pipeline for each
     trial              reads the first records of a source, without a sink
+    choices            what a source chooses, for `--save` and the task that it writes
     inspection         looks at the streams of a source and at their destinations, before a copy
     source_identity    decides when two jobs read the same source, and so share a bookmark
     saved_logs         reads from a sink how far a command has followed a log

@@ -30,6 +30,7 @@ from node.execution.host.job_calls import JobCall
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets
+from node.execution.jobs.choices import adopt_open_bookmark
 from node.execution.jobs.omissions import list_omission_warnings
 from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream, narrow_to_stream
 from node.execution.jobs.saved_logs import SavedLog, read_saved_log
@@ -438,6 +439,8 @@ async def _add_bookmark(
 ) -> InspectedStream:
     facts = plugins.facts
     (sink,) = stream.sinks
+    if call.is_named or not facts.job.is_command:  # it may be a task that `--save` has written
+        draft = await adopt_open_bookmark(plugins, draft, sink.content.history, is_named=call.is_named)
     if draft.aliases:
         draft = replace(draft, source=find_bookmark_key(sink.content.history, draft))
     saved = read_saved_state(plugins, sink.content.history, draft.source)

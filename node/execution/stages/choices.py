@@ -31,13 +31,13 @@ class ChoicesStage(Stage):
     """Reports the choices of a source that `ChoosesOptions`."""
 
     _has_seen_records = False
-    _told = ""
+    _reported_choices = ""
 
     async def apply(self, batch: Batch) -> Batch:
         source = self.source.plugin
         choices = source.describe_choices() if isinstance(source, ChoosesOptions) else ""
-        if choices and choices != self._told:
-            self._told = choices
+        if choices and choices != self._reported_choices:
+            self._reported_choices = choices
             self.plugins.notices.add_note(CHOICES, choices.split("; "))
 
         if batch.records and not self._has_seen_records:
