@@ -8,7 +8,7 @@ A thread or an asyncio task that one function has started may also serve others,
 such *background* output is not kept once a function that sees hidden values has run at the same time.
 
 A process is patched when it first runs a function. Child processes and native code write to the file descriptors, which
-all tasks share, so their output is not captured.
+all tasks share, so their output cannot be masked, and is discarded.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, TextIO
 from weakref import WeakSet
 
 from collect_node.plugin import PluginContext
@@ -34,6 +34,8 @@ BACKGROUND_NOT_KEPT = (
     "(the output of its threads and asyncio tasks is not kept from here on, "
     "because they may also serve a task that masks or drops a field)"
 )
+_STDOUT = 1
+_STDERR = 2
 
 is_enabled = threading.Event()
 """Set in the workers of a node. In a command, a function prints to the terminal."""
@@ -145,17 +147,21 @@ def enter_capture(capture: Capture | None, *, in_background: bool = False) -> It
 
 
 class _RoutedStream:
-    """Stands for a standard stream, or for its binary `buffer`."""
+    """Stands for a standard stream, or for its binary `buffer`. `descriptor`: what a child process gets."""
 
-    def __init__(self, stream: Any) -> None:
+    def __init__(self, stream: Any, descriptor: int) -> None:
         self._stream = stream
+        self._descriptor = descriptor
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
 
     @property
     def buffer(self) -> "_RoutedStream":
-        return _RoutedStream(self._stream.buffer)
+        return _RoutedStream(self._stream.buffer, self._descriptor)
+
+    def fileno(self) -> int:
+        return self._descriptor
 
     def write(self, data: str | bytes) -> int:
         capture = _current.get()
@@ -190,11 +196,21 @@ class _LastResort(logging.Handler):
 
 @functools.cache
 def _patch_process() -> None:
-    sys.stdout = _RoutedStream(sys.stdout)
-    sys.stderr = _RoutedStream(sys.stderr)
+    sys.stdout = _RoutedStream(sys.stdout, _STDOUT)
+    sys.stderr = _RoutedStream(_detach_stderr(), _STDERR)
     logging.lastResort = _LastResort(logging.lastResort)
     _enable_info_records()
     _pass_capture_to_threads()
+
+
+def _detach_stderr() -> TextIO:
+    """Point standard error to the null device, and return a stream to the node's log that no program inherits."""
+    sys.stderr.flush()
+    log = os.fdopen(os.dup(_STDERR), "w", buffering=1, encoding=sys.stderr.encoding, errors="backslashreplace")
+    null = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(null, _STDERR)
+    os.close(null)
+    return log
 
 
 def _enable_info_records() -> None:

@@ -19,7 +19,7 @@ from tests.support.waiting import block_until
 pytestmark = pytest.mark.slow
 
 FUNCTIONS = """
-import asyncio, logging, os, queue, sys, threading
+import asyncio, contextvars, logging, os, queue, subprocess, sys, threading
 from concurrent.futures import ThreadPoolExecutor
 
 pool = ThreadPoolExecutor(1)
@@ -70,6 +70,13 @@ def send(row):
     inbox.join()
     return row
 
+def spawn(config):
+    command = [sys.executable, "-c", "import sys; print(sys.argv[1], file=sys.stderr)", config["key"]]
+    subprocess.run(command, check=True)
+    subprocess.run(command, check=True, stderr=sys.stderr)
+    contextvars.Context().run(print, "a line of the worker", file=sys.stderr)
+    yield {"id": 1}
+
 def crash():
     print("last words")
     os._exit(1)
@@ -84,7 +91,7 @@ MASK = {"plugin": "fields", "mask": {"who": "redact"}}
 
 def start_node(folder: Path, monkeypatch: pytest.MonkeyPatch, config: str = "") -> RunningNode:
     (folder / "feed.py").write_text(FUNCTIONS)
-    functions = [f"feed.py:{name}" for name in ("read", "flood", "crash", "clean", "serve", "send")]
+    functions = [f"feed.py:{name}" for name in ("read", "flood", "crash", "clean", "serve", "send", "spawn")]
     (folder / "node.toml").write_text(f"exec.functions = {functions}\n{config}")
     node = RunningNode(folder, "home")
     monkeypatch.setenv("COLLECT_URL", node.url)
@@ -238,3 +245,14 @@ def test_a_new_mask_removes_earlier_output_from_the_disk(home: RunningNode, caps
     assert read_output(capsys, "feed")
     run_cli(capsys, "task", "apply", write_feed("feed", {"who": "grace"}, transform=[MASK]), "--yes")
     assert b"grace" not in read_disk(home)
+
+
+def test_a_child_process_cannot_write_to_the_log_of_the_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Capture
+) -> None:
+    monkeypatch.setenv("COLLECT_SECRET_KEY", "very-secret")
+    source = {"plugin": "python", "function": "feed.py:spawn", "config": {"key": {"secret": "KEY"}}}
+    with closing(start_node(tmp_path, monkeypatch)):
+        errors = run_cli(capfd, "submit", write_task("parent", source=source), "--wait")[1]
+    assert "a line of the worker" in errors
+    assert "very-secret" not in errors
