@@ -49,6 +49,8 @@ async def test_a_path_follows_the_placement_and_other_tasks(tmp_path: Path) -> N
         await submit_task(a, make_spec("one.db", "b", name="first"), durability=2)
         second = await submit_task(a, make_spec("./one.db", name="second"))
         assert "root default is not shared: the task uses the folder on node b" in str(second.warnings)
+        _, unchanged = await client.apply_task(make_spec("./one.db", name="second"))
+        assert "is not shared" not in str(unchanged.warnings)
         bulk = await client.submit_batch("\n".join(json.dumps(make_spec(f"{disk}.db", disk)) for disk in "ab").encode())
         for ref in ("via-a", "via-b", "first", "second", *bulk.ids):
             assert (await wait_for_end(a, str(ref))).state == "succeeded"
@@ -58,6 +60,9 @@ async def test_a_path_follows_the_placement_and_other_tasks(tmp_path: Path) -> N
         third = await submit_task(b, make_spec("one.db", "a", name="third"))
         assert "on node a, and task first on node b" in str(third.warnings)
         assert "on node b, and task third on node a" in str((await fetch_task(a, "first")).warnings)
+
+        _, edited = await client.apply_task(make_spec("./one.db", name="second", retry={"attempts": 7}))
+        assert "is not shared" in str(edited.warnings)
 
         output = (await run_collect(a, "cluster", "drain", "b", "--no-wait")).stdout
         assert "second: the path one.db" in output

@@ -353,7 +353,9 @@ class TaskControls:
         if hides_values(spec.spec):  # its functions may have printed the values that it now hides
             await self._ask(ExpireMeshLogs(reply.value.id))
         reply.value.warnings += [*spec.hints, *warnings.values()]
-        reply.value.warnings += await self._submits.homes.fetch_warnings(reply.value, spec.spec)
+        is_unchanged = reply.value.revision == change.if_match
+        if not is_unchanged:  # `collect apply` sends all its tasks each time
+            reply.value.warnings += await self._submits.homes.fetch_warnings(reply.value, spec.spec)
         return reply
 
     @patch("/v1/tasks/{id}", body=PatchBody, body_required=True, **_CHANGE_WITH_BODY)
