@@ -32,17 +32,19 @@ class Notice(msgspec.Struct, frozen=True, omit_defaults=True):
     - `kind`: a short, stable word, such as "added-column" or "rewind".
     - `table`, `column`: the table and the column that it concerns, if any.
     - `summary`: the part of the text that a site may pass on to the main mesh.
+    - `remedy`: the action that the text offers, such as "reload", if a site passes that on too.
     """
 
     kind: str
     table: str = ""
     column: str = ""
     summary: str = ""
+    remedy: str = ""
 
     def mask(self, hide: Callable[[str], str]) -> "Notice":
         """Apply to the names what the text gets. Even the name of a table may equal a secret."""
         table, column, summary = (hide(text)[:MAX_NAME_LENGTH] for text in (self.table, self.column, self.summary))
-        return Notice(self.kind, table, column, summary)
+        return Notice(self.kind, table, column, summary, self.remedy)
 
     def attach(self, text: str) -> "NoticeText":
         """Return the text with this notice, for `PluginContext.warn` or `PluginContext.report_schema_change`."""

@@ -170,12 +170,16 @@ def explain_kept_rows(place: str) -> str:
     )
 
 
-def explain_missed_deletes(place: str, rows: int, remedy: str) -> str:
-    """Return the warning of a sink whose first run with `on_delete` has left rows that its source does not have."""
+def explain_missed_deletes(place: str, rows: int, remedy: str = "") -> str:
+    """Return the warning of a sink whose first run with `on_delete` has left rows that its source does not have.
+
+    `remedy`: how to replace all rows. Leave it out if the table is known to have other writers.
+    """
+    alternative = f", or if nothing else writes there, {remedy}" if remedy else ""
     count = "1 row" if rows == 1 else f"{rows:,} rows"
     return (
         f"{place} keeps {count} that this source lacks: on_delete spares other writers' rows, and those "
-        f"gone before it was set; delete the latter, or if nothing else writes there, {remedy}"
+        f"gone before it was set; find the latter with `collect diff` and delete them{alternative}"
     )
 
 

@@ -201,7 +201,8 @@ class SeenKeys:
 
     async def _report_missed_deletes(self, run: RunSummary, on_delete: OnDelete, context: PluginContext) -> None:
         if (missed := await self._count_unseen(run, on_delete, context.scope)) > 0:
-            remedy = f"empty the collection and {context.refresh}"
+            is_shared = await is_collection_shared(self._target, run.task)
+            remedy = "" if is_shared else f"empty the collection and {context.refresh}"
             context.warn(explain_missed_deletes(f"the collection {self._target.name!r}", missed, remedy))
 
     async def _sweep_documents(self, run: RunSummary | SinkContext, unseen: dict[str, Any], *, is_soft: bool) -> None:

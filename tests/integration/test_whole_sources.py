@@ -187,6 +187,9 @@ async def test_a_source_that_went_back_is_reported(
             task = await client.get_task(name)
             assert task.run is not None
             assert len(list_rewinds(task, ["earlier"])) == len(task.run.warnings), "a site would report it"
+            for report, warning in zip(list_rewinds(task, []), task.run.warnings, strict=True):
+                assert report.replace(" --site SITE", "") == warning
+                assert f"--site SITE {'--reload' if keyed else '--full-refresh'}" in report
             return "".join(task.run.warnings)
 
         set_ids([1])

@@ -29,7 +29,7 @@ COMMAND_WORDING = {
     "apply": "repeat `collect copy`",
     "apply-and-retry": "repeat the command",
     "reset-state": "--full-refresh",
-    "own-table": "run once with --full-refresh, which also deletes the rows of other jobs",
+    "own-table": "find them with `collect diff` and delete them yourself, give the copy a table of its own",
     "new-secret": "put it into the environment variable NAME",
     "bind-secret": "name them in the environment variable COLLECT_SECRET_{name}__HOSTS, such as *.example.org",
     "step": "{side}",

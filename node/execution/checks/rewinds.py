@@ -127,5 +127,6 @@ def _format_warning(facts: JobFacts, rewind: Rewind, name: str) -> str:
     if rewind.has_missed:
         finding = "it has got new rows below the cursor, which the copy may lack"
     summary = f"the source went back{place}: {finding}; to dismiss this, {SetOption('expect.dismiss', name)}"
-    text = f"{summary}; to copy all rows again, {facts.suggest_reload()}"
-    return Notice(REWIND, table=facts.stream_name, summary=summary).attach(text)
+    rerun = facts.suggest_reload()
+    text = f"{summary}; to copy all rows again, {rerun}"
+    return Notice(REWIND, table=facts.stream_name, summary=summary, remedy=rerun.name).attach(text)

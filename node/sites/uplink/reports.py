@@ -190,10 +190,13 @@ def list_rewinds(task: Task, earlier: Sequence[str]) -> Sequence[str]:
     """Say which streams went back. `earlier`: the last result, which holds until another run has checked the source."""
     if task.run is None or task.run.state not in ("succeeded", "partial"):
         return earlier
-    return [
-        f"{rewind.summary}; to copy all rows again, {Rerun(task=str(task.name)).narrow(rewind.table, at_site=True)}"
-        for rewind in _find_rewinds(task.run)
-    ]
+    return [_format_rewind(task, rewind) for rewind in _find_rewinds(task.run)]
+
+
+def _format_rewind(task: Task, rewind: Notice) -> str:
+    action = rewind.remedy or FULL_REFRESH  # version 3.1.0 stores none
+    rerun = Rerun(action, str(task.name), at_site=True).narrow(rewind.table)
+    return f"{rewind.summary}; to copy all rows again, {rerun}"
 
 
 def _find_rewinds(run: Run) -> list[Notice]:

@@ -411,9 +411,7 @@ class RowTransfer:
         missed = await self._count_live_rows(name, on_delete) - keys
         if missed > 0:
             context = self._schemas.context
-            remedy = str(context.refresh)
-            if await self._ownership.is_table_shared(name):  # a refresh spares the rows of such a table
-                remedy = f"empty the table and {remedy}"
+            remedy = "" if await self._ownership.is_table_shared(name) else str(context.refresh)
             context.warn(explain_missed_deletes(f"table {name!r}", missed, remedy))
 
     async def _count_live_rows(self, name: str, on_delete: OnDelete) -> int:
