@@ -5,6 +5,7 @@ knows, because a target has no steward that would have seen its address change, 
 """
 
 import dataclasses
+import shlex
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -20,10 +21,11 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.stream_starts import gather_stream_facts
 from node.execution.pipeline.failed_refresh import has_failed_refresh, roll_back_refresh
 from node.execution.pipeline.sink_check import TaskIdentity, read_sink_history
-from node.spec.effective import compute_lower_bound
+from node.spec.effective import compute_lower_bound, deletes_rows
 from node.spec.streams import choose_cursor_field, merge_stream_rules, narrow_spec
 from node.spec.write_modes import find_stated_mode, hash_filter
 from node.targets.states import TargetTableState
+from plugins.capabilities import ListsKeys
 from state.facts import StreamPlan
 
 
@@ -42,6 +44,23 @@ async def read_valid_history(plugins: JobPlugins, *, refreshes: bool) -> SinkHis
     async with plugins.open_sink(0) as sink:
         await roll_back_refresh(sink, job.key.task, history)
     return await read_sink_history(plugins, 0)
+
+
+def refuse_weekly_run(facts: JobFacts, before: StreamPlan) -> None:
+    """Raise Permanent if a command with `on_delete` leaves out the cursor with which a table was copied `before`.
+
+    A target has one bookmark, so this run would drop the cursor, which alone shows that the source was restored.
+    """
+    spec = facts.spec
+    is_full = (merge_stream_rules(spec, before.name).mode or spec.mode) == "full"
+    is_weekly = facts.job.is_command and is_full and before.cursor_field and deletes_rows(spec.sink[0])
+    if not (is_weekly and issubclass(facts.source_class, ListsKeys)):
+        return
+
+    remedy = f"add --incremental {shlex.quote(before.cursor_field)}"
+    if spec.source.get("query"):  # its keys cannot be listed
+        remedy += f", which keeps the deleted rows of a query; to replace all rows, {facts.suggest_rerun()}"
+    raise Permanent("on_delete needs the target's cursor to notice a restored source", remedy=remedy, code="target")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -37,7 +37,7 @@ from node.spec.schedule import format_run_instant
 from node.spec.stream_sources import has_endpoints
 from node.spec.streams import REPEATED_ROWS, hash_stream_rules, merge_stream_rules
 from node.targets.origins import hash_reading, hash_source
-from node.targets.starts import KnownTable, read_valid_history
+from node.targets.starts import KnownTable, read_valid_history, refuse_weekly_run
 from node.targets.states import TargetTableState, decode_table_state, encode_table_state
 from plugins.capabilities import IdentifiesServer, ServerIdentity
 from state.facts import BoundNames, StreamPlan, StreamState
@@ -139,6 +139,7 @@ class TablePlanner(planning.RunPlanner):
     async def _read_states(self, labels: dict[str, str]) -> None:
         """Give the job what the sink knows about these tables."""
         job = self._facts.job
+        refreshes = any(_apply_resets(job).stream_resets.values())
         states = {}
         self.step = f"sink {self._facts.spec.sink[0]['plugin']}"
         for name, label in labels.items():
@@ -146,12 +147,14 @@ class TablePlanner(planning.RunPlanner):
                 continue
 
             table = self._plugins.derive_plugins(replace(job, stream=StreamPlan(name, label) if name else None))
-            history = await read_valid_history(table, refreshes=any(_apply_resets(job).stream_resets.values()))
+            history = await read_valid_history(table, refreshes=refreshes)
             identity = decode_identity(history.identity)
             state = decode_table_state(table, history)
             self._stored[name] = history, identity, state
             if state is not None:
                 plan = replace(state.stream.plan, name=name)  # a table has no name while it is the only one
+                if not refreshes:
+                    refuse_weekly_run(self._facts, plan)
                 states[name] = self._restore_stream(replace(state.stream, plan=plan), identity)
                 names = replace(state.names, columns={}) if state.names and self._accepts_new else state.names
                 self._plugins.binder.add_earlier_names(names)

@@ -71,6 +71,7 @@ class CollectionMarks:
             loss=await verify.verify_published(target, self.task, NO_SCOPE, accept=False),
             has_rows=await target.find_one({}, {"_id": 1}) is not None,
             has_added_rows=has_added_rows,
+            is_uncounted=counted >= MAX_VERIFIED_ROWS,
             marks=tuple(states),
             marked_value=marks[0].value if marks else None,
             stored_value=stored_value,

@@ -52,7 +52,8 @@ class RowCheck(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         loss: What `Verifiable.verify_published` would return.
         has_rows: It exists, and has a row within the scope.
-        has_added_rows: It has more rows than at the last publication. A large table is not counted, and cannot tell.
+        has_added_rows: It has more rows than at the last publication.
+        is_uncounted: It is too large to be counted, so it may have added rows all the same.
         marks: The state of each mark, the newest first.
         marked_value, stored_value: The cursor value of the first mark, and that of its row if it has changed.
         is_shared: It may have rows that the task has not written.
@@ -63,6 +64,7 @@ class RowCheck(msgspec.Struct, frozen=True, kw_only=True):
     loss: str = ""
     has_rows: bool = True
     has_added_rows: bool = False
+    is_uncounted: bool = False
     marks: tuple[RowState, ...] = ()
     marked_value: Any = None
     stored_value: Any = None

@@ -5,10 +5,12 @@ from typing import Any, Literal
 
 import msgspec
 
-Doubt = Literal["went-back", "other-source", "added-rows", "emptied", "history"]
+Doubt = Literal["went-back", "no-cursor", "other-source", "added-rows", "uncounted", "emptied", "history"]
 """`history`: version 3.1.0 has filled the table. It kept deleted rows even with `on_delete`.
 `emptied`: a run has found none of the copy's keys in the source, which may still be filling up again.
-`added-rows`: somebody has inserted rows before the sink began to record the keys of the job."""
+`added-rows`: somebody has inserted rows before the sink began to record the keys of the job.
+`uncounted`: the table was then too large for the count that would have shown such rows.
+`no-cursor`: nothing could have shown that the source went back."""
 
 
 @dataclass
@@ -18,10 +20,12 @@ class SourceFindings:
     `rewind`: the id of the warning that it went back. `server`: digests of the id of its database, of its address and
     of the running server; each is "" if it is unknown. `highest`: its `highest_cursor`.
     `emptied`: the id of the doubt of that name, if a full run has found no value in the cursor field.
+    `lacks_cursor`: neither a stored cursor nor a column of the copy can be compared with the source.
     """
 
     rewind: str = ""
     emptied: str = ""
+    lacks_cursor: bool = False
     highest: Any = None
     server: tuple[str, ...] = ()
 
@@ -36,7 +40,7 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             only the entries that two runs share are compared.
         server: See `SourceFindings`. Only runs with `on_delete` ask for it.
         has_cursor: An incremental run has written rows.
-        has_untracked_rows: A run without `on_delete` has, so the sink may not have recorded their keys.
+        has_untracked_rows: A run has written rows whose keys the sink may not have recorded.
         has_deleted: A run has had `on_delete`.
         first_sweep: The first incremental run with `on_delete`.
         doubts: Each with the id that dismisses it.

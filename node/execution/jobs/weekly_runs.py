@@ -1,6 +1,7 @@
 """Checks a full command with `on_delete` (the *weekly* one) against its twin with a cursor (the *nightly* one).
 
 See `node.cli.copy.twins` for how the two become one writer, and `provenance` for what keeps them from deleting.
+A target has no twin; see `node.targets.starts.refuse_weekly_run`.
 """
 
 from typing import Any
@@ -13,6 +14,7 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.missing_rows import describe_table, name_emptied_doubt
 from node.execution.pipeline.bookmarks import read_incremental_state
+from node.execution.pipeline.other_writers import read_all_writers
 from node.execution.pipeline.provenance import build_dismissal_id, can_delete_by_key, is_below, list_dismissed
 from node.execution.pipeline.sink_check import decode_identity
 from node.spec.streams import trace_key_field
@@ -31,7 +33,10 @@ async def compare_with_nightly_cursor(plugins: JobPlugins, index: int, source: S
         return
     history = await require_capability(sink, Verifiable).read_history(facts.job.key.task)
     nightly = read_incremental_state(plugins, history)
-    if nightly is None or nightly.cursor is None or nightly.settings is None:
+    if nightly is None or (nightly.cursor is None and not nightly.is_lost):
+        return
+    if nightly.settings is None:  # the bookmark is damaged
+        plugins.source_findings.lacks_cursor = True
         return
 
     field = nightly.settings.cursor_field
@@ -42,16 +47,22 @@ async def compare_with_nightly_cursor(plugins: JobPlugins, index: int, source: S
             plugins.source_findings.emptied = name_emptied_doubt(facts, index, stored)
         return
 
+    column = trace_key_field(facts.stream, field, types.INT64, facts.bind_transforms())  # a cast keeps the order
+    if nightly.is_lost and not column:
+        plugins.source_findings.lacks_cursor = True
+        return
+
     rewind = name_rewind(nightly, highest, facts.stream_name)
+    if nightly.is_lost:  # only the copy's rows can tell
+        rewind = build_dismissal_id([facts.stream_name, highest])
     # The cursor stays ahead of the source after a confirmed run has deleted the newest rows.
-    if rewind and await _may_have_rows_above(plugins, index, sink, field, highest):
+    if rewind and await _may_have_rows_above(plugins, index, sink, column, highest):
         plugins.source_findings.rewind = rewind
 
 
-async def _may_have_rows_above(plugins: JobPlugins, index: int, sink: Sink, field: str, value: Any) -> bool:
-    """Check whether the copy may have a higher value in this field of the source."""
+async def _may_have_rows_above(plugins: JobPlugins, index: int, sink: Sink, column: str, value: Any) -> bool:
+    """Check whether the copy may have a higher cursor value. `column`: "" if a transform hides or changes it."""
     facts = plugins.facts
-    column = trace_key_field(facts.stream, field, types.INT64, facts.bind_transforms())  # a cast keeps the order
     if not column:
         return True
     table = require_capability(sink, TracksNewestRows)
@@ -93,8 +104,7 @@ async def _has_separate_twin(plugins: JobPlugins, index: int) -> bool:
     facts = plugins.facts
     task = facts.job.key.task
     assert facts.job.past is not None
-    async with plugins.open_sink(index) as sink:  # it lists its writers only to a task that it does not know
-        history = await require_capability(sink, Verifiable).read_history(f"{task}-stranger")
-    others = [decode_identity(identity) for writer, identity in history.others.items() if writer != task]
+    writers = await read_all_writers(plugins, index)
+    others = [decode_identity(identity) for writer, identity in writers.items() if writer != task]
     request = facts.job.past.request
     return any(other and other.run and other.copies_same_rows(request, facts.spec) for other in others)

@@ -208,6 +208,7 @@ def read_incremental_state(plugins: JobPlugins, history: SinkHistory) -> SavedSt
 
 
 def _decode_state(plugins: JobPlugins, bookmark: Bookmark) -> SavedState:
+    """Decode and decrypt a state. If either fails, the result `is_lost`, which the caller must handle."""
     state = SavedState(is_lost=True)
     with contextlib.suppress(msgspec.DecodeError, CollectError):
         state = msgspec.json.decode(bookmark.state, type=SavedState)

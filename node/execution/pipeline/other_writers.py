@@ -7,7 +7,7 @@ Only a confirmed full refresh takes a table over, because the rows may be a hist
 """
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from collect_node.plugin import Permanent, Verifiable, WritesFiles
 from collect_node.plugin.faults import FULL_REFRESH, NO_FAULT, OTHER_WRITER, Fault
@@ -17,6 +17,7 @@ from node.core.starts.decide import decide_start
 from node.core.starts.facts import FoundTable, Intent, Owner, StartFacts
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
+from plugins.capabilities import require_capability
 from plugins.tables.scopes import name_main_task
 
 
@@ -43,6 +44,17 @@ class OtherWriter:
 
     def has_other_tenant(self, facts: JobFacts) -> bool:
         return self.tenant is not None and (self.tenant or "default") != facts.spec.tenant
+
+
+async def read_all_writers(plugins: JobPlugins, index: int) -> Mapping[str, str]:
+    """Return the identities of a sink's writers by task id, including the job's own; at most `MAX_LISTED_WRITERS`.
+
+    `Verifiable` has no call for this, but every sink lists its writers to a task that it does not know. So this reads
+    the history of an id that no task has, through a new instance, because an instance serves only one task.
+    """
+    unused_id = f"{plugins.facts.job.key.task}-unused"
+    async with plugins.open_sink(index) as sink:
+        return (await require_capability(sink, Verifiable).read_history(unused_id)).others
 
 
 def is_exclusive(facts: JobFacts, index: int) -> bool:

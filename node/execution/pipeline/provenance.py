@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Sink, SinkHistory, Verifiable, ordering
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
-from node.execution.host.row_origins import Provenance, SourceFindings
+from node.execution.host.row_origins import Doubt, Provenance, SourceFindings
 from node.execution.pipeline.bookmarks import get_draft, hash_parts
 from node.execution.pipeline.highest_value import find_highest_value
 from node.spec.connections import CONNECTION_KEYS
@@ -54,6 +54,12 @@ def can_delete_by_key(facts: JobFacts, index: int) -> bool:
     return issubclass(facts.registry.get_sink(str(table["plugin"])), DeletesByKey)
 
 
+def will_track_keys(before: Provenance, facts: JobFacts, index: int) -> bool:
+    """Return what `Provenance.tracks_keys` is from the job's run on."""
+    has_cursor = before.has_cursor or facts.job.mode == "incremental"
+    return has_cursor and (before.has_deleted or deletes_rows(facts.spec.sink[index]))
+
+
 async def start_tracking_keys(plugins: JobPlugins, index: int, sink: Verifiable) -> None:
     """Let the sink record which rows are the job's, once it has had both a cursor and `on_delete`."""
     provenance = plugins.provenances.get(index)
@@ -64,11 +70,15 @@ async def start_tracking_keys(plugins: JobPlugins, index: int, sink: Verifiable)
 
 async def compare_highest_values(plugins: JobPlugins, index: int, sink: Sink) -> None:
     """Notice a source that went back in a run without a cursor, such as a reload. The copy's rows take its place."""
+    facts = plugins.facts
     findings = plugins.source_findings
-    if sweeps_by_keys(plugins.facts, index) and plugins.facts.job.cursor is None and findings.highest is not None:
-        stored = await find_highest_value(plugins, sink)
-        if ordering.to_sort_key(stored) is not None and is_below(findings.highest, stored):
-            findings.rewind = build_dismissal_id([plugins.facts.stream_name, stored])
+    if not (sweeps_by_keys(facts, index) and facts.job.cursor is None and findings.highest is not None):
+        return
+
+    findings.lacks_cursor = not facts.trace_cursor_field()
+    stored = await find_highest_value(plugins, sink)
+    if ordering.to_sort_key(stored) is not None and is_below(findings.highest, stored):
+        findings.rewind = build_dismissal_id([facts.stream_name, stored])
 
 
 async def clear_settled_rewind(plugins: JobPlugins, index: int, sink: Sink, before: Provenance | None) -> None:
@@ -99,10 +109,13 @@ def advance_provenance(
         doubts["went-back"] = findings.rewind
     if findings.emptied:
         doubts["emptied"] = findings.emptied
+    if findings.lacks_cursor:
+        doubts["no-cursor"] = build_dismissal_id("no-cursor")
 
     dismissed = list_dismissed(facts)
     if ALL_REWINDS in dismissed:
         doubts.pop("went-back", None)
+        doubts.pop("no-cursor", None)
     if facts.spec.expect.records == 0:
         doubts.pop("emptied", None)
 
@@ -113,7 +126,7 @@ def advance_provenance(
         source=source,
         server=findings.server or before.server,
         has_cursor=before.has_cursor or job.mode == "incremental",
-        has_untracked_rows=before.has_untracked_rows or not deletes,
+        has_untracked_rows=before.has_untracked_rows or not (deletes or will_track_keys(before, facts, index)),
         has_deleted=before.has_deleted or deletes,
         first_sweep=before.first_sweep or (job.sink_run if sweeps_by_keys(facts, index) else ""),
         doubts={doubt: name for doubt, name in doubts.items() if name not in dismissed},
@@ -132,10 +145,10 @@ def infer_provenance(
     return provenance
 
 
-def suspect_added_rows(before: Provenance, history: SinkHistory) -> Provenance:
-    """Add the doubt that somebody has inserted rows since the last run, even if that was a full refresh."""
+def suspect_added_rows(before: Provenance, history: SinkHistory, doubt: Doubt) -> Provenance:
+    """Add a doubt about rows that were inserted by hand, even if the last run was a full refresh."""
     doubts = {} if history.generation > before.generation else dict(before.doubts)
-    doubts["added-rows"] = build_dismissal_id(history.run)
+    doubts[doubt] = build_dismissal_id(history.run)
     return replace(before, generation=history.generation, doubts=doubts)
 
 

@@ -38,7 +38,7 @@ from node.execution.host.change_rules import holds_mirror
 from node.execution.host.facts import JobFacts, decode_job_spec
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
-from node.execution.host.row_origins import Provenance
+from node.execution.host.row_origins import Doubt, Provenance
 from node.execution.pipeline.bookmarks import get_draft
 from node.execution.pipeline.log_identity import LogIdentity, build_log_identity
 from node.execution.pipeline.lost_rows import Reread, TableReview, require_rewound
@@ -57,6 +57,7 @@ from node.execution.pipeline.other_writers import (
     find_obstacle,
     is_exclusive,
     may_take_over,
+    read_all_writers,
     settle_ownership,
 )
 from node.execution.pipeline.provenance import (
@@ -68,6 +69,7 @@ from node.execution.pipeline.provenance import (
     needs_provenance,
     start_tracking_keys,
     suspect_added_rows,
+    will_track_keys,
 )
 from node.spec.effective import deletes_rows
 from node.spec.streams import has_several_streams
@@ -217,9 +219,9 @@ def find_sink_conflict(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     return None if past.accept_sink and conflict.acceptance else conflict
 
 
-def _list_other_writers(history: SinkHistory) -> list[OtherWriter]:
+def _list_other_writers(identities: Mapping[str, str]) -> list[OtherWriter]:
     writers = []
-    for task, text in history.others.items():
+    for task, text in identities.items():
         writer = OtherWriter(task=task)
         if other := decode_identity(text):
             writer = OtherWriter(
@@ -239,15 +241,15 @@ async def _read_other_writers(
 ) -> list[OtherWriter]:
     """List the tasks that a new one meets in its sink.
 
-    A run that has failed may have left an identity, to which the sink lists nobody. So a takeover asks as a stranger.
+    A run that has failed may have left an identity, to which the sink lists nobody. So a takeover asks for all writers.
     """
+    identities = history.others
     has_only_tried = history.identity and not history.run
     if has_only_tried and may_take_over(plugins.facts) and (await sink.read_content(task)).is_foreign:
-        async with plugins.open_sink(index) as fresh:
-            history = await require_capability(fresh, Verifiable).read_history(f"{task}-stranger")
-        if len(history.others) >= MAX_LISTED_WRITERS:  # some may be missing
+        identities = await read_all_writers(plugins, index)
+        if len(identities) >= MAX_LISTED_WRITERS:  # some may be missing
             return []
-    return [writer for writer in _list_other_writers(history) if writer.task != task]
+    return [writer for writer in _list_other_writers(identities) if writer.task != task]
 
 
 async def _meet_other_writers(
@@ -450,7 +452,7 @@ async def verify_sink(
     if state.history.run and isinstance(sink, Sink):
         await compare_highest_values(plugins, index, sink)
         await clear_settled_rewind(plugins, index, sink, state.identity.provenance if state.identity else None)
-    _trace_provenance(plugins, index, state, has_added_rows=await _has_untracked_additions(facts, index, sink, state))
+    _trace_provenance(plugins, index, state, doubt=await _check_untracked_rows(facts, index, sink, state))
     identity = msgspec.structs.replace(build_identity(plugins, index, past), reread=reread)
     if state.identity and facts.spec.sink[index].get("mode") != "upsert":  # the rows stay until the run is published
         known = state.identity
@@ -513,22 +515,33 @@ def _find_pending_reread(job: Job, history: SinkHistory, identity: TaskIdentity 
     return reread if reread and reread.run != history.run else None
 
 
-async def _has_untracked_additions(facts: JobFacts, index: int, sink: Verifiable, state: SinkFacts) -> bool:
-    """Check whether rows were inserted by hand since the last run, which a first `on_delete` would take for its own."""
+async def _check_untracked_rows(facts: JobFacts, index: int, sink: Verifiable, state: SinkFacts) -> Doubt | None:
+    """Return a doubt if rows may have been inserted by hand, which a first `on_delete` would take for its own."""
     identity = state.identity
-    is_between_runs = identity and identity.run and identity.run == state.history.run
-    is_tracked = identity and identity.provenance and identity.provenance.tracks_keys
-    if is_tracked or not (is_between_runs and isinstance(sink, TracksNewestRows)):
-        return False
+    if not (identity and state.history.run and isinstance(sink, TracksNewestRows)):
+        return None
+    before = identity.provenance or Provenance()
+    if before.tracks_keys:
+        return None
+
+    # An unfinished run adds rows too. So its table is counted only if this is the last chance.
+    is_between_runs = identity.run == state.history.run
+    adopts_rows = before.has_untracked_rows and will_track_keys(before, facts, index)
+    if not (is_between_runs or adopts_rows):
+        return None
 
     rows = state.rows
-    if rows is None and deletes_rows(facts.spec.sink[index]) and can_delete_by_key(facts, index):
+    if rows is None and (adopts_rows or deletes_rows(facts.spec.sink[index])) and can_delete_by_key(facts, index):
         rows = await sink.check_rows(facts.job.key.task, facts.job.generation)
-    return rows is not None and rows.has_added_rows and not rows.has_other_writer
+    if rows is None or rows.has_other_writer:
+        return None
+    if rows.has_added_rows:
+        return "added-rows"
+    return "uncounted" if adopts_rows and rows.is_uncounted and not rows.is_shared else None
 
 
 def _trace_provenance(
-    plugins: JobPlugins, index: int, sink: SinkFacts, *, has_added_rows: bool = False
+    plugins: JobPlugins, index: int, sink: SinkFacts, *, doubt: Doubt | None = None
 ) -> Provenance | None:
     """Continue the provenance in a sink, and keep it for `build_identity`. None: the job needs none."""
     facts = plugins.facts
@@ -546,8 +559,8 @@ def _trace_provenance(
         is_same = identity.transforms == hash_transforms(facts.spec) and (not draft or copied <= {"", draft.rows})
         before = infer_provenance(facts, index, history, had_cursor=bool(identity.run), is_same_source=is_same)
 
-    if before and has_added_rows:
-        before = suspect_added_rows(before, history)
+    if before and doubt:
+        before = suspect_added_rows(before, history, doubt)
 
     findings = plugins.source_findings
     plugins.provenances[index] = advance_provenance(
@@ -805,7 +818,7 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
     is_refresh = job.mode != "full" and job.replaces and history.run
     if is_refresh and facts.stream_name and facts.spec.transform:
         return False
-    writers = _list_other_writers(history)
+    writers = _list_other_writers(history.others)
     if writers and (may_take_over(facts) or find_obstacle(facts, 0, writers) or _joins_mirror(history)):
         return False
 

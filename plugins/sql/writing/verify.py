@@ -115,6 +115,7 @@ class SqlVerifier(SinkPart):
             loss=await self._describe_loss(name, rows, counts[0][0] if counts else 0),
             has_rows=rows > 0,
             has_added_rows=bool(counts) and rows > counts[0][0],
+            is_uncounted=rows >= MAX_VERIFIED_ROWS,
             marks=tuple(states),
             marked_value=marks[0].value if marks else None,
             stored_value=stored_value,

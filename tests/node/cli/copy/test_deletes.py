@@ -13,6 +13,8 @@ import pytest
 from bson import Decimal128, ObjectId
 from pymongo import MongoClient
 
+from collect_node.plugin.data import MAX_VERIFIED_ROWS
+from plugins.mongodb.scopes import TASKS
 from tests.node.cli.copy.conftest import locate_state, read_error, read_result
 from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase, query_file, query_sqlite
@@ -49,6 +51,14 @@ def change(statements: str, file: str = "shop.db") -> None:
 def create_shop(file: str = "shop.db", ids: range = range(1, 6)) -> None:
     rows = ", ".join(f"({key}, {key})" for key in ids)
     change(f"CREATE TABLE t (id integer PRIMARY KEY, n integer); INSERT INTO t VALUES {rows}", file)
+
+
+def insert_by_hand(url: str, key: int) -> None:
+    if url.startswith("mongodb"):
+        with MongoClient[Any](url) as client:
+            client.get_database().t.insert_one({"id": key, "n": key})
+    else:
+        change(f"INSERT INTO t VALUES ({key}, {key})", url)
 
 
 def read_numbers(where: str = "true") -> list[int]:
@@ -270,24 +280,16 @@ def test_a_restored_source_deletes_nothing_until_it_is_confirmed() -> None:
 def test_deleted_rows_that_a_restore_brings_back_can_be_removed(sink: str, request: pytest.FixtureRequest) -> None:
     create_shop()
     url, read_table = open_sink(sink, request)
-
-    def insert_row(key: int) -> None:
-        if sink == "mongodb":
-            with MongoClient[Any](url) as client:
-                client.get_database().t.insert_one({"id": key, "n": key})
-        else:
-            change(f"INSERT INTO t VALUES ({key}, {key})", sink)
-
     job = ("shop.db", url, *NIGHTLY[2:], *DELETE)
     run_night(*job)
     change("DELETE FROM t WHERE id = 2")
     run_night(*job)
-    insert_row(2)
+    insert_by_hand(url, 2)
     remedy = follow_remedy(run_night(*job))
     change("DELETE FROM t WHERE id = 3")
     assert (run_night(*job, *remedy), read_table("t")) == ([], [1, 4, 5])
 
-    insert_row(0)
+    insert_by_hand(url, 0)
     assert follow_remedy(run_night(*job, *remedy)) != remedy
     assert read_table("t") == [0, 1, 4, 5]
 
@@ -479,3 +481,98 @@ def test_a_target_deletes_only_its_own_rows(sink: str, request: pytest.FixtureRe
     run_night(*job)
     change("DELETE FROM t WHERE id = 2", "a.db")
     assert (run_night(*job, *DELETE), read_table("t")) == ([], [1, 2, 3, 3, 4])
+
+
+@pytest.mark.parametrize("tables", [(), ("-t", "t"), ("--query", "SELECT * FROM t", "--sink-table", "t")])
+def test_the_weekly_run_of_a_target_must_keep_its_cursor(tables: tuple[str, ...]) -> None:
+    create_shop("a.db")
+    Path("list.csv").write_text("id\na\n")
+    job = ("{target.id}.db", "copy.db", *tables, "--key", "id", "--targets", "list.csv")
+    run_night(*job, *CURSOR)
+    change("DELETE FROM t WHERE id > 3", "a.db")
+
+    for options in (("--reload",), ()):
+        assert "--incremental n" in read_result(*job, *DELETE, *options, code=1).failed_targets["a"]
+    assert "went back" in str(run_night(*job, *DELETE, *CURSOR))
+    assert read_numbers() == [1, 2, 3, 4, 5]
+
+    run_night(*job, *DELETE, "--full-refresh", "--yes")
+    assert read_numbers() == [1, 2, 3]
+
+
+@pytest.mark.parametrize("cursor", [(), ("--incremental", "seen")], ids=["weekly", "nightly"])
+@pytest.mark.parametrize("hide", [{"mask": {"seen": "redact"}}, {"drop": ["seen"]}], ids=["mask", "drop"])
+def test_a_hidden_cursor_deletes_nothing_until_it_is_confirmed(cursor: tuple[str, ...], hide: dict[str, Any]) -> None:
+    create_shop()
+    change("ALTER TABLE t ADD seen integer; UPDATE t SET seen = n")
+    job: tuple[str, ...] = (*FULL, "--set", build_transform(**hide))
+    run_night(*job, "--incremental", "seen")
+    job += (*cursor, *DELETE)
+    assert "on_delete" not in str(run_night(*job))
+
+    change("DELETE FROM t WHERE id > 3")
+    warnings = run_night(*job)
+    assert read_numbers() == [1, 2, 3, 4, 5]
+    run_night(*job, *follow_remedy(warnings))
+    assert read_numbers() == [1, 2, 3]
+
+
+def test_a_mask_key_lets_the_weekly_run_check_a_hidden_cursor(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KEY", "a key that is long enough for a mask")
+    create_shop()
+    change("ALTER TABLE t ADD seen integer; UPDATE t SET seen = n")
+    job = (*FULL, "--set", build_transform(mask={"seen": "hash"}, mask_key={"secret": "KEY"}))
+    run_night(*job, "--incremental", "seen")
+    change("DELETE FROM t WHERE id = 2")
+    assert (run_night(*job, *DELETE), read_numbers()) == ([], [1, 3, 4, 5])
+    change("DELETE FROM t WHERE id = 5")
+    assert "went back" in run_night(*job, *DELETE)[0]
+
+
+@pytest.mark.parametrize("job", [FULL, NIGHTLY])
+def test_the_first_deletes_in_a_large_table_need_a_confirmation(job: tuple[str, ...]) -> None:
+    create_shop(ids=range(1, MAX_VERIFIED_ROWS + 10))
+    run_night(*NIGHTLY)
+    insert_by_hand("copy.db", 0)
+
+    warnings = run_night(*job, *DELETE)
+    assert read_numbers("n < 3") == [0, 1, 2]
+    assert run_night(*job, *DELETE, *follow_remedy(warnings)) == []
+    change("DELETE FROM t WHERE id = 1")
+    assert (run_night(*job, *DELETE), read_numbers("n < 3")) == ([], [2])
+
+
+def test_the_first_deletes_in_a_large_collection_need_a_confirmation(request: pytest.FixtureRequest) -> None:
+    create_shop()
+    url, copy = open_mongodb(request)
+    job = ("shop.db", url, *NIGHTLY[2:])
+    run_night(*job)
+    insert_by_hand(url, 0)
+    # Only the recorded count is large, because upserting that many documents is slow.
+    copy[TASKS].update_many({}, {"$set": {"min_documents": MAX_VERIFIED_ROWS}})
+    assert "large table" in str(run_night(*job, *DELETE))
+    assert copy.t.count_documents({}) == 6
+
+
+@pytest.mark.parametrize("runs", [[FULL], [(*FULL, *DELETE), NIGHTLY]], ids=["untracked", "tracked"])
+def test_a_row_inserted_after_a_full_run_is_not_taken_for_a_copy(runs: list[tuple[str, ...]]) -> None:
+    create_shop()
+    run_night(*runs[0])
+    insert_by_hand("copy.db", 0)
+    for job in runs[1:]:
+        run_night(*job)
+    warnings = run_night(*NIGHTLY, *DELETE)
+    assert read_numbers() == [0, 1, 2, 3, 4, 5]
+    assert follow_remedy(warnings)
+
+
+@pytest.mark.parametrize("first", [DELETE, ()])
+def test_a_full_run_into_a_shared_table_is_not_advised_to_replace_it(first: tuple[str, ...]) -> None:
+    create_shop()
+    create_shop("west.db", range(4, 8))
+    run_night(*FULL, *first)
+    run_night("west.db", *FULL[1:])
+    change("DELETE FROM t WHERE id = 4")
+    warnings = str(run_night(*FULL, *DELETE))
+    assert "--full-refresh" not in warnings
+    assert "`collect diff`" in warnings
