@@ -9,7 +9,7 @@ Doubt = Literal["went-back", "no-cursor", "other-source", "added-rows", "uncount
 """`history`: version 3.1.0 has filled the table. It kept deleted rows even with `on_delete`.
 `emptied`: a run has found none of the copy's keys in the source, which may still be filling up again.
 `added-rows`: somebody has inserted rows before the sink began to record the keys of the job.
-`uncounted`: the table was then too large for the count that would have shown such rows.
+`uncounted`: no count could have shown such rows, because the table was too large, or full runs have filled it.
 `no-cursor`: nothing could have shown that the source went back."""
 
 

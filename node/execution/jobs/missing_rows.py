@@ -40,7 +40,7 @@ _REASONS: dict[Doubt, str] = {
     "no-cursor": "the last cursor is unknown, so a restore looks like deletes (a hidden cursor needs a mask_key)",
     "other-source": "they may be from another server, table, filter or transform",
     "added-rows": "somebody else has added rows, which may be among them",
-    "uncounted": "on_delete is new to this large table, so rows that were inserted by hand may be among them",
+    "uncounted": "earlier runs recorded no keys, so rows that were inserted by hand may be among them",
     "emptied": "a run found none of the table's rows in the source",
     "history": "earlier versions kept them, so they may be a history",
 }

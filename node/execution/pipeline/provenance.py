@@ -7,7 +7,7 @@ A doubt outlasts its cause: a restored source soon passes the cursor again, and 
 the lost rows. It ends when the user dismisses it, when a full refresh is published, or when no row is at stake.
 
 The record is part of the identity in the sink, not of a bookmark, because a nightly run with a cursor and a weekly run
-without one have different bookmarks and must share it. A job that has never had a cursor has no doubts.
+without one have different bookmarks and must share it. Doubts count only once the job has had a cursor.
 """
 
 import hashlib
@@ -111,6 +111,8 @@ def advance_provenance(
         doubts["emptied"] = findings.emptied
     if findings.lacks_cursor:
         doubts["no-cursor"] = build_dismissal_id("no-cursor")
+    if _hides_added_rows(before, facts, index, history):
+        doubts.setdefault("uncounted", build_dismissal_id(history.run))
 
     dismissed = list_dismissed(facts)
     if ALL_REWINDS in dismissed:
@@ -131,6 +133,12 @@ def advance_provenance(
         first_sweep=before.first_sweep or (job.sink_run if sweeps_by_keys(facts, index) else ""),
         doubts={doubt: name for doubt, name in doubts.items() if name not in dismissed},
     )
+
+
+def _hides_added_rows(before: Provenance, facts: JobFacts, index: int, history: SinkHistory) -> bool:
+    """Check whether the run records a new count of an untracked table without having compared the last one."""
+    is_later_full_run = facts.job.mode == "full" and history.run not in ("", facts.job.sink_run)
+    return is_later_full_run and before.has_untracked_rows and not will_track_keys(before, facts, index)
 
 
 def infer_provenance(

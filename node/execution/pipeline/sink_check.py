@@ -150,6 +150,7 @@ class SinkFacts(msgspec.Struct, frozen=True, kw_only=True):
     `missing`: describes published records that are gone. `has_leftovers`: the sink has no identity, but has commits
     under the id of a first run that has not begun. `deduplicates`: a repeated run stores nothing twice.
     `replayable`: the source can deliver the sink's records again. `rows`: set if the sink has checked its newest rows.
+    `doubt`: see `_check_untracked_rows`.
     """
 
     history: SinkHistory
@@ -159,6 +160,7 @@ class SinkFacts(msgspec.Struct, frozen=True, kw_only=True):
     deduplicates: bool = False
     replayable: bool = True
     rows: RowCheck | None = None
+    doubt: Doubt | None = None
 
 
 class ConflictReason(msgspec.Struct, frozen=True):
@@ -452,7 +454,7 @@ async def verify_sink(
     if state.history.run and isinstance(sink, Sink):
         await compare_highest_values(plugins, index, sink)
         await clear_settled_rewind(plugins, index, sink, state.identity.provenance if state.identity else None)
-    _trace_provenance(plugins, index, state, doubt=await _check_untracked_rows(facts, index, sink, state))
+    _trace_provenance(plugins, index, state)
     identity = msgspec.structs.replace(build_identity(plugins, index, past), reread=reread)
     if state.identity and facts.spec.sink[index].get("mode") != "upsert":  # the rows stay until the run is published
         known = state.identity
@@ -521,28 +523,32 @@ async def _check_untracked_rows(facts: JobFacts, index: int, sink: Verifiable, s
     if not (identity and state.history.run and isinstance(sink, TracksNewestRows)):
         return None
     before = identity.provenance or Provenance()
-    if before.tracks_keys:
+    if before.tracks_keys or not (needs_provenance(facts, index) and can_delete_by_key(facts, index)):
         return None
+
+    adopts_rows = before.has_untracked_rows and will_track_keys(before, facts, index)
+    if facts.spec.expect.consumed:  # the count of such a table proves nothing
+        return "uncounted" if adopts_rows else None
 
     # An unfinished run adds rows too. So its table is counted only if this is the last chance.
     is_between_runs = identity.run == state.history.run
-    adopts_rows = before.has_untracked_rows and will_track_keys(before, facts, index)
-    if not (is_between_runs or adopts_rows):
+    if facts.job.mode == "full":
+        compares_count = is_between_runs and deletes_rows(facts.spec.sink[index])
+    else:
+        follows_full_run = before.has_untracked_rows and not identity.run
+        compares_count = follows_full_run or (is_between_runs and bool(facts.choose_marked_field(index)))
+    if not (compares_count or adopts_rows):
         return None
 
-    rows = state.rows
-    if rows is None and (adopts_rows or deletes_rows(facts.spec.sink[index])) and can_delete_by_key(facts, index):
-        rows = await sink.check_rows(facts.job.key.task, facts.job.generation)
-    if rows is None or rows.has_other_writer:
+    rows = state.rows or await sink.check_rows(facts.job.key.task, facts.job.generation)
+    if rows.has_other_writer:
         return None
     if rows.has_added_rows:
         return "added-rows"
-    return "uncounted" if adopts_rows and rows.is_uncounted and not rows.is_shared else None
+    return "uncounted" if adopts_rows and rows.is_uncounted else None
 
 
-def _trace_provenance(
-    plugins: JobPlugins, index: int, sink: SinkFacts, *, doubt: Doubt | None = None
-) -> Provenance | None:
+def _trace_provenance(plugins: JobPlugins, index: int, sink: SinkFacts) -> Provenance | None:
     """Continue the provenance in a sink, and keep it for `build_identity`. None: the job needs none."""
     facts = plugins.facts
     history = sink.history
@@ -559,8 +565,8 @@ def _trace_provenance(
         is_same = identity.transforms == hash_transforms(facts.spec) and (not draft or copied <= {"", draft.rows})
         before = infer_provenance(facts, index, history, had_cursor=bool(identity.run), is_same_source=is_same)
 
-    if before and doubt:
-        before = suspect_added_rows(before, history, doubt)
+    if before and sink.doubt:
+        before = suspect_added_rows(before, history, sink.doubt)
 
     findings = plugins.source_findings
     plugins.provenances[index] = advance_provenance(
@@ -670,19 +676,8 @@ async def _read_sink_facts(
     ):
         identity = None
 
-    missing = ""
-    rows = None
-    if _continues_published_rows(job, past, history, identity):
-        # Missing rows are no conflict if the user has accepted the sink, if another program removes them on purpose
-        # (`consumed`), or if `collect copy` (which has `bookmarks`) continues no earlier run.
-        accepts = past.accept_sink or spec.expect.consumed or bool(job.bookmarks and not past.last_run)
-        if not accepts and isinstance(sink, TracksNewestRows) and facts.choose_marked_field(index):
-            rows = await sink.check_rows(task, job.generation)
-            if _has_namesakes(history):
-                rows = msgspec.structs.replace(rows, is_shared=True)
-            missing = rows.loss
-        else:
-            missing = await _find_missing_records(facts, notices, sink, task, accept=accepts)
+    state = SinkFacts(history=history, identity=identity)
+    state = await _check_published_rows(facts, notices, index, sink, task, state)
 
     has_leftovers = False
     is_new = job.sink_run == FIRST_RUN and not (_has_job_begun(job) or past.later_runs)
@@ -692,15 +687,38 @@ async def _read_sink_facts(
         has_leftovers = any(position is not None for position in positions.values())
 
     merges_keys = spec.sink[index].get("mode") == "upsert" and not facts.get_sink_traits(index).is_log
-    return SinkFacts(
-        history=history,
-        identity=identity,
-        missing=missing,
-        rows=rows,
+    return msgspec.structs.replace(
+        state,
         has_leftovers=has_leftovers,
         deduplicates=merges_keys or not facts.replayable,
         replayable=facts.replayable,
     )
+
+
+async def _check_published_rows(
+    facts: JobFacts, notices: JobNotices, index: int, sink: Verifiable, task: str, state: SinkFacts
+) -> SinkFacts:
+    """Add what the sink has lost or gained since the last run."""
+    job = facts.job
+    past = job.past
+    assert past is not None
+    continues = _continues_published_rows(job, past, state.history, state.identity)
+    # Missing rows are no conflict if the user has accepted the sink, if another program removes them on purpose
+    # (`consumed`), or if `collect copy` (which has `bookmarks`) continues no earlier run.
+    accepts = past.accept_sink or facts.spec.expect.consumed or bool(job.bookmarks and not past.last_run)
+
+    if continues and not accepts and isinstance(sink, TracksNewestRows) and facts.choose_marked_field(index):
+        rows = await sink.check_rows(task, job.generation)
+        if _has_namesakes(state.history):
+            rows = msgspec.structs.replace(rows, is_shared=True)
+        state = msgspec.structs.replace(state, rows=rows, missing=rows.loss)
+
+    # This must come before the rows are accepted, which overwrites their recorded count.
+    state = msgspec.structs.replace(state, doubt=await _check_untracked_rows(facts, index, sink, state))
+    if continues and state.rows is None:
+        missing = await _find_missing_records(facts, notices, sink, task, accept=accepts)
+        state = msgspec.structs.replace(state, missing=missing)
+    return state
 
 
 def _continues_published_rows(job: Job, past: TaskPast, history: SinkHistory, identity: TaskIdentity | None) -> bool:

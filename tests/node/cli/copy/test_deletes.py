@@ -550,11 +550,13 @@ def test_the_first_deletes_in_a_large_collection_need_a_confirmation(request: py
     insert_by_hand(url, 0)
     # Only the recorded count is large, because upserting that many documents is slow.
     copy[TASKS].update_many({}, {"$set": {"min_documents": MAX_VERIFIED_ROWS}})
-    assert "large table" in str(run_night(*job, *DELETE))
+    assert "inserted by hand" in str(run_night(*job, *DELETE))
     assert copy.t.count_documents({}) == 6
 
 
-@pytest.mark.parametrize("runs", [[FULL], [(*FULL, *DELETE), NIGHTLY]], ids=["untracked", "tracked"])
+@pytest.mark.parametrize(
+    "runs", [[FULL], [FULL, FULL], [FULL, NIGHTLY], [(*FULL, *DELETE), NIGHTLY], [NIGHTLY, (*NIGHTLY, "--reload")]]
+)
 def test_a_row_inserted_after_a_full_run_is_not_taken_for_a_copy(runs: list[tuple[str, ...]]) -> None:
     create_shop()
     run_night(*runs[0])
