@@ -179,7 +179,7 @@ def explain_missed_deletes(place: str, rows: int, remedy: str = "") -> str:
     count = "1 row" if rows == 1 else f"{rows:,} rows"
     return (
         f"{place} keeps {count} that this source lacks: on_delete spares other writers' rows, and those "
-        f"gone before it was set; find the latter with `collect diff` and delete them{alternative}"
+        f"gone before it was set; find the latter with {Phrase('compare')} and delete them{alternative}"
     )
 
 

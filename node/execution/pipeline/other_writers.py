@@ -7,7 +7,7 @@ Only a confirmed full refresh takes a table over, because the rows may be a hist
 """
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from collect_node.plugin import Permanent, Verifiable, WritesFiles
 from collect_node.plugin.faults import FULL_REFRESH, NO_FAULT, OTHER_WRITER, Fault
@@ -46,7 +46,7 @@ class OtherWriter:
         return self.tenant is not None and (self.tenant or "default") != facts.spec.tenant
 
 
-async def read_all_writers(plugins: JobPlugins, index: int) -> Mapping[str, str]:
+async def read_all_writers(plugins: JobPlugins, index: int) -> dict[str, str]:
     """Return the identities of a sink's writers by task id, including the job's own; at most `MAX_LISTED_WRITERS`.
 
     `Verifiable` has no call for this, but every sink lists its writers to a task that it does not know. So this reads
