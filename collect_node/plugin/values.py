@@ -65,16 +65,19 @@ def to_json_value(value: Any) -> Any:  # noqa: C901 -- one flat case for each ty
         return value
 
     match value:
+        # Documents are the most frequent case, and most of their items are not worth a call.
+        case dict():
+            return {
+                str(name): item if type(item) in JSON_CLASSES else to_json_value(item) for name, item in value.items()
+            }
+        case list() | tuple():
+            return [item if type(item) in JSON_CLASSES else to_json_value(item) for item in value]
         case float():
             return float(value) if math.isfinite(value) else str(float(value))
         case Decimal():
             return value if value.is_finite() else str(value)
         case JsonText():
             return from_json(value.encode())
-        case dict():
-            return {str(name): to_json_value(item) for name, item in value.items()}
-        case list() | tuple():
-            return [to_json_value(item) for item in value]
         case bytes() | bytearray() | memoryview():
             return base64.b64encode(value).decode()
         case dt.datetime():

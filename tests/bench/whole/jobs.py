@@ -122,7 +122,7 @@ def copy_api_into_duckdb(lab: Lab) -> Commands:
             rows = db.sql(f"SELECT to_json(struct_pack({', '.join(orders[0])})) FROM orders ORDER BY id").fetchall()
         return [parse_times(json.loads(text)) for (text,) in rows] == list(map(parse_times, orders))
 
-    ours = f"{COPY} {url}/orders out/copy.duckdb --set source.records=results"
+    ours = f"{COPY} {url}/orders out/copy.duckdb"
     return Commands(ours, _build_dlt_command(lab, DLT_API_PROGRAM, url), is_equal)
 
 
