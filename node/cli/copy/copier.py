@@ -181,7 +181,8 @@ class Copier:
         else:
             continues = self._outcome.had_state and start.action in (StartAction.CONTINUE, StartAction.RESUME)
         if get_traits(call.job.task.spec.source).is_api and not continues:
-            await self._inspect_task(InspectJob(first_request=True))
+            plans = [stream.plan for stream in call.streams if stream.name and stream.plan]
+            await self._inspect_task(InspectJob(first_request=True, streams=plans))
 
     async def _confirm(self, start: CopyStart) -> None:
         if self._call.node.find_task() is None:

@@ -164,6 +164,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
         replaced: See `RunPlanner.choose_streams`.
         needs_rows: Fail if the input of one of these streams is empty.
         first_request: Only send the first request of a run without a cursor; see `ChecksFirstRequest`.
+            `streams` then saves planning them again, which may cost a request for each.
 
     """
 
@@ -198,10 +199,10 @@ class TaskInspector:
         self.step = f"source {plugins.facts.source}"
 
     async def inspect(self) -> Inspection:
-        if self._call.streams:
-            return await self._inspect_copies(self._call.streams)
         if self._call.first_request:
             return await self._check_first_request()
+        if self._call.streams:
+            return await self._inspect_copies(self._call.streams)
         if self._facts.captures_changes:
             return await self._inspect_changes()
 
@@ -240,8 +241,10 @@ class TaskInspector:
 
     async def _check_first_request(self) -> Inspection:
         """Return the first stream that answers. If none does, raise the first error; the run reports single ones."""
-        async with self._plugins.open_source() as source:
-            streams = await self._list_streams(source)
+        streams = [narrow_to_stream(self._plugins, plan) for plan in self._call.streams]
+        if not streams:
+            async with self._plugins.open_source() as source:
+                streams = await self._list_streams(source)
 
         errors = []
         for stream in streams:
