@@ -35,7 +35,7 @@ def resolve_link(base: URL, link: str) -> URL:
 
 def add_params(url: URL, params: Params) -> URL:
     """Append parameters to the query. A space becomes `%20`, which every server understands."""
-    added = [f"{_escape(name, _SAFE_IN_PARAM)}={_escape(value, _SAFE_IN_PARAM)}" for name, value in params]
+    added = ["=".join(_escape_signs(text, _SAFE_IN_PARAM) for text in pair) for pair in params]
     return _replace_query(url, filter(None, [url.raw_query_string, *added]))
 
 
@@ -59,10 +59,10 @@ def remove_params(url: URL, is_unwanted: Callable[[str, str], bool]) -> URL:
 def _parse_reference(text: str, *, safe: str) -> URL:
     checked = URL(text)
     written = URL(_STRAY_PERCENT.sub("%25", text), encoded=True)
-    path = _escape(written.raw_path, safe)
+    path = _escape_signs(written.raw_path, safe)
     if checked.absolute:  # resolve the segments `.` and `..`
         path = URL("/").join(URL.build(path=path, encoded=True)).raw_path
-    return _build_url(checked, path=path, query=_escape(written.raw_query_string, safe))
+    return _build_url(checked, path=path, query=_escape_signs(written.raw_query_string, safe))
 
 
 def _replace_query(url: URL, parts: Iterable[str]) -> URL:
@@ -73,5 +73,5 @@ def _build_url(origin: URL, *, path: str, query: str) -> URL:
     return URL.build(scheme=origin.scheme, authority=origin.raw_authority, path=path, query_string=query, encoded=True)
 
 
-def _escape(text: str, safe: str) -> str:
+def _escape_signs(text: str, safe: str) -> str:
     return quote(text, safe=safe, errors="surrogateescape")  # a header may have bytes that are not UTF-8
