@@ -315,6 +315,7 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
         ranges: The parts of `range` that are still missing. Plan shards only for these.
         since: Set in mode "incremental".
         hints: "shards": the desired number of shards. "record_bytes": the mean record size in past runs.
+            "shard_bytes": if it is set and not 0, plan fewer shards rather than ones with less data than this.
             "full_streams": set for the plan of a run: how many streams it copies in full; 1 if it has only one.
         source_state: The latest value of each key that published runs have set in `Source.source_state`. If it is not
             empty, an empty `ranges` means that no part is missing.

@@ -168,7 +168,7 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
             windows = [None] if request.since is None else await self._plan_windows(collection, request, request.since)
             snapshot = await self._plan_snapshot(collection) if wants_snapshot(self.context, request) else None
             last = await find_max_id(collection)  # after the bound, or documents below it could lie beyond the end
-            shards = min(int(request.hints.get("shards") or 1), MAX_SHARDS)
+            shards = await _choose_shard_count(collection, request)
             cuts = await find_split_points(collection, shards, last)
 
         ends = [*cuts, None if last is None else to_position(last)]
@@ -429,6 +429,24 @@ async def find_max_id(collection: Collection) -> Any:
     """Return the highest `_id` in BSON order, or None if there are no documents."""
     document = await collection.find_one({}, {"_id": 1}, sort=[("_id", -1)])
     return None if document is None else document.get("_id")
+
+
+async def _choose_shard_count(collection: Collection, request: CollectRequest) -> int:
+    """Return the number of shards that the size of the collection is worth. See `CollectRequest.hints`."""
+    from pymongo.errors import OperationFailure
+
+    offered = min(int(request.hints.get("shards") or 1), MAX_SHARDS)
+    shard_bytes = int(request.hints.get("shard_bytes", 0))
+    if offered == 1 or not shard_bytes:
+        return offered
+
+    steps = [{"$collStats": {"storageStats": {}}}, {"$project": {"size": "$storageStats.size"}}]
+    try:
+        async with await collection.aggregate(steps) as cursor:
+            size = sum([int(part.get("size", 0)) async for part in cursor])
+    except OperationFailure:  # a view has no size, and a user may lack the privilege
+        return offered
+    return max(1, min(offered, size // shard_bytes))
 
 
 async def find_split_points(collection: Collection, shards: int, last: Any) -> list[str]:

@@ -896,6 +896,9 @@ class MysqlReader(DigestingReader[Mysql]):
             is_large=column.is_large or (column.kind in ("text", "binary") and (column.max_length or 0) > 1000),
         )
 
+    def select_length(self, column: Column) -> str:
+        return f"length({column.quoted})"
+
     def build_row_digest(self, columns: Iterable[Column]) -> Column:
         parts = ", ".join(f"ifnull(sha2(CAST({column.select} AS BINARY), 224), '')" for column in columns)
         digest = f"sha2(concat_ws(',', {parts}), 224)"

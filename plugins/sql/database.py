@@ -709,6 +709,10 @@ class DatabaseReader(DatabaseRole[D_co]):
     def build_row_digest(self, columns: Iterable[Column]) -> Column:
         """Return a text column that is computed from all values of a row. It stands in for a missing key."""
 
+    def select_length(self, column: Column) -> str:
+        """Return SQL for the approximate bytes of a value of any type."""
+        return f"length(CAST({column.quoted} AS text))"
+
     def select_clock(self) -> str:
         """Return SQL for the server's clock in seconds since 1970, as text. It is NULL if there is no server."""
         return "NULL"

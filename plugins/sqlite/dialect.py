@@ -474,6 +474,9 @@ class SqliteReader(DatabaseReader[Sqlite]):
     def build_misfit_test(self, column: Column, expected: Type) -> str:
         return sqlite_types.build_misfit_test(f"{column.quoted} COLLATE BINARY", expected)
 
+    def select_length(self, column: Column) -> str:
+        return f"length({column.quoted})"
+
     def build_row_digest(self, columns: Iterable[Column]) -> Column:
         """Digest with `_digest_values`, as SQLite has no hash function. A function takes at most 127 arguments."""
         names = [column.quoted for column in columns]

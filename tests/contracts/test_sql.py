@@ -4,7 +4,7 @@ import pytest
 
 from collect_node.plugin import Range, Record, Since
 from collect_node.plugin.testing import SinkTarget, check_sink, check_source
-from plugins.sql.reading import shards
+from plugins.sql.reading import sizing
 from plugins.sql.reading.source import SqlSource
 from plugins.sql.writing.sink import SqlSink
 from tests.plugins.databases import ScratchDatabase, base
@@ -71,7 +71,7 @@ def trim_timestamp(row: Record) -> Record:
 async def test_the_source_meets_the_contract(
     base: ScratchDatabase, table: str, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shards, "MIN_ROWS_TO_SHARD", 10)
+    monkeypatch.setattr(sizing, "MIN_ROWS_TO_SHARD", 10)
     fill_table(base, table)
     request, expected = REQUESTS[name]
     options, rows = SqlSource.Options(url=base.url, table="t"), [*map(trim_timestamp, expected)]

@@ -26,6 +26,7 @@
     planning           plans a run: its streams and their shards
     stream_order       orders the streams of a run by the foreign keys and triggers in its sinks
     stream_starts      the generation and the cursor with which a stream begins
+    shard_size         how much data makes another shard worth its cost
     small_runs         stores and publishes a small run with one commit, together with other runs
     small_streams      copies the small tables of a run while it is planned
 

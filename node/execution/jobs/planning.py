@@ -38,6 +38,7 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.omissions import report_omitted_tables
+from node.execution.jobs.shard_size import choose_shard_bytes
 from node.execution.jobs.small_runs import is_small_source, publish_plan
 from node.execution.jobs.small_streams import SmallStreamCopier, adopt_copied_stream
 from node.execution.jobs.source_keys import identify_source_server
@@ -92,6 +93,7 @@ class RunPlanner:
         self._server_id: str | None = None
         self._warnings: list[str] = []
         self._hints = {**plugins.facts.job.hints, "full_streams": 1}
+        self._sharded_streams = 1
         self._references: dict[tuple[int, str], References] = {}
         """(index of a sink, stream) -> how its table is connected to others."""
 
@@ -131,6 +133,7 @@ class RunPlanner:
             "full_streams": sum(choice.mode == "full" and not choice.status for choice in chosen),
         }
         copied = await self._copy_small_streams(source, [stream for stream in chosen if not stream.status])
+        self._sharded_streams = sum(not stream.status for stream in chosen) - len(copied)
 
         shards = list[ShardPlan]()
         planned = list[StreamPlan]()
@@ -333,7 +336,8 @@ class RunPlanner:
         source.schema = Schema()
         source.source_state = {}
         source.highest_cursor = None
-        request = replace(plugins.build_request(), hints={**self._hints, **facts.job.hints})
+        hints = {**self._hints, **facts.job.hints, "shard_bytes": choose_shard_bytes(facts, self._sharded_streams)}
+        request = replace(plugins.build_request(), hints=hints)
         if facts.spec.limit:  # each shard counts only its own rows
             request = replace(request, hints={**request.hints, "shards": 1})
         shards = await self._control.wait_interruptibly(lambda: source.plan(request))

@@ -5,6 +5,7 @@
     relation         describes a table, a view or a query
     side_effects     makes sure that a query changes nothing
     probing          finds the columns whose values need another type than the declared one
+    sizing           decides how many shards a relation is worth
     shards           cuts a relation into ranges of its key
     scan, keyset     read a range page by page, in the order of its key
     keyless_scan     reads a relation that has no key

@@ -1,5 +1,6 @@
 """What a source reads: a table, a view or a query, and the columns that order its rows."""
 
+import contextlib
 from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
@@ -125,6 +126,14 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
             (index for index in self.indexes if index.columns == names), key=lambda index: index.unique, default=None
         )
         return index if index is not None and (index.descending or index.collations) else None
+
+
+def guard_reads(db: Database, relation: Relation) -> contextlib.AbstractAsyncContextManager[None]:
+    """Keep the SELECTs of the block from writing, as the functions in a view or a query could.
+
+    A relation with a primary key stores its rows, so it is spared the round trips of a read-only transaction.
+    """
+    return db.combine_statements() if relation.primary_key else db.transaction(read_only=True)
 
 
 async def describe_table(

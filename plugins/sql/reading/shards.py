@@ -20,7 +20,6 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectContext, CollectRequest, Permanent, Position, ShardPlan, ordering
-from plugins.files.reading.source import MAX_SHARDS
 from plugins.reading.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
 from plugins.reading.selection import slice_range
 from plugins.sql.database import TIME_KINDS, Column, Database, Row, SqlCondition, join_and, join_or
@@ -38,9 +37,8 @@ from plugins.sql.reading.row_filter import (
     where_null_cursor,
 )
 from plugins.sql.reading.scan import KeysetScan, has_row
+from plugins.sql.reading.sizing import choose_shard_count
 
-MIN_ROWS_TO_SHARD = 10_000
-"""Rows. A table with fewer is one shard, because more would cost time."""
 IRREGULAR = "n"
 INDEX_ORDER = "i"
 NULL_KEY = "u"
@@ -175,7 +173,7 @@ def _build_numbering() -> Callable[[Position], Position]:
 
 
 async def _find_split_points(db: Database, relation: Relation, request: CollectRequest) -> list[Position]:
-    """Find the boundaries of about as many shards as the request wants.
+    """Find the boundaries of about as many shards as the relation is worth.
 
     They may name only the first column. The first boundary precedes all rows, so that a shard's progress can be shown.
     """
@@ -188,9 +186,7 @@ async def _find_split_points(db: Database, relation: Relation, request: CollectR
 
     low = _get_first_column(await scan.find_edge_position(last=False))
     top = _get_first_column(last_position)
-    shard_count = max(1, min(int(request.hints.get("shards") or 1), MAX_SHARDS))
-    if shard_count > 1 and await is_too_small_to_shard(db, relation):
-        shard_count = 1
+    shard_count = await choose_shard_count(db, relation, request)
 
     # An integer key is cut into equal ranges, which needs no further statement.
     # `arithmetic`: the column can be compared with integers that it does not hold, as the cuts may be.
@@ -204,11 +200,6 @@ async def _find_split_points(db: Database, relation: Relation, request: CollectR
 
 def _get_first_column(position: Position) -> Any:
     return position[0] if isinstance(position, list) else position
-
-
-async def is_too_small_to_shard(db: Database, relation: Relation) -> bool:
-    async with db.transaction(read_only=True):
-        return not await db.fetch_rows(f"SELECT 1 FROM {relation.source} LIMIT 1 OFFSET {MIN_ROWS_TO_SHARD}")
 
 
 async def _find_quantiles(db: Database, relation: Relation, shard_count: int) -> list[Position]:

@@ -33,7 +33,8 @@ from plugins.sql.reading.probing import probe_fields
 from plugins.sql.reading.relation import Relation, build_relation, has_null_key
 from plugins.sql.reading.row_filter import is_natively_ordered
 from plugins.sql.reading.scan import PAGE_ROWS
-from plugins.sql.reading.shards import IRREGULAR, has_irregular_key, is_too_small_to_shard
+from plugins.sql.reading.shards import IRREGULAR, has_irregular_key
+from plugins.sql.reading.sizing import has_few_rows
 from plugins.sql.reading.snapshot import SnapshotPlanner, attach_snapshot, get_holders, pick_version
 from plugins.sql.server import ServerDatabase
 
@@ -151,7 +152,7 @@ class SmallTableReader:
 
     async def _is_worth_trying(self, relation: Relation) -> bool:
         if not self.db.typed:  # SQLite has no estimates, and probing reads all rows
-            return await is_too_small_to_shard(self.db, relation)
+            return await has_few_rows(self.db, relation)
         since = self.contexts[relation.name].request.since
         if since is None or self._is_small(relation.name):
             return True

@@ -30,7 +30,8 @@ from plugins.sql.database import Database, JoinedSnapshot, TableName, close_on_e
 from plugins.sql.reading.batches import BatchReader
 from plugins.sql.reading.relation import Relation
 from plugins.sql.reading.scan import SeveralPages
-from plugins.sql.reading.shards import is_too_small_to_shard, plan_shards
+from plugins.sql.reading.shards import plan_shards
+from plugins.sql.reading.sizing import choose_shard_count, has_few_rows
 from plugins.sql.server import STALL_TIMEOUT
 
 FIRST_POLL = 0.05
@@ -184,7 +185,7 @@ class SnapshotPlanner:
         if tables == 1 and table.keyless:  # it is read in one statement
             return await plan_shards(db, table, request)
 
-        is_small = tables == 1 and await is_too_small_to_shard(db, table)
+        is_small = tables == 1 and await has_few_rows(db, table) and await choose_shard_count(db, table, request) == 1
         snapshot = await self.choose_snapshot(table.table, is_alone=tables == 1, is_small=is_small)
         is_serial = not (snapshot.missing or db.exports_snapshots)
         plans = await plan_shards(db, table, whole if is_small or is_serial else request)

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from plugins.sql.database import Database
-from plugins.sql.reading import scan, shards
+from plugins.sql.reading import scan, sizing
 from plugins.sql.reading.source import SqlSource
 from tests.plugins.copies import CopyRunner
 from tests.plugins.databases import Session, open_session
@@ -199,7 +199,7 @@ def campaign(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr(Database, "transaction", interleaved)
     monkeypatch.setattr(scan, "PAGE_ROWS", 3)
     monkeypatch.setattr(scan, "FIRST_ROWS", 1)
-    monkeypatch.setattr(shards, "MIN_ROWS_TO_SHARD", 4)
+    monkeypatch.setattr(sizing, "MIN_ROWS_TO_SHARD", 4)
     with open_session(request, server, tmp_path) as session:
         for statement in SETUP[server]:
             session.run(statement)

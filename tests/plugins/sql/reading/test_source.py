@@ -14,7 +14,7 @@ from collect_node.plugin.testing import make_context
 from plugins.network.net import NetworkRules
 from plugins.options.decoding import OptionErrors, decode_options
 from plugins.reading import boundary
-from plugins.sql.reading import scan, shards
+from plugins.sql.reading import scan, sizing
 from plugins.sql.reading.source import SqlSource
 from tests.plugins.databases import ScratchDatabase, base, mysql, postgres
 from tests.plugins.sample_data import collect_run, make_request
@@ -200,7 +200,7 @@ async def test_keys_cut_a_table_into_shards(
     base: ScratchDatabase, columns: str, values: list[tuple[Any, ...]], count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Pages of two rows end everywhere, also between rows whose first columns are equal."""
-    monkeypatch.setattr(shards, "MIN_ROWS_TO_SHARD", 1)
+    monkeypatch.setattr(sizing, "MIN_ROWS_TO_SHARD", 1)
     monkeypatch.setattr(scan, "PAGE_ROWS", 2)
     base.run(f"CREATE TABLE t ({columns})")
     for a, b in values:
