@@ -155,7 +155,7 @@ async def test_records_refused_at_commit_are_dead_letters_and_steps_run_at_the_s
         "name": "checked",
         "source": {"plugin": "sql", "path": "checked.db", "table": "t", **AT_A},
         "sink": {"connection": "warehouse", "table": "t", "mode": "upsert", "key": ["id"], **AT_B},
-        "limits": {"batch_records": 300},
+        "limits": {"batch_records": 300, "shards": 8},
         "steps": [{"sql": "CREATE TABLE IF NOT EXISTS counted AS SELECT count(*) AS n FROM t"}],
     }
     base.run("ALTER TABLE t ADD PRIMARY KEY (id)")

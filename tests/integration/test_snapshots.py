@@ -26,6 +26,7 @@ from tests.scenarios.mesh import Mesh, Node, fetch_task, list_executors, set_rat
 from tests.support.servers import run_mongodb
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
+LIMITS = {"batch_bytes": 64_000, "shards": 8}
 ROWS, BALANCE, TABLES = 12_000, 100, ("checking", "savings")
 SLOW_RATE = 600
 """Records a second of a run that lasts until its rate is raised."""
@@ -41,7 +42,7 @@ class Bank:
 
     async def submit(self, name: str, limits: dict[str, Any] | None = None, sink: Any = None, **source: Any) -> None:
         sink = sink or {"plugin": "jsonl", "path": f"out/{name}"}
-        spec = {"name": name, "source": self.source | source, "sink": sink, "limits": limits or {"batch_bytes": 64_000}}
+        spec = {"name": name, "source": self.source | source, "sink": sink, "limits": limits or LIMITS}
         await self.client.submit_task(spec)
 
     async def start_slowly(self, name: str, sink: Any = None, shards: int = 6, **source: Any) -> None:
@@ -361,7 +362,9 @@ async def test_an_incremental_task_restarts_with_all_its_streams(postgresql: str
             with transfer_money(writer.run):
                 sink = {"plugin": "sql", "url": target.url, "table": "{stream}", "mode": "append"}
                 spec = {"name": "mixed", "mode": "incremental", "incremental": {"field": "at"}, "sink": sink}
-                await bank.client.submit_task(spec | {"source": bank.source, "limits": {"rate": SLOW_RATE}})
+                await bank.client.submit_task(
+                    spec | {"source": bank.source, "limits": {"rate": SLOW_RATE, "shards": 4}}
+                )
                 await bank.wait_until_reading("mixed")
                 await bank.pause_until("mixed", lambda: not list_snapshots(session))
                 task = await bank.finish("mixed")
