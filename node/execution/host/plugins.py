@@ -213,6 +213,10 @@ class JobPlugins:
         return source
 
     async def _create_endpoint(self, name: str) -> Source:
+        rate = self.facts.spec.limits.rate
+        if rate and not isinstance(self.budget, RateLimiter):  # a plan gets no share of the rate, but may read samples
+            self.budget = RateLimiter(rate, self.process_host.monotonic)
+
         plugins = self.derive_for_spec(narrow_to_endpoint(self.facts.spec, name))
         plugins.notices = self.notices
         plugins.budget = self.budget
