@@ -110,7 +110,8 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
     list_open_forms = staticmethod(list_open_forms)
 
     async def make_choices(self, context: CollectContext) -> None:
-        if any(endpoint.method != "GET" for endpoint in self.options.endpoints):
+        may_spend_token = self.options.auth is not None and self.options.auth.refresh_token is not None
+        if may_spend_token or any(endpoint.method != "GET" for endpoint in self.options.endpoints):
             return
         async with contextlib.aclosing(self.collect(context)) as batches:
             async for batch in batches:

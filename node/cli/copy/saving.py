@@ -57,13 +57,6 @@ async def write_choices(draft: DraftTask, job: CopyJob) -> None:
             section["source"] = add_choices(section.get("source", {}), chosen)
 
 
-def can_write_choices(job: CopyJob) -> bool:
-    """Check for an API that can be asked now. Each target has its own choices, and a refresh token may be spent."""
-    source = job.task.spec.source
-    has_refresh_token = "refresh_token" in (source.get("auth") or {})
-    return get_traits(source).is_api and not job.task.spec.targets and not has_refresh_token
-
-
 def relate_paths(draft: DraftTask) -> dict[str, Path]:
     """Make the paths relative to the current folder, or else to a root of their own. Returns those roots."""
     roots = {}

@@ -49,7 +49,6 @@ from node.cli.copy.messages import (
 from node.cli.copy.report import print_summary
 from node.cli.copy.samples import apply_limit
 from node.cli.copy.saving import (
-    can_write_choices,
     choose_task_name,
     list_mesh_steps,
     list_takeover_steps,
@@ -74,6 +73,7 @@ from plugins.caller.registry import build_registry
 from plugins.files.outputs import NO_PARTS
 from plugins.registry import Registry
 from plugins.tables.definitions import abbreviate_names
+from plugins.traits import get_traits
 from state.storage.log import LogDamaged, UnreadableStorage
 
 
@@ -488,7 +488,7 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
     if name != draft.table["name"]:
         arguments = dataclasses.replace(arguments, settings=(*arguments.settings, f'name="{name}"'))
         draft, job = _prepare_saved_task(arguments, connections, registry)
-    if can_write_choices(job):
+    if get_traits(job.task.spec.source).is_api and not job.task.spec.targets:  # each target has its own choices
         run_loop(write_choices(draft, job))
     steps = list_mesh_steps(draft, relate_paths(draft), file, takeover)
 
