@@ -35,7 +35,9 @@ class ChoicesStage(Stage):
 
     async def apply(self, batch: Batch) -> Batch:
         source = self.source.plugin
-        choices = source.describe_choices() if isinstance(source, ChoosesOptions) else ""
+        choices = ""
+        if isinstance(source, ChoosesOptions):  # a replay of dead letters has another source
+            choices = source.describe_choices()
         if choices and choices != self._reported_choices:
             self._reported_choices = choices
             self.plugins.notices.add_note(CHOICES, choices.split("; "))

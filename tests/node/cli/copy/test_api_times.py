@@ -105,7 +105,7 @@ def test_a_text_sink_keeps_the_spelling(api: Api) -> None:
 
 def test_a_later_value_neither_gains_nor_loses_a_zone(api: Api) -> None:
     command = (api.url, "out.duckdb", "--key", "id")
-    first = {"id": 0, "at": "2024-01-31T10:00:00Z", "naive": "2024-01-31T10:00:00", "born": "2024-01-31"}
+    first: Record = {"id": 0, "at": "2024-01-31T10:00:00Z", "naive": "2024-01-31T10:00:00", "born": "2024-01-31"}
     api.rows = [first]
     read_result(*command)
 
