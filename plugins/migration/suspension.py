@@ -79,7 +79,7 @@ async def find_foreign_triggers(db: Database, plan: StructurePlan) -> list[Findi
 async def suspend_rules(records: RecordTable, record: MigrationRecord) -> None:
     """Make the sink ready for a load."""
     db = records.db
-    async with db.combine_statements():
+    async with db.combine_ddl():
         await _rename_tables(db, record.plan.tables, for_load=False)
         active = await _list_active_rules(db, record.plan)
         known = {rule.key for rule in record.suspended}
@@ -92,7 +92,7 @@ async def suspend_rules(records: RecordTable, record: MigrationRecord) -> None:
 
 async def restore_rules(db: Database, record: MigrationRecord) -> None:
     """Undo `suspend_rules`. New writes must then obey the foreign keys; `validate_rules` checks the loaded rows."""
-    async with db.combine_statements():
+    async with db.combine_ddl():
         await _rename_tables(db, record.plan.tables, for_load=False)
         active = {rule.key for rule in await _list_active_rules(db, record.plan)}
         for rule in record.suspended:

@@ -2,6 +2,8 @@
 
     system       describes its URLs to commands, connections and the web page
     dialect      implements `plugins.sql.database` with asyncpg
+    session      tells a pooler from a server, and keeps the settings of a session
+    descriptions reads the columns and indexes of the tables that are copied
     types        maps PostgreSQL's types to ours, and back
     definitions  reads the columns, views, indexes and constraints of all tables at once
     values       decodes values; wire: reads type modifiers

@@ -24,17 +24,19 @@ from collect_node.plugin.types import Field, Type
 from collect_node.plugin.values import ZERO_DATE
 from plugins.network.tunnel import TunnelLoop
 from plugins.postgresql import copy as postgresql_copy
+from plugins.postgresql import descriptions
 from plugins.postgresql import types as postgresql_types
 from plugins.postgresql import values as postgresql_values
 from plugins.postgresql.copy import CopyPart
 from plugins.postgresql.definitions import read_definitions
+from plugins.postgresql.descriptions import ResolvedType, StoredColumn, StoredIndex, StoredTable
 from plugins.postgresql.pages import copy_page
 from plugins.postgresql.scratch import ScratchTables
+from plugins.postgresql.session import Session, format_settings, release_parse_locks
 from plugins.postgresql.snapshot import ImportedSnapshot, export_snapshot
 from plugins.postgresql.survey import survey_tables
 from plugins.postgresql.wire import parse_type_modifiers, record_messages
 from plugins.reading import row_security
-from plugins.sql.catalog import END_OF_TABLE, split_columns
 from plugins.sql.coercion import ValueCheck, build_fraction_check
 from plugins.sql.database import (
     ALIAS,
@@ -64,7 +66,6 @@ from plugins.sql.database import (
     TableSurvey,
     WriteRules,
     build_lock_wait_error,
-    group_rows,
     split_tables,
 )
 from plugins.sql.server import CLEANUP_TIMEOUT, CREDENTIALS_REMEDY, STALL_TIMEOUT, ServerDatabase, detect_dead_peer
@@ -98,9 +99,6 @@ SWAP_POLLS = 20
 """Seconds for which a swap waits for readers, and how often it looks at them."""
 FETCH_ROWS = 200
 """Rows between two checks of how large a page has become."""
-TEXT_OID = 25
-MAX_RESULT_COLUMNS = 1664
-"""The server's limit."""
 _OUTPUT_SETTINGS = {
     "TimeZone": "UTC", "DateStyle": "ISO", "IntervalStyle": "iso_8601", "extra_float_digits": "3", "bytea_output": "hex"
 }  # fmt: skip
@@ -201,6 +199,7 @@ class Postgresql(ServerDatabase):
 
         super().__init__(settings, (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError))
         self.connection: Any = None
+        self._session = Session()
         self._handed_over = False
         self._queue: list[str] | None = None
         """The statements that `queue_statements` has not sent yet. None outside of its block."""
@@ -210,6 +209,8 @@ class Postgresql(ServerDatabase):
         target = settings.target or settings.inspected_target
         self._lock_key = _hash_target(target) if target else 0
         """Each transaction of a sink shares this advisory lock. It excludes nobody, and only marks the session."""
+        self._comment = f"/*NO LOAD BALANCE*/ /* {APPLICATION_NAME} {self._lock_key} */"
+        """Marks a statement outside of transactions in the same way. Its first part keeps Pgpool-II on the primary."""
         self.scratch = ScratchTables(self)
         self.catalog: PostgresqlCatalog = PostgresqlCatalog(self)
         self.reader = PostgresqlReader(self)
@@ -258,8 +259,40 @@ class Postgresql(ServerDatabase):
             if self._queued_bytes >= postgresql_copy.COPY_BYTES:
                 await self._send_queue()
             return
-        async with self.ensure_transaction():
-            await self.connection.execute(_number_placeholders(statement), *values)
+        async with self._guard_statement(statement) as text:
+            await self.connection.execute(text, *values)
+
+    @contextlib.asynccontextmanager
+    async def _guard_statement(self, statement: str) -> AsyncIterator[str]:
+        """Yield the text to send for one statement. It gets a transaction only if the session lacks our settings."""
+        text = _number_placeholders(statement)
+        if not self._in_transaction:
+            await self._configure_session()
+        if self._in_transaction or self._needs_local_settings:
+            async with self.ensure_transaction():
+                yield text
+            return
+
+        try:
+            async with self.guard_call(), release_parse_locks(self.connection):
+                yield f"{self._comment} {text}"
+        except Retryable:
+            with contextlib.suppress(CollectError):
+                await self._end_stalled_sessions()
+            raise
+
+    async def _configure_session(self) -> None:
+        """Borrow a connection whose session is configured. After each call, the pool may lend a sink another one."""
+        await self._borrow_connection()
+        while not self._session.is_configured:
+            async with self.guard_call():
+                await self._session.configure(self.connection, self._choose_variables(self._usual_lock_wait))
+            await self._borrow_connection()
+
+    @property
+    def _needs_local_settings(self) -> bool:
+        """Whether the session is known to have other settings, as behind a pooler or within `avoid_lock_waits`."""
+        return self._session.is_configured and self._session.variables != self._choose_variables()
 
     @contextlib.asynccontextmanager
     async def queue_statements(self) -> AsyncIterator[None]:
@@ -294,10 +327,11 @@ class Postgresql(ServerDatabase):
     async def fetch_page(
         self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
     ) -> RowPage:
-        async with self.ensure_transaction():
-            if not large_columns:
-                return RowPage(await self.connection.fetch(_number_placeholders(statement), *values))
+        if not large_columns:
+            async with self._guard_statement(statement) as text:
+                return RowPage(await self.connection.fetch(text, *values))
 
+        async with self.ensure_transaction():
             # not `connection.cursor`: it names its statement, which would stay on a pooler's server connection
             cursor = await (await self.connection.prepare(_number_placeholders(statement), name="")).cursor(*values)
             rows: list[Row] = []
@@ -326,18 +360,18 @@ class Postgresql(ServerDatabase):
         yield fetch
 
     async def begin_transaction(self, *, read_only: bool) -> None:
-        calls = [f"set_config('{name}', '{value}', true)" for name, value in self._choose_variables().items()]
+        calls = [format_settings(self._choose_variables(), is_local=True)]
         if self._lock_key:
             calls.append(f"pg_try_advisory_xact_lock_shared({self._lock_key})")
         await self._begin(f"BEGIN {'READ ONLY' if read_only else ''}; SELECT {', '.join(calls)}", read_only=read_only)
 
-    def _choose_variables(self) -> dict[str, object]:
-        """Return the settings for a transaction. They must stay local to it: a pooler may pass the connection on."""
+    def _choose_variables(self, lock_wait: float = 0) -> dict[str, object]:
+        """Return the settings that statements need; see `session`. `lock_wait`: by default the present one."""
         return {
             **_OUTPUT_SETTINGS,
             **_INPUT_SETTINGS,
             "statement_timeout": math.ceil(self._settings.timeout * 1000),
-            "lock_timeout": math.ceil(self._lock_wait * 1000),
+            "lock_timeout": math.ceil((lock_wait or self._lock_wait) * 1000),
             "idle_in_transaction_session_timeout": STALL_TIMEOUT * 1000,
             "application_name": f"{APPLICATION_NAME} {self._settings.url.application_name}".strip(),
             "row_security": "on" if self._settings.allow_hidden_rows else "off",
@@ -354,9 +388,15 @@ class Postgresql(ServerDatabase):
         drops = self.scratch.take_drop_statements()
         async with self.guard_call(CLEANUP_TIMEOUT if self._interrupted else 0):
             await self.connection.execute("; ".join([*drops, "COMMIT"]) if commit else "ROLLBACK")
-            if self._blocked and self._lock_key:
-                self._blocked = False
-                await self.connection.execute(_END_STALLED.format(key=self._lock_key, seconds=STALL_TIMEOUT))
+        await self._end_stalled_sessions()
+
+    async def _end_stalled_sessions(self) -> None:
+        """After a lock wait has failed, end the sessions of frozen hosts that may hold the lock."""
+        if self._blocked and self._lock_key:
+            self._blocked = False
+            statement = _END_STALLED.format(key=self._lock_key, comment=self._comment, seconds=STALL_TIMEOUT)
+            async with self.guard_call():
+                await self.connection.execute(statement)
 
     async def begin_snapshot(self) -> None:
         """Begin without a SELECT, which would take the snapshot. The caller may first import one, or lock a table."""
@@ -364,7 +404,11 @@ class Postgresql(ServerDatabase):
         await self._begin(f"BEGIN READ ONLY, ISOLATION LEVEL REPEATABLE READ{local}", read_only=True)
 
     def combine_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
-        """Share one transaction, because a statement on its own needs two more round trips."""
+        """Share one transaction if each statement would otherwise need its own."""
+        return self.join_transaction() if self._needs_local_settings else contextlib.nullcontext()
+
+    def join_transaction(self) -> contextlib.AbstractAsyncContextManager[None]:
+        """Run the block in the open transaction, which may be that of a snapshot, or else in a new one."""
         return contextlib.nullcontext() if self._in_transaction else self.transaction()
 
     async def _blocks_readers(self) -> bool:
@@ -372,6 +416,7 @@ class Postgresql(ServerDatabase):
 
     def _take_connection(self, other: Self) -> None:
         self.connection = other.connection
+        self._session = other._session
         other.connection = None
 
     def _is_open(self) -> bool:
@@ -404,10 +449,10 @@ class Postgresql(ServerDatabase):
     async def ensure_transaction(self) -> AsyncIterator[None]:
         """Run calls of the driver in a transaction, which is begun if there is none.
 
-        Only a transaction has the timeouts, and only then does a pooler keep all calls on one server connection.
+        Only then does a pooler keep all calls on one server connection.
         """
         await self._send_queue()
-        async with self.combine_statements(), self.guard_call():
+        async with self.join_transaction(), self.guard_call():
             yield
 
     def _abort_connection(self) -> None:
@@ -448,7 +493,7 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
     def __init__(self, db: Postgresql) -> None:
         super().__init__(db)
         self.operators: dict[str, str] = {}
-        """Type of an extension that `describe_columns` has met -> the schema of its comparison operators."""
+        """Type of an extension that a described column has -> the schema of its comparison operators."""
 
     async def identify_server(self) -> Sequence[str]:
         try:
@@ -531,57 +576,59 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
         return (await self.describe_tables(schema, [name])).get(name)
 
     async def describe_tables(self, schema: str | None, names: Sequence[str]) -> Mapping[str, TableSchema]:
-        if not names:
-            return {}
+        tables = await self._read_tables(schema, names)
+        return {name: self._build_table_schema(schema, name, table) for name, table in tables.items()}
 
-        async with self._db.combine_statements():
-            sources = [self._db.quote_table(schema, name) for name in names]
-            relations = await self._db.fetch_rows(_RELATIONS, sources)
-            existing = [(names[place - 1], oid, width) for place, oid, width, *_ in relations]
-            if not existing:
-                return {}
-            # The columns come first, because the locks of that statement keep others from adding one.
-            described = await self._describe_all_columns(
-                [(self._db.quote_table(schema, n), width) for n, _, width in existing]
-            )
-            oids = [oid for _, oid, _ in existing]
-            details = group_rows(await self._db.fetch_rows(_COLUMN_DETAILS, oids))
-            indexes = group_rows(await self._db.fetch_rows(_INDEXES, oids))
+    async def describe_with_version(self, schema: str | None, name: str) -> tuple[TableSchema, str] | None:
+        table = (await self._read_tables(schema, [name])).get(name)
+        if table is None or table.version is None:
+            return None
+        return self._build_table_schema(schema, name, table), table.version
 
-        parents = {oid for _, oid, *_, is_parent in relations if is_parent}
-        user_rows = {oid: f"tableoid = {oid:d}" for oid in parents if self._db.settings.excludes_child_rows}
-        # `clause` is the WHERE with which an extension declares the user's rows of its table, as for pg_dump.
-        user_rows |= {
-            oid: f"ctid IN (SELECT ctid FROM ONLY {sources[place - 1]} {clause}\n)"
-            for place, oid, _, clause, _ in relations
-            if clause and schema == ALL_SCHEMAS
-        }
+    async def _read_tables(self, schema: str | None, names: Sequence[str]) -> dict[str, StoredTable]:
+        """In a transaction, lock the tables first, so that the result stays true until its end."""
+        quoted = {name: self._db.quote_table(schema, name) for name in names}
+        sources = list(quoted.values())
+        if sources and self._db.in_transaction:
+            sources = await self._lock_existing_tables(sources)
+        tables = await descriptions.read_tables(self._db, sources)
+        return {name: tables[source] for name, source in quoted.items() if source in tables}
 
-        return {
-            name: msgspec.structs.replace(
-                _build_table_schema(columns, details[oid], indexes[oid], inherited=oid in parents),
-                user_rows=user_rows.get(oid, ""),
-            )
-            for (name, oid, _), columns in zip(existing, described, strict=True)
-        }
+    async def _lock_existing_tables(self, quoted_names: Sequence[str]) -> list[str]:
+        """Let the server parse a SELECT. Unlike LOCK TABLE, that needs no privilege, and works for all relations."""
+        existing = [name for (name,) in await self._db.fetch_rows(_EXISTING_TABLES, quoted_names)]
+        if existing:
+            listed = ", ".join(f"{name} AS t{number}" for number, name in enumerate(existing))
+            async with self._db.ensure_transaction():
+                await self._db.connection.prepare(f"SELECT FROM {listed}", name="")
+        return existing
 
-    async def _describe_all_columns(self, tables: Sequence[tuple[str, int]]) -> list[Sequence[Column]]:
-        """Describe the columns of many tables with one statement. `tables`: their quoted names and column counts."""
-        if len(tables) == 1:
-            return [await self.describe_columns(tables[0][0])]
-        if sum(width + 1 for _, width in tables) > MAX_RESULT_COLUMNS:
-            half = len(tables) // 2
-            return await self._describe_all_columns(tables[:half]) + await self._describe_all_columns(tables[half:])
-        parts = (f'{table} AS t{n}, (SELECT 1 AS "{END_OF_TABLE}") AS s{n}' for n, (table, _) in enumerate(tables))
-        return split_columns(await self.describe_columns(", ".join(parts)))
+    def _build_table_schema(self, schema: str | None, name: str, table: StoredTable) -> TableSchema:
+        columns = {}
+        for stored in table.columns:
+            assert stored.resolved is not None
+            columns[stored.name] = _add_catalog_details(self._describe_column(stored.name, stored.resolved), stored)
+
+        user_rows = ""
+        if table.user_rows and schema == ALL_SCHEMAS:
+            user_rows = f"ctid IN (SELECT ctid FROM ONLY {self._db.quote_table(schema, name)} {table.user_rows}\n)"
+        elif table.is_parent and self._db.settings.excludes_child_rows:
+            user_rows = f"tableoid = {table.oid:d}"
+
+        return TableSchema(
+            columns=columns,
+            key=next((index.columns for index in table.indexes if index.is_primary), ()),
+            indexes=[_build_index(index, columns) for index in table.indexes],
+            inherited=table.is_parent,
+            user_rows=user_rows,
+        )
 
     async def find_plain_tables(self, schema: str | None, names: Sequence[str], *, incoming: bool) -> set[str]:  # noqa: ARG002 -- it is cheap here
         sources = [self._db.quote_table(schema, name) for name in names]
         return {names[place - 1] for (place,) in await self._db.fetch_rows(_PLAIN_TABLES, sources)} if names else set()
 
     async def read_table_version(self, schema: str | None, name: str) -> str | None:
-        [[version]] = await self._db.fetch_rows(_TABLE_VERSION, self._db.quote_table(schema, name))
-        return version and str(version)
+        return await descriptions.read_table_version(self._db, self._db.quote_table(schema, name))
 
     async def describe_columns(self, source: str) -> Sequence[Column]:
         """Prepare a statement. The server refuses to prepare two, so `source` cannot hold a second one."""
@@ -591,34 +638,20 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
 
         attributes = prepared.get_attributes()
         oids = [attribute.type.oid for attribute in attributes]
-        declarations = await self._fetch_declarations(oids, parse_type_modifiers(messages))
-        types = [attribute.type.oid for attribute in attributes if attribute.type.schema != "pg_catalog"]
-        if types:
-            for schema, name, operators in await self._db.fetch_rows(_OPERATORS, types):
-                self.operators[self._db.quote_name(schema, name)] = self._db.quote_name(operators)
-        return [
-            _declare_column(self._describe_column(attribute.name, attribute.type), declaration)
-            for attribute, (declaration,) in zip(attributes, declarations, strict=True)
-        ]
-
-    async def _fetch_declarations(self, oids: Sequence[int], modifiers: Sequence[int]) -> Sequence[Row]:
-        return await self._db.fetch_rows(_DECLARATIONS, oids, f"{{{','.join(map(str, modifiers))}}}")
+        types = await descriptions.resolve_types(self._db, list(zip(oids, parse_type_modifiers(messages), strict=True)))
+        return list(map(self._describe_column, [attribute.name for attribute in attributes], types))
 
     async def describe_types(self, columns: Sequence[tuple[str, int, int, int]]) -> list[Column]:
         """Describe columns by their name, type, modifier and dimensions. A type that no longer exists is text."""
-        known = dict(map(tuple, await self._db.fetch_rows(_KNOWN_TYPES, [oid for _, oid, _, _ in columns])))
-        types = [(oid, modifier) if oid in known else (TEXT_OID, -1) for _, oid, modifier, _ in columns]
-        declarations = await self._fetch_declarations(*zip(*types, strict=True)) if types else ()
+        types = await descriptions.resolve_types(self._db, [(oid, modifier) for _, oid, modifier, _ in columns])
         return [
-            _declare_column(Column(name=name), declaration + "[]" * max(0, dimensions - 1))
-            for (name, _, _, dimensions), (declaration,) in zip(columns, declarations, strict=True)
+            _declare_column(Column(name=name), resolved.declaration + "[]" * max(0, dimensions - 1))
+            for (name, _, _, dimensions), resolved in zip(columns, types, strict=True)
         ]
 
     async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
-        source = self._db.quote_table(schema, name)
-        [[unique]] = await self._db.fetch_rows(_UNIQUE_COUNT, source)
-        triggers = await self._db.fetch_rows(_TRIGGERS, source)
-        return WriteRules.from_rows(await self._db.fetch_rows(_COLUMN_RULES, source), unique, triggers)
+        [[columns, unique, triggers]] = await self._db.fetch_rows(_WRITE_RULES, self._db.quote_table(schema, name))
+        return WriteRules.from_rows(msgspec.json.decode(columns), unique, [(code,) for code in triggers])
 
     async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
         own, other = ("confrelid", "conrelid") if incoming else ("conrelid", "confrelid")
@@ -635,14 +668,15 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
             TableSequence(*row) for row in await self._db.fetch_rows(_SEQUENCES, self._db.quote_table(schema, name))
         ]
 
-    def _describe_column(self, name: str, pg_type: Any) -> Column:
+    def _describe_column(self, name: str, pg_type: ResolvedType) -> Column:
+        is_array = pg_type.name.endswith("[]")
         quoted = select = self._db.quote_name(name)
         if pg_type.name in _NATIVE:
             kind, convert = _NATIVE[pg_type.name]
         elif pg_type.name in _NATIVE_ARRAYS:
             kind = "json"
             convert = None
-        elif pg_type.kind == "array":
+        elif is_array:
             kind = "json"
             convert = None
             select = f"{select}::text[]"
@@ -650,13 +684,15 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
             kind, convert = _AS_TEXT.get(pg_type.name, ("text", None))
             select += "::text"
 
-        is_large = pg_type.name in ("text", "bytea", "json", "jsonb", "xml") or pg_type.kind == "array"
+        is_large = pg_type.name in ("text", "bytea", "json", "jsonb", "xml") or is_array
         compared = {"date": "timestamp", "integer": "bigint"}.get(kind)  # the ends of a range may lie between two dates
         key_type = self._db.quote_name(pg_type.schema, pg_type.name.removesuffix("[]"))
-        if pg_type.name.endswith("[]"):
+        if is_array:
             key_type += "[]"
+        if pg_type.operators and pg_type.schema != "pg_catalog":
+            self.operators[key_type] = self._db.quote_name(pg_type.operators)
 
-        return Column(
+        column = Column(
             name=name,
             quoted=quoted,
             select=select,
@@ -667,6 +703,7 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
             key_type=key_type,
             to_json=convert,
         )
+        return _declare_column(column, pg_type.declaration)
 
 
 class PostgresqlReader(DigestingReader[Postgresql]):
@@ -760,7 +797,7 @@ class PostgresqlReader(DigestingReader[Postgresql]):
         """Turn JIT off: the server takes tables without statistics for large, and would compile for seconds."""
         if not columns:
             return {}
-        async with self._db.combine_statements():
+        async with self._db.join_transaction():
             await self._db.execute("SET LOCAL jit = off")
             return await super().digest_tables(schema, columns)
 
@@ -772,7 +809,7 @@ class PostgresqlEditor(DatabaseEditor[Postgresql]):
         if await self._db.fetch_rows(exists, schema):
             return
         try:
-            async with self._db.combine_statements(), self._db.savepoint():
+            async with self._db.join_transaction(), self._db.savepoint():
                 await self._db.execute(f"CREATE SCHEMA {self._db.quote_name(schema)}")
         except Permanent as error:
             if not await self._db.fetch_rows(exists, schema):
@@ -822,7 +859,7 @@ class PostgresqlEditor(DatabaseEditor[Postgresql]):
         await self.execute_exclusive(f"ALTER TABLE {target} {', '.join(actions)}")
 
     async def execute_exclusive(self, statement: str) -> None:
-        async with self._db.combine_statements():
+        async with self._db.join_transaction():
             await self._db.wait_in_turns(functools.partial(self._execute_briefly, statement))
 
     async def _execute_briefly(self, statement: str, seconds: float) -> None:
@@ -905,12 +942,11 @@ class PostgresqlEditor(DatabaseEditor[Postgresql]):
         source = self._db.quote_table(schema, name)
         target = self._db.quote_table(schema, copy)
         statements = [f"CREATE TABLE {target} (LIKE {source} INCLUDING ALL EXCLUDING STATISTICS)"]
-        for (column,) in await self._db.fetch_rows(_SERIALS, source):
+        [[serials, relaxations, bounds]] = await self._db.fetch_rows(_COPY_CHANGES, source, source, unchecked, source)
+        for column in serials:
             alter = f"ALTER TABLE {target} ALTER {self._db.quote_name(column)}"
             statements += [f"{alter} DROP DEFAULT", f"{alter} ADD GENERATED BY DEFAULT AS IDENTITY"]
-        relaxations = await self._db.fetch_rows(_RELAXATIONS, source, unchecked)
-        statements += [f"ALTER TABLE {target} {change}" for (change,) in relaxations]
-        [[bounds]] = await self._db.fetch_rows(_PARTITION_BOUNDS, source)
+        statements += [f"ALTER TABLE {target} {change}" for change in relaxations]
         if bounds:
             statements.append(f'ALTER TABLE {target} ADD CONSTRAINT "a partition must exist" CHECK ({bounds})')
         await self._db.execute("; ".join(statements))
@@ -1077,28 +1113,6 @@ SELECT name, name = 'public', EXISTS (SELECT FROM pg_namespace WHERE nspname = n
        coalesce((SELECT has_schema_privilege(oid, 'USAGE') AND has_schema_privilege(oid, 'CREATE') FROM pg_namespace
                  WHERE nspname = '{STATE_SCHEMA}'), has_database_privilege(current_database(), 'CREATE'))
 FROM coalesce({PLACEHOLDER}::text, current_schema()::text, '') AS name"""
-_INDEXES = f"""
-SELECT indrelid::int8, array_agg(attname::text ORDER BY place), indisunique, indisprimary,
-       array_agg((indoption[place - 1] & 1)::oid ORDER BY place),
-       array_agg((SELECT collnamespace::regnamespace || '.' || quote_ident(collname) FROM pg_collation
-                  WHERE oid = indcollation[place - 1] AND oid <> attcollation) ORDER BY place)
-FROM pg_index, unnest(indkey[0:indnkeyatts - 1]) WITH ORDINALITY AS part(number, place), pg_attribute
-WHERE indrelid = ANY({PLACEHOLDER}::oid[]) AND indisvalid AND indpred IS NULL AND indexprs IS NULL
-  AND attrelid = indrelid AND attnum = number
-GROUP BY indrelid, indexrelid, indisunique, indisprimary ORDER BY indexrelid"""
-_DECLARATIONS = f"""
-WITH RECURSIVE resolved(type, modifier, place, depth, suffix) AS (
-  SELECT *, 0, '' FROM unnest({PLACEHOLDER}::oid[], {PLACEHOLDER}::text::int4[]) WITH ORDINALITY
-  UNION ALL
-  SELECT CASE typtype WHEN 'd' THEN typbasetype ELSE typelem END,
-         CASE typtype WHEN 'd' THEN typtypmod ELSE modifier END, place,
-         depth + 1, CASE typtype WHEN 'd' THEN suffix ELSE '[]' END
-  FROM resolved JOIN pg_type ON oid = type
-  WHERE typtype = 'd' AND (suffix = '' OR typcategory <> 'A') OR typtype <> 'd' AND typinput = 'array_in'::regproc)
-SELECT DISTINCT ON (place) format_type(type, modifier) || suffix FROM resolved ORDER BY place, depth DESC"""
-"""The declarations for some types and modifiers, with each domain replaced by its base type. The driver knows only the
-arrays `oid[]` and `text[]`. Any other would cost each connection a slow query of the catalogue."""
-_KNOWN_TYPES = f"SELECT oid, true FROM pg_type WHERE oid = ANY({PLACEHOLDER}::oid[])"
 _SNAPSHOTS = f"""
 SELECT virtualxid, xact_start < clock_timestamp() - interval '5 s' FROM pg_stat_activity JOIN pg_locks USING (pid)
 WHERE locktype = 'virtualxid' AND granted AND backend_xmin IS NOT NULL AND datname = current_database()
@@ -1146,16 +1160,7 @@ WHERE classid = 'pg_rewrite'::regclass AND refclassid = 'pg_class'::regclass
 _TYPE_EXISTS = f"SELECT 1 FROM pg_type WHERE oid = to_regtype({PLACEHOLDER}::text) AND typtype <> 'p'"
 _PRIMARY_KEY_NAME = f"""
 SELECT quote_ident(conname) FROM pg_constraint WHERE conrelid = {PLACEHOLDER}::text::regclass AND contype = 'p'"""
-_TABLE_VERSION = f"""
-SELECT string_agg((attrelid, attname, atttypid, atttypmod, attnotnull, atthasdef, attidentity, attgenerated)::text, ''
-                  ORDER BY attnum)
-FROM pg_attribute WHERE attrelid = to_regclass({PLACEHOLDER}::text) AND attnum > 0"""
-_RELATIONS = f"""
-SELECT place, oid::int8, relnatts, (
-  SELECT max(extcondition[array_position(extconfig, pg_class.oid)]) FROM pg_extension), EXISTS (
-  SELECT FROM pg_inherits JOIN pg_class AS child ON child.oid = inhrelid
-  WHERE inhparent = pg_class.oid AND NOT child.relispartition)
-FROM unnest({PLACEHOLDER}::text[]) WITH ORDINALITY AS given(name, place) JOIN pg_class ON oid = to_regclass(name)"""
+_EXISTING_TABLES = f"SELECT name FROM unnest({PLACEHOLDER}::text[]) AS name WHERE to_regclass(name) IS NOT NULL"
 _PLAIN_TABLES = f"""
 SELECT place FROM unnest({PLACEHOLDER}::text[]) WITH ORDINALITY AS given(name, place)
 JOIN pg_class ON oid = to_regclass(name)
@@ -1166,16 +1171,6 @@ WHERE relkind = 'r' AND NOT (relhastriggers OR relhasrules OR relhassubclass OR 
 _TAKES_COPY = f"""
 SELECT FROM pg_class WHERE oid = to_regclass({PLACEHOLDER}::text)
 AND relkind = 'r' AND NOT (relhastriggers OR relhasrules OR relrowsecurity)"""
-_COLUMN_DETAILS = f"""
-SELECT attrelid::int8, attname, atttypmod, attnotnull, attndims FROM pg_attribute
-WHERE attrelid = ANY({PLACEHOLDER}::oid[]) AND attnum > 0"""
-_OPERATORS = f"""
-SELECT typnamespace.nspname, typname, oprnamespace.nspname
-FROM pg_operator JOIN pg_type ON pg_type.oid = oprleft
-JOIN pg_namespace typnamespace ON typnamespace.oid = pg_type.typnamespace
-JOIN pg_namespace oprnamespace ON oprnamespace.oid = pg_operator.oprnamespace
-WHERE oprname = '>' AND oprright = oprleft AND oprleft = ANY({PLACEHOLDER}::oid[])
-  AND NOT pg_operator_is_visible(pg_operator.oid)"""
 _OPEN_TRANSACTIONS = """
 WITH locks AS (SELECT * FROM pg_locks WHERE granted),
 sources AS (SELECT database, relation FROM locks JOIN pg_class ON oid = relation
@@ -1192,23 +1187,24 @@ WHERE writes OR (datname = current_database() AND backend_type = 'client backend
 
 
 _END_STALLED = """
-SELECT pg_terminate_backend(pid) FROM pg_stat_activity JOIN pg_locks USING (pid)
-WHERE locktype = 'advisory' AND objsubid = 1 AND (classid::int8 << 32 | objid::int8) = {key} AND database = datid
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+WHERE (strpos(query, '{comment}') = 1 OR pid IN (
+    SELECT pid FROM pg_locks
+    WHERE locktype = 'advisory' AND objsubid = 1 AND (classid::int8 << 32 | objid::int8) = {key}))
   AND usename = session_user AND datname = current_database()
   AND state = 'active' AND wait_event_type = 'Client' AND state_change < now() - interval '{seconds} s'"""
 """Ends the transactions of sinks with the same target that have stalled in the middle of a statement, for example
 during COPY. No timeout of the server applies while it waits for the rest of a statement. A mere count that stalls
 after the server has parsed it keeps its lock too, which blocks each later ALTER TABLE.
 """
-_COLUMN_RULES = f"""
-SELECT attname::text, attnotnull, atthasdef OR attidentity <> '', attgenerated <> '', attidentity = 'a'
-FROM pg_attribute WHERE attrelid = {PLACEHOLDER}::text::regclass AND attnum > 0 AND NOT attisdropped"""
-_UNIQUE_COUNT = f"""
-SELECT count(*) FROM pg_index WHERE indrelid = {PLACEHOLDER}::text::regclass AND (indisunique OR indisexclusion)"""
-_TRIGGERS = f"""
-SELECT prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
-WHERE tgrelid = {PLACEHOLDER}::text::regclass AND tgtype & 7 = 7"""
-"""The code of the triggers that run BEFORE INSERT FOR EACH ROW."""
+_WRITE_RULES = f"""
+SELECT to_json(ARRAY(
+    SELECT json_build_array(attname, attnotnull, atthasdef OR attidentity <> '', attgenerated <> '', attidentity = 'a')
+    FROM pg_attribute WHERE attrelid = own AND attnum > 0 AND NOT attisdropped))::text,
+  (SELECT count(*) FROM pg_index WHERE indrelid = own AND (indisunique OR indisexclusion)),
+  ARRAY(SELECT prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid WHERE tgrelid = own AND tgtype & 7 = 7)
+FROM CAST({PLACEHOLDER}::text AS regclass) AS own"""
+"""The arguments of `WriteRules.from_rows`. The triggers are those that run BEFORE INSERT FOR EACH ROW."""
 _ALL_TRIGGERS = f"""
 SELECT DISTINCT tgname::text, prosrc FROM to_regclass({PLACEHOLDER}::text) AS own
 JOIN pg_trigger ON tgrelid IN (SELECT own UNION SELECT relid FROM pg_partition_tree(own))
@@ -1248,6 +1244,7 @@ _SERIALS = f"""
 SELECT attname::text FROM pg_attribute JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
 WHERE attrelid = {PLACEHOLDER}::text::regclass AND attnotnull AND pg_get_expr(adbin, adrelid) LIKE 'nextval(%'
   AND atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype)"""
+_COPY_CHANGES = f"SELECT ARRAY({_SERIALS}), ARRAY({_RELAXATIONS}), ({_PARTITION_BOUNDS})"
 _FOREIGN_KEYS = f"""
 SELECT fk.oid, (SELECT nspname::text FROM pg_namespace WHERE oid = nullif(other.relnamespace, own.relnamespace)),
        other.relname::text, child.attname::text, parent.attname::text,
@@ -1272,26 +1269,14 @@ def _hash_target(target: str) -> int:
     return int.from_bytes(hashlib.blake2b(target.encode(), digest_size=7).digest())
 
 
-def _build_table_schema(
-    described: Sequence[Column], details: Sequence[Row], index_rows: Sequence[Row], *, inherited: bool
-) -> TableSchema:
-    """Describe a table. `details`, `index_rows`: its rows of `_COLUMN_DETAILS` and `_INDEXES`, without its id."""
-    known = {column: values for column, *values in details}
-    columns = [_add_catalog_details(column, *known[column.name]) for column in described]
-
-    indexes = []
-    for names, unique, primary, downwards, collations in index_rows:
-        descending = tuple(itertools.compress(names, downwards))
-        collated = tuple(pair for pair in zip(names, collations, strict=True) if pair[1])
-        not_null = all(known[part][1] for part in names)
-        indexes.append((primary, TableIndex(tuple(names), unique, not_null, descending, collated)))
-
-    key = next((index.columns for primary, index in indexes if primary), ())
-    return TableSchema(
-        columns={column.name: column for column in columns},
-        key=key,
-        indexes=[index for _, index in indexes],
-        inherited=inherited,
+def _build_index(index: StoredIndex, columns: Mapping[str, Column]) -> TableIndex:
+    collations = zip(index.columns, index.collations, strict=True)
+    return TableIndex(
+        index.columns,
+        unique=index.is_unique,
+        not_null=not any(columns[name].nullable for name in index.columns),
+        descending=tuple(itertools.compress(index.columns, index.is_descending)),
+        collations=tuple((name, collation) for name, collation in collations if collation),
     )
 
 
@@ -1303,18 +1288,19 @@ def _declare_column(column: Column, declaration: str) -> Column:
     )
 
 
-def _add_catalog_details(column: Column, modifier: int, not_null: bool, dimensions: int) -> Column:  # noqa: FBT001 -- a row of the catalogue
+def _add_catalog_details(column: Column, stored: StoredColumn) -> Column:
     """Add the details that are known for a table's column but not for a query's."""
-    if column.native and dimensions > 1:
-        column = _declare_column(column, column.native[1] + "[]" * (dimensions - 1))
+    if column.native and stored.dimensions > 1:
+        column = _declare_column(column, column.native[1] + "[]" * (stored.dimensions - 1))
 
     # A type modifier is offset by 4. That of a decimal has the precision in its upper half, and the scale below.
+    modifier = stored.modifier
     if column.kind == "decimal" and modifier >= 0:
         kind, convert = describe_decimal((modifier - 4) >> 16, (modifier - 4) & 0x7FF)
         column = msgspec.structs.replace(column, kind=kind, to_json=convert)
     elif column.kind == "text" and modifier >= 0:
         column = msgspec.structs.replace(column, max_length=modifier - 4)
-    return msgspec.structs.replace(column, nullable=not not_null)
+    return msgspec.structs.replace(column, nullable=not stored.not_null)
 
 
 DIALECT = Dialect(

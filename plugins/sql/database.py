@@ -539,6 +539,10 @@ class Database(abc.ABC):
         """Run the block in one transaction if that saves round trips. The block must not continue after an error."""
         return contextlib.nullcontext()
 
+    def combine_ddl(self) -> contextlib.AbstractAsyncContextManager[None]:
+        """Run the block in one transaction if the system can change definitions there."""
+        return self.transaction() if self.transactional_ddl else contextlib.nullcontext()
+
     @contextlib.asynccontextmanager
     async def savepoint(self, *, keep: bool = True, name: str = "") -> AsyncIterator[None]:
         """Undo the block if it raises Permanent, or always without `keep`. The transaction can then continue.
@@ -644,6 +648,14 @@ class DatabaseCatalog(DatabaseRole[D_co]):
     async def read_table_version(self, schema: str | None, name: str) -> str | None:  # noqa: ARG002 -- for others
         """Read, in one statement, a text that changes with a table's definition. The sink takes None for no table."""
         return None
+
+    async def describe_with_version(self, schema: str | None, name: str) -> tuple[TableSchema, str] | None:
+        """Describe a table, and read a version that is not newer than the description. None: it does not exist."""
+        version = await self.read_table_version(schema, name)
+        if version is None:
+            return None
+        table = await self.describe_table(schema, name)
+        return None if table is None else (table, version)
 
     @abc.abstractmethod
     async def describe_columns(self, source: str) -> Sequence[Column]:

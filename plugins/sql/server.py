@@ -76,6 +76,10 @@ class ServerDatabase(Database):
         """Seconds that a statement waits for a lock."""
         return self._lock_wait
 
+    @property
+    def in_transaction(self) -> bool:
+        return self._in_transaction
+
     async def use_pool(self, pool: ConnectionPool) -> Self:
         """Borrow connections instead of opening one. A sink gives its connection back after each transaction."""
         self._pool = pool

@@ -31,7 +31,7 @@ from collect_node.plugin.runs import Publication, decide_publication
 from collect_node.plugin.tables import OnDelete, choose_on_delete
 from plugins.capabilities import RunCommit
 from plugins.sql.connection import name_target
-from plugins.sql.database import Database, TableSchema, WriteRules
+from plugins.sql.database import Database, Row, TableSchema, WriteRules
 from plugins.sql.state_place import StatePlace
 from plugins.sql.writing.constraints import Deletion, delete_together, find_blocking_key
 from plugins.sql.writing.newest_rows import (
@@ -164,9 +164,8 @@ class _KnownClaims(TableOwnership):
     async def refresh_claims(self, only: str = "") -> None:
         """The transaction has read them."""
 
-    async def add_claim(self, name: str, claim: TableClaim, columns: Iterable[str] = ("",)) -> None:
-        for column in columns:
-            self._claims.setdefault((name, claim), set()).add(self.db.fold_case(column))
+    async def _insert_claims(self, rows: Sequence[Row]) -> None:
+        self._remember_claims(rows)
 
     async def _refresh_other_claims(self, name: str) -> None:
         """A group widens no column."""

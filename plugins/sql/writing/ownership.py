@@ -8,9 +8,9 @@ stays. So shards that work on the same table at the same time agree about it.
 import dataclasses
 import enum
 import hashlib
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from collect_node.plugin import Field, Permanent
+from collect_node.plugin import Field, Permanent, SinkHistory
 from collect_node.plugin.evolution import build_twin_error
 from collect_node.plugin.tables import DELETED_AT, STREAM_PLACEHOLDER, check_added_values
 from collect_node.plugin.types import INTEGER_RANGES
@@ -61,7 +61,7 @@ class TableClaim(enum.StrEnum):
 
 @dataclasses.dataclass(eq=False)
 class TableOwnership(SinkPart):
-    """The claims of one task. Call `refresh_claims` first."""
+    """The claims of one task. Call `load_state` or `refresh_claims` first."""
 
     task: str
     _claims: Claims = dataclasses.field(default_factory=dict)
@@ -86,19 +86,27 @@ class TableOwnership(SinkPart):
         except Permanent:  # another shard may have done so at the same moment
             await db.execute(create + db.table_options)
 
+    async def load_state(self) -> SinkHistory:
+        """Refresh the claims, and return the history of the task. One statement reads both."""
+        history, claims = await self.state.read_history(self._match_claims())
+        self._remember_claims(claims)
+        return history
+
     async def refresh_claims(self, only: str = "") -> None:
         """Read the claims that were stored since the last call. `only`: a single table, which is faster."""
-        table = self.state.quoted_claims
-        statement = f"SELECT name, claim, field FROM {table} WHERE task IN ({PLACEHOLDER}, {PLACEHOLDER})"
-        names = []
-        if STREAM_PLACEHOLDER not in self.state.target:
-            names.append(self.state.target)
-        elif only:
-            names.append(only)
-        if names:
-            statement += f" AND name = {PLACEHOLDER}"
+        where = self._match_claims(only)
+        statement = f"SELECT name, claim, field FROM {self.state.quoted_claims} WHERE {where.text}"
+        self._remember_claims(await self.db.fetch_rows(statement, *where.values))
 
-        for name, claim, field in await self.db.fetch_rows(statement, self.task, self.owner, *names):
+    def _match_claims(self, only: str = "") -> SqlCondition:
+        own = f"task IN ({PLACEHOLDER}, {PLACEHOLDER})"
+        name = only if STREAM_PLACEHOLDER in self.state.target else self.state.target
+        if name:
+            return SqlCondition(f"{own} AND name = {PLACEHOLDER}", (self.task, self.owner, name))
+        return SqlCondition(own, (self.task, self.owner))
+
+    def _remember_claims(self, rows: Iterable[Row]) -> None:
+        for name, claim, field in rows:
             self._claims.setdefault((name, claim), set()).add(field)
 
     async def _select_other_claims(self, name: str, columns: str, *kinds: TableClaim) -> Sequence[Row]:
@@ -149,14 +157,33 @@ class TableOwnership(SinkPart):
         return [column for field, column in index_columns(self.db, table).items() if field in written]
 
     async def add_claim(self, name: str, claim: TableClaim, columns: Iterable[str] = ("",)) -> None:
-        """Store a claim on a table, or on some of its columns. Needs a transaction."""
-        columns = sorted(set(map(self.db.fold_case, columns)) - self.get_claimed_columns(name, claim))
-        if columns:
-            rows = ", ".join([f"({', '.join(PLACEHOLDER * len(_FIELDS))})"] * len(columns))
-            insert = f"INSERT INTO {self.state.quoted_claims} ({', '.join(_FIELDS)}) VALUES {rows}"
+        """Store a claim on a table, or on some of its columns. It is known only after `refresh_claims`."""
+        await self._insert_claims(self._list_new_claims(name, {claim: columns}))
+
+    async def store_claims(self, name: str, claims: Mapping[TableClaim, Iterable[str]]) -> None:
+        """Store claims in one statement, and remember them. After a rollback, call `reload_claims`."""
+        rows = self._list_new_claims(name, claims)
+        await self._insert_claims(rows)
+        self._remember_claims(rows)
+
+    def _list_new_claims(self, name: str, claims: Mapping[TableClaim, Iterable[str]]) -> list[Row]:
+        """List the table, kind and field of each. They are sorted, so that two shards lock them in the same order."""
+        return [
+            (name, claim.value, column)
+            for claim in sorted(claims)
+            for column in sorted(set(map(self.db.fold_case, claims[claim])) - self.get_claimed_columns(name, claim))
+        ]
+
+    async def _insert_claims(self, rows: Sequence[Row]) -> None:
+        if not rows:
+            return
+        values = []
+        for name, claim, column in rows:
             task = self.owner if claim in (TableClaim.CREATED, TableClaim.DECLARED, TableClaim.SCOPED) else self.task
-            values = [value for column in columns for value in (task, name, claim.value, column)]
-            await self.db.execute(f"{insert} {self.db.writer.build_upsert_clause(_FIELDS, _FIELDS)}", *values)
+            values += [task, name, claim, column]
+        placeholders = ", ".join([f"({', '.join(PLACEHOLDER * len(_FIELDS))})"] * len(rows))
+        insert = f"INSERT INTO {self.state.quoted_claims} ({', '.join(_FIELDS)}) VALUES {placeholders}"
+        await self.db.execute(f"{insert} {self.db.writer.build_upsert_clause(_FIELDS, _FIELDS)}", *values)
 
     async def drop_staging_table(self, name: str, staging: str) -> None:
         await self.schemas.drop_table(staging)
@@ -170,14 +197,13 @@ class TableOwnership(SinkPart):
         await self.db.execute(delete, self.task, name, claim.value, pattern)
 
     async def record_existing_rows(self, name: str) -> None:
-        """Store whether the table has rows before the task's first upsert. Call it outside of transactions."""
+        """Store whether the table has rows before the task's first upsert."""
         if self.has_claim(name, TableClaim.OPENED) or await self.schemas.describe_table(name) is None:
             return
         if await self.db.fetch_rows(f"SELECT 1 FROM {self.schemas.quote_table(name)} LIMIT 1"):
             await self.refresh_claims(name)  # another shard may have written them, but only after it stored `OPENED`
             if not self.has_claim(name, TableClaim.OPENED):
-                async with self.db.transaction():
-                    await self.add_claim(name, TableClaim.JOINED)
+                await self.store_claims(name, {TableClaim.JOINED: [""]})
 
     async def is_table_shared(self, table: str) -> bool:
         """Tell whether the table may have rows from before this task, or from another task. A scope has its own."""
@@ -255,10 +281,7 @@ class TableOwnership(SinkPart):
         if takes_existing_columns:
             await self._protect_added_values(name, fields, appends=appends)
 
-        async with self.db.transaction():
-            await self.add_claim(name, TableClaim.CREATED, missing)
-            await self.add_claim(name, TableClaim.WROTE, fields)
-        await self.refresh_claims(name)
+        await self.store_claims(name, {TableClaim.CREATED: missing, TableClaim.WROTE: fields})
 
     def _select_new_fields(self, name: str, fields: Iterable[str]) -> set[str]:
         """Return the fields that the task has not written. A column that the scopes created may be new to this one."""
@@ -297,8 +320,7 @@ class TableOwnership(SinkPart):
         if await self._select_filled_columns(name, [self.schemas.scope.column]):
             await self.refresh_claims(name)  # another shard may have written them, but only after it stored `WROTE`
             if not self.has_claim(name, TableClaim.WROTE):
-                async with self.db.transaction():
-                    await self.add_claim(name, TableClaim.INHERITED)
+                await self.add_claim(name, TableClaim.INHERITED)
 
     async def _refuse_twin_table(self, name: str) -> None:
         """Raise Permanent if the user has a table whose name differs only in case.
@@ -321,9 +343,7 @@ class TableOwnership(SinkPart):
         existing = await self.schemas.describe_columns(name)
         changed = [existing[field].field for column in columns if (field := self.db.fold_case(column.name)) in existing]
         own = [column for column in (*columns, *changed) if self.db.fold_case(column.name) in created]
-        async with self.db.transaction():
-            await self.add_claim(name, TableClaim.DECLARED, map(self._describe_type, own))
-        await self.refresh_claims(name)
+        await self.store_claims(name, {TableClaim.DECLARED: map(self._describe_type, own)})
 
     def _describe_type(self, column: Field) -> str:
         """Return digests of the name and of the type. Either may be too long for a claim."""

@@ -99,13 +99,16 @@ class SchemaManager:
     async def describe_table(self, name: str) -> TableSchema | None:
         """Return the cached description of a table, or None if it does not exist."""
         if name not in self._tables:
-            async with self._db.combine_statements():
-                if table := await self._db.catalog.describe_table(self.schema, name):
-                    self._require_scope_column(name, table)
-                    if table.user_rows and name == self.context.options.table:
-                        self.own_rows = SqlCondition(table.user_rows)
-                    self._tables[name] = table
+            table = await self._db.catalog.describe_table(self.schema, name)
+            if table is not None:
+                self._remember_table(name, table)
         return self._tables.get(name)
+
+    def _remember_table(self, name: str, table: TableSchema) -> None:
+        self._require_scope_column(name, table)
+        if table.user_rows and name == self.context.options.table:
+            self.own_rows = SqlCondition(table.user_rows)
+        self._tables[name] = table
 
     def _require_scope_column(self, name: str, table: TableSchema) -> None:
         """Keep a scope away from all tables that are not meant for scopes."""
@@ -149,11 +152,13 @@ class SchemaManager:
         if name in self._versions:
             return await self.describe_table(name)
         self.forget_table(name)
-        async with self._db.combine_statements():
-            if (version := await self._db.catalog.read_table_version(self.schema, name)) is None:
-                return None
-            self._versions[name] = version
-            return await self.describe_table(name)
+        described = await self._db.catalog.describe_with_version(self.schema, name)
+        if described is None:
+            return None
+        table, version = described
+        self._remember_table(name, table)
+        self._versions[name] = version
+        return table
 
     async def is_table_current(self, name: str) -> bool:
         """Check that a table is as `track_table` has described it. If it is not, forget the description."""
@@ -184,8 +189,7 @@ class SchemaManager:
     async def read_write_rules(self, name: str) -> WriteRules:
         """Read the rules of a table. A table that does not exist has none."""
         if name not in self._rules and await self.describe_table(name) is not None:
-            async with self._db.combine_statements():
-                self._rules[name] = await self._db.catalog.read_write_rules(self.schema, name)
+            self._rules[name] = await self._db.catalog.read_write_rules(self.schema, name)
         return self._rules.get(name, WriteRules())
 
     async def find_foreign_keys(self, name: str, *, incoming: bool) -> list[ForeignKey]:

@@ -256,8 +256,12 @@ class SqlSink(
             check_scope_key(self.context.scope, context.key)
             if STREAM_PLACEHOLDER not in self.options.table:
                 await self._admit_scope(self.options.table)
-        async with db.combine_statements():
-            return await self._open_shard(db, context)
+
+        async with db.transaction():
+            stored = await self._open_shard(db, context)
+        if self._status != STAGED:
+            await db.writer.enforce_constraints()
+        return stored
 
     async def _admit_scope(self, name: str) -> None:
         if name not in self._admitted:
@@ -267,23 +271,20 @@ class SqlSink(
     async def _open_shard(self, db: Database, context: SinkContext) -> Checkpoint:
         """Claim the target, decide whether the run is staged, and create its writer. Returns the stored checkpoint."""
         await self._verifier.restart_emptied_upsert(context, deletes=self._sweeps_rows)
-        async with db.transaction():
-            published = await self._state.fence_older_runs(context)
-            # Even an append replaces the rows if it is the first run of a new generation.
-            as_append = RunSummary(task=context.task, run=context.run, generation=context.generation)
-            starts_over = decide_publication(as_append, published) is Publication.REPLACE
-            # Changes from a log must be visible at each commit, because their run may never end.
-            staged = (context.mode != "upsert" or starts_over) and not context.changes
-            self._status = STAGED if staged else PUBLISHED
-            self._expects_new_keys = published is None and not (staged or context.changes or self.context.scope)
+        published = await self._state.fence_older_runs(context)
+        # Even an append replaces the rows if it is the first run of a new generation.
+        as_append = RunSummary(task=context.task, run=context.run, generation=context.generation)
+        starts_over = decide_publication(as_append, published) is Publication.REPLACE
+        # Changes from a log must be visible at each commit, because their run may never end.
+        staged = (context.mode != "upsert" or starts_over) and not context.changes
+        self._status = STAGED if staged else PUBLISHED
+        self._expects_new_keys = published is None and not (staged or context.changes or self.context.scope)
 
-            stored = await self._state.read_checkpoint(context.run, context.shard)
-            if stored is None:
-                stored = NEW_CHECKPOINT
-                await self._state.write_checkpoint(context.run, context.shard, stored, self._status)
+        stored = await self._state.read_checkpoint(context.run, context.shard)
+        if stored is None:
+            stored = NEW_CHECKPOINT
+            await self._state.write_checkpoint(context.run, context.shard, stored, self._status)
 
-        if not staged:
-            await db.writer.enforce_constraints()
         if context.changes and context.mode == "upsert":  # in another mode, the changes are kept as a history
             self._mirror = Mirror(
                 db,
@@ -617,7 +618,7 @@ class SqlSink(
         if self._db is None:
             await self._ensure_connected(task)
         else:
-            await self._load_history(self._db)
+            await self._load_state()
 
         others = {} if self._history.identity or self.context.scope else await self._state.list_other_writers()
         if others and await self._schemas.describe_table(self.options.table):
@@ -732,7 +733,7 @@ class SqlSink(
         self._verifier = SqlVerifier(self._db, self._state, self._schemas)
 
         try:
-            await self._load_state(self._db)
+            await self._load_state()
         except Permanent as error:
             await self._state.refuse_older_tables()
             if error.code != "source-missing":
@@ -741,21 +742,15 @@ class SqlSink(
                 await self._db.editor.ensure_schema(options.schema)
             await self._state.ensure_tables()
             await self._ownership.ensure_claims_table()
-            await self._load_state(self._db)
+            await self._load_state()
         return self._db
 
-    async def _load_state(self, db: Database) -> None:
+    async def _load_state(self) -> None:
         """Raise Permanent (code "source-missing") if the tables of the state do not exist yet."""
-        async with db.combine_statements():
-            await self._load_history(db)
-            await self._ownership.refresh_claims()
-
-    async def _load_history(self, db: Database) -> None:
-        async with db.combine_statements():
-            self._history = await self._verifier.read_history()
-            if is_compact(self._history.identity):
-                await expand_state(self._ownership, self.options.table)
-                self._history = await self._verifier.read_history()
+        self._history = await self._ownership.load_state()
+        if is_compact(self._history.identity):
+            await expand_state(self._ownership, self.options.table)
+            self._history = await self._ownership.load_state()
 
     async def _try_commit(self, expected: Position, to: Checkpoint, *, search: bool) -> None:
         """Store records and position in one transaction. `search`: find each row that the database refuses.
@@ -791,7 +786,8 @@ class SqlSink(
 
             if any(batch.removes for batch in batches):
                 await stack.enter_async_context(newest_rows.track_marked_rows(self._verifier, self.options.table))
-            await db.writer.make_constraints_immediate()
+            if writes:
+                await db.writer.make_constraints_immediate()
             for name, part in writes.items():
                 with self._names.blame(name):
                     refusals = await self._writer.write(part, search=search)

@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 
 from collect_node.grouping import chunk_by_count
-from collect_node.plugin import Checkpoint, CollectError, Permanent, RunSummary, SinkContext
+from collect_node.plugin import Checkpoint, CollectError, Permanent, RunSummary, SinkContext, SinkHistory
 from collect_node.plugin.bookmarks import advance_bookmarks
 from collect_node.plugin.context import NO_SCOPE, Scope
 from collect_node.plugin.runs import (
@@ -32,7 +32,7 @@ from collect_node.plugin.runs import (
 )
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from collect_node.plugin.tables import MAX_LISTED_WRITERS, STREAM_PLACEHOLDER
-from plugins.sql.database import PLACEHOLDER, STATE_MARKER, STATE_SCHEMA, STATE_TABLE_LIST, Database, Row
+from plugins.sql.database import PLACEHOLDER, STATE_MARKER, STATE_SCHEMA, STATE_TABLE_LIST, Database, Row, SqlCondition
 from plugins.sql.state_place import StatePlace
 
 TARGETS = STATE_MARKER
@@ -108,7 +108,7 @@ class StateTables:
 
             # An error may only mean that another shard was faster. The next round finds that out.
             try:
-                async with self._db.combine_statements():
+                async with self._db.combine_ddl():
                     if self.place.schema == STATE_SCHEMA:
                         await self._db.editor.ensure_state_schema()
                     for name, columns in _COLUMNS.items():
@@ -117,18 +117,54 @@ class StateTables:
             except CollectError as error:
                 refusal = error
 
+    async def read_history(self, claims: SqlCondition) -> tuple[SinkHistory, list[Row]]:
+        """Read the history, and with the same statement the table, kind and field of the selected `claims`."""
+        names = self.quoted_names
+        own, own_values = self.build_where()
+        bookmarks_row, bookmarks_values = self.build_where(**BOOKMARKS_KEY)
+        statement = (
+            "SELECT NULL, NULL, NULL, published_generation, published, state_format, "
+            f"(SELECT identity FROM {names[IDENTITIES]} WHERE {own}), "
+            f"(SELECT high FROM {names[POSITIONS]} WHERE {bookmarks_row}) "
+            f"FROM (SELECT 1 AS one) AS one_row LEFT JOIN {names[TARGETS]} ON {own} UNION ALL "
+            f"SELECT name, claim, field, NULL, NULL, NULL, NULL, NULL FROM {self.quoted_claims} WHERE {claims.text}"
+        )
+        rows = await self._db.fetch_rows(statement, *own_values, *bookmarks_values, *own_values, *claims.values)
+
+        [(generation, run, state_format, identity, bookmarks)] = [row[3:] for row in rows if row[0] is None]
+        if state_format is not None:
+            self.require_format(state_format)
+        history = SinkHistory(
+            identity=identity or "", generation=generation or 0, run=run or "", bookmarks=bookmarks or ""
+        )
+        return history, [row[:3] for row in rows if row[0] is not None]
+
     async def fence_older_runs(self, context: SinkContext) -> tuple[int, str] | None:
         """Open the target for this run. Returns the run published last. Raises Permanent if a newer run has it."""
-        await self.upsert_row(TARGETS, {})  # so that there is a row to lock
-        [row] = await self.select_rows(TARGETS, "generation, run, published_generation, published", self._db.for_update)
-        opened_generation, opened_run, published_generation, published_run = row
+        columns = "generation, run, published_generation, published"
+        fence = {"generation": context.generation, "run": context.run}
+        rows = await self.select_rows(TARGETS, columns, self._db.for_update)
+        if not rows:
+            await self._create_target(fence)
+            rows = await self.select_rows(TARGETS, columns, self._db.for_update)
+
+        [(opened_generation, opened_run, published_generation, published_run)] = rows
         if opened_run is not None:
             require_current_run((context.generation, context.run), (opened_generation, opened_run))
-        await self.upsert_row(TARGETS, {"generation": context.generation, "run": context.run})
+        if (opened_generation, opened_run) != (context.generation, context.run):
+            await self.upsert_row(TARGETS, fence)
 
         if published_run is None:
             return await self._find_predecessor(context.generation)
         return published_generation, published_run
+
+    async def _create_target(self, fence: dict[str, Any]) -> None:
+        """Insert the row of the target, unless another run was faster."""
+        row = self._scope | fence
+        key = list(self._scope)
+        placeholders = ", ".join(PLACEHOLDER * len(row))
+        insert = f"INSERT INTO {self.quoted_names[TARGETS]} ({', '.join(row)}) VALUES ({placeholders})"
+        await self._db.execute(f"{insert} {self._db.writer.build_upsert_clause(key, key)}", *row.values())
 
     async def lower_fence(self) -> None:
         """Undo `fence_older_runs` for a generation that was never published."""

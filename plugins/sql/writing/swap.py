@@ -24,7 +24,6 @@ async def plan_swap(
 
     It is also standalone if the run starts over in a table of the task's own, because it must not get the old types.
     """
-    db = ownership.db
     schemas = ownership.schemas
     exists = await schemas.describe_table(staging) is not None
     await ownership.refresh_claims(name)
@@ -43,10 +42,8 @@ async def plan_swap(
             return False
 
     # One claim marks the staging table, and one more names each column of the key.
-    async with db.transaction():
-        parts = [f"{staging} {index:03} {field}" for index, field in enumerate(["", *key])]
-        await ownership.add_claim(name, TableClaim.STANDALONE, parts)
-    await ownership.refresh_claims(name)
+    parts = [f"{staging} {index:03} {field}" for index, field in enumerate(["", *key])]
+    await ownership.store_claims(name, {TableClaim.STANDALONE: parts})
     return True
 
 

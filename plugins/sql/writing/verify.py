@@ -15,9 +15,8 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 
 import msgspec
 
-from collect_node.plugin import Position, SinkContext, SinkHistory
+from collect_node.plugin import Position, SinkContext
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
-from collect_node.plugin.state_format import STATE_FORMAT
 from collect_node.plurals import format_count
 from plugins.sql.database import PLACEHOLDER, Database
 from plugins.sql.writing.newest_rows import (
@@ -30,14 +29,11 @@ from plugins.sql.writing.newest_rows import (
 )
 from plugins.sql.writing.schema_manager import SinkPart
 from plugins.sql.writing.state import (
-    BOOKMARKS_KEY,
     COUNTS,
-    IDENTITIES,
     POSITIONS,
     SHARD_COLUMN,
     STAGED,
     TABLES,
-    TARGETS,
 )
 from plugins.tables.row_marks import (
     PUBLISHED_MARKS,
@@ -47,18 +43,6 @@ from plugins.tables.row_marks import (
 
 class SqlVerifier(SinkPart):
     """Compares the state tables of one task with the tables that hold its records."""
-
-    async def read_history(self) -> SinkHistory:
-        identities = await self.state.select_rows(IDENTITIES, "identity")
-        own, values = self.state.build_where()
-        row, row_values = self.state.build_where(**BOOKMARKS_KEY)
-        names = self.state.quoted_names
-        columns = f"published_generation, published, state_format, (SELECT high FROM {names[POSITIONS]} WHERE {row})"
-        targets = await self.db.fetch_rows(f"SELECT {columns} FROM {names[TARGETS]} WHERE {own}", *row_values, *values)
-        generation, run, state_format, bookmarks = targets[0] if targets else (None, None, STATE_FORMAT, None)
-        self.state.require_format(state_format)
-        identity = identities[0][0] if identities else ""
-        return SinkHistory(identity=identity, generation=generation or 0, run=run or "", bookmarks=bookmarks or "")
 
     async def record_counts(self) -> dict[str, int]:
         """Record and return the present size of the task's tables. Needs a transaction."""

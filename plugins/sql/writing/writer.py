@@ -296,7 +296,8 @@ class ShardWriter(SinkPart):
 
         async with self.db.transaction():
             await self.ownership.remove_claims(name, TableClaim.PUBLISHED, "")
-            idle &= await self.state.list_idle_writers(self.db.for_update)
+            if idle:
+                idle &= await self.state.list_idle_writers(self.db.for_update)
             for task, _ in idle:
                 await self.state.remove_writer(task)
         for task, _ in idle:
