@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from plugins.sql.database import PLACEHOLDER, Database, split_tables
+from plugins.sql.database import PLACEHOLDER, Database, StableStatement, split_tables
 
 
 class ResolvedType(NamedTuple):
@@ -77,7 +77,7 @@ async def read_tables(db: Database, quoted_names: Sequence[str]) -> dict[str, St
 
 
 async def read_table_version(db: Database, quoted_name: str) -> str | None:
-    [[version]] = await db.fetch_rows(_VERSION.format(f"to_regclass({PLACEHOLDER}::text)"), quoted_name)
+    [[version]] = await db.fetch_rows(_TABLE_VERSION, quoted_name)
     return version and str(version)
 
 
@@ -99,6 +99,7 @@ _VERSION = """
 SELECT string_agg((attrelid, attname, atttypid, atttypmod, attnotnull, atthasdef, attidentity, attgenerated)::text, ''
                   ORDER BY attnum)
 FROM pg_attribute WHERE attrelid = {} AND attnum > 0"""
+_TABLE_VERSION = StableStatement(_VERSION.format(f"to_regclass({PLACEHOLDER}::text)"))
 _COLUMNS = f"""
 SELECT json_build_array(attname, atttypid::int8, atttypmod, attnotnull, attndims, (
   SELECT json_build_array('pg_catalog', {_TYPE_NAME}, format_type(atttypid, atttypmod))
@@ -112,14 +113,14 @@ SELECT json_build_array(
 FROM pg_index, unnest(indkey[0:indnkeyatts - 1]) WITH ORDINALITY AS part(number, place), pg_attribute
 WHERE indrelid = t.oid AND indisvalid AND indpred IS NULL AND indexprs IS NULL AND attrelid = t.oid AND attnum = number
 GROUP BY indexrelid, indisunique, indisprimary ORDER BY indexrelid"""
-_TABLES = f"""
+_TABLES = StableStatement(f"""
 SELECT name, json_build_array(
   t.oid::int8,
   EXISTS (SELECT FROM pg_inherits JOIN pg_class AS child ON child.oid = inhrelid
           WHERE inhparent = t.oid AND NOT child.relispartition),
   (SELECT max(extcondition[array_position(extconfig, t.oid)]) FROM pg_extension),
   ({_VERSION.format("t.oid")}), ARRAY({_COLUMNS}), ARRAY({_INDEXES}))::text
-FROM unnest({PLACEHOLDER}::text[]) AS name JOIN pg_class AS t ON t.oid = to_regclass(name)"""
+FROM unnest({PLACEHOLDER}::text[]) AS name JOIN pg_class AS t ON t.oid = to_regclass(name)""")
 _TYPES = f"""
 WITH RECURSIVE resolved(type, modifier, place, depth, suffix) AS (
   SELECT *, 0, '' FROM unnest({PLACEHOLDER}::oid[], {PLACEHOLDER}::text[]::int4[]) WITH ORDINALITY

@@ -1,7 +1,7 @@
 """PostgreSQL, through the driver asyncpg.
 
-Columns with a type that JSON lacks are read as text, formatted by the server. Statements are not cached by name, so
-a pooler such as PgBouncer may sit in between.
+Columns with a type that JSON lacks are read as text, formatted by the server. A pooler such as PgBouncer may sit in
+between; see `session`.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
@@ -32,7 +32,7 @@ from plugins.postgresql.definitions import read_definitions
 from plugins.postgresql.descriptions import ResolvedType, StoredColumn, StoredIndex, StoredTable
 from plugins.postgresql.pages import copy_page
 from plugins.postgresql.scratch import ScratchTables
-from plugins.postgresql.session import Session, format_settings, release_parse_locks
+from plugins.postgresql.session import PRIMARY_HINT, Session, format_settings, release_parse_locks
 from plugins.postgresql.snapshot import ImportedSnapshot, export_snapshot
 from plugins.postgresql.survey import survey_tables
 from plugins.postgresql.wire import parse_type_modifiers, record_messages
@@ -58,6 +58,7 @@ from plugins.sql.database import (
     SchemaSurvey,
     SortKey,
     SqlCondition,
+    StableStatement,
     TableChange,
     TableIndex,
     TableName,
@@ -209,8 +210,8 @@ class Postgresql(ServerDatabase):
         target = settings.target or settings.inspected_target
         self._lock_key = _hash_target(target) if target else 0
         """Each transaction of a sink shares this advisory lock. It excludes nobody, and only marks the session."""
-        self._comment = f"/*NO LOAD BALANCE*/ /* {APPLICATION_NAME} {self._lock_key} */"
-        """Marks a statement outside of transactions in the same way. Its first part keeps Pgpool-II on the primary."""
+        self._comment = f"{PRIMARY_HINT} /* {APPLICATION_NAME} {self._lock_key} */"
+        """Marks a statement outside of transactions in the same way."""
         self.scratch = ScratchTables(self)
         self.catalog: PostgresqlCatalog = PostgresqlCatalog(self)
         self.reader = PostgresqlReader(self)
@@ -259,6 +260,9 @@ class Postgresql(ServerDatabase):
             if self._queued_bytes >= postgresql_copy.COPY_BYTES:
                 await self._send_queue()
             return
+        if isinstance(statement, StableStatement):
+            await self.fetch_page(statement, values)
+            return
         async with self._guard_statement(statement) as text:
             await self.connection.execute(text, *values)
 
@@ -273,9 +277,11 @@ class Postgresql(ServerDatabase):
                 yield text
             return
 
+        # A stable statement serves all targets, and locks no table that a sink alters.
+        comment = PRIMARY_HINT if isinstance(statement, StableStatement) else self._comment
         try:
             async with self.guard_call(), release_parse_locks(self.connection):
-                yield f"{self._comment} {text}"
+                yield f"{comment} {text}"
         except Retryable:
             with contextlib.suppress(CollectError):
                 await self._end_stalled_sessions()
@@ -329,6 +335,8 @@ class Postgresql(ServerDatabase):
     ) -> RowPage:
         if not large_columns:
             async with self._guard_statement(statement) as text:
+                if isinstance(statement, StableStatement):
+                    return RowPage(await self._session.fetch_prepared(self.connection, text, values))
                 return RowPage(await self.connection.fetch(text, *values))
 
         async with self.ensure_transaction():
@@ -805,7 +813,7 @@ class PostgresqlReader(DigestingReader[Postgresql]):
 class PostgresqlEditor(DatabaseEditor[Postgresql]):
     async def create_schema(self, schema: str) -> None:
         """Look first: even with IF NOT EXISTS, the statement needs the privilege to create schemas."""
-        exists = f"SELECT 1 FROM pg_namespace WHERE nspname = {PLACEHOLDER}::text"
+        exists = StableStatement(f"SELECT 1 FROM pg_namespace WHERE nspname = {PLACEHOLDER}::text")
         if await self._db.fetch_rows(exists, schema):
             return
         try:
@@ -1104,7 +1112,7 @@ class PostgresqlWriter(DatabaseWriter[Postgresql]):
             await self._db.execute(f"{into} SELECT {listed} FROM {scratch} {on_conflict}; TRUNCATE {scratch}")
 
 
-_SCHEMA_SURVEY = f"""
+_SCHEMA_SURVEY = StableStatement(f"""
 WITH markers AS (SELECT nspname, relname::text FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
                  WHERE relname ~ '^{STATE_MARKER}' AND relkind = 'r')
 SELECT name, name = 'public', EXISTS (SELECT FROM pg_namespace WHERE nspname = name),
@@ -1112,7 +1120,7 @@ SELECT name, name = 'public', EXISTS (SELECT FROM pg_namespace WHERE nspname = n
        ARRAY(SELECT relname FROM markers WHERE nspname = '{STATE_SCHEMA}'),
        coalesce((SELECT has_schema_privilege(oid, 'USAGE') AND has_schema_privilege(oid, 'CREATE') FROM pg_namespace
                  WHERE nspname = '{STATE_SCHEMA}'), has_database_privilege(current_database(), 'CREATE'))
-FROM coalesce({PLACEHOLDER}::text, current_schema()::text, '') AS name"""
+FROM coalesce({PLACEHOLDER}::text, current_schema()::text, '') AS name""")
 _SNAPSHOTS = f"""
 SELECT virtualxid, xact_start < clock_timestamp() - interval '5 s' FROM pg_stat_activity JOIN pg_locks USING (pid)
 WHERE locktype = 'virtualxid' AND granted AND backend_xmin IS NOT NULL AND datname = current_database()
@@ -1160,17 +1168,19 @@ WHERE classid = 'pg_rewrite'::regclass AND refclassid = 'pg_class'::regclass
 _TYPE_EXISTS = f"SELECT 1 FROM pg_type WHERE oid = to_regtype({PLACEHOLDER}::text) AND typtype <> 'p'"
 _PRIMARY_KEY_NAME = f"""
 SELECT quote_ident(conname) FROM pg_constraint WHERE conrelid = {PLACEHOLDER}::text::regclass AND contype = 'p'"""
-_EXISTING_TABLES = f"SELECT name FROM unnest({PLACEHOLDER}::text[]) AS name WHERE to_regclass(name) IS NOT NULL"
-_PLAIN_TABLES = f"""
+_EXISTING_TABLES = StableStatement(
+    f"SELECT name FROM unnest({PLACEHOLDER}::text[]) AS name WHERE to_regclass(name) IS NOT NULL"
+)
+_PLAIN_TABLES = StableStatement(f"""
 SELECT place FROM unnest({PLACEHOLDER}::text[]) WITH ORDINALITY AS given(name, place)
 JOIN pg_class ON oid = to_regclass(name)
 WHERE relkind = 'r' AND NOT (relhastriggers OR relhasrules OR relhassubclass OR relispartition OR relrowsecurity)
   AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = oid AND (atthasdef OR attidentity <> ''))
-  AND NOT EXISTS (SELECT FROM pg_extension WHERE pg_class.oid = ANY(extconfig))"""
+  AND NOT EXISTS (SELECT FROM pg_extension WHERE pg_class.oid = ANY(extconfig))""")
 """A foreign key gives triggers to both of its tables. A default may come from a sequence."""
-_TAKES_COPY = f"""
+_TAKES_COPY = StableStatement(f"""
 SELECT FROM pg_class WHERE oid = to_regclass({PLACEHOLDER}::text)
-AND relkind = 'r' AND NOT (relhastriggers OR relhasrules OR relrowsecurity)"""
+AND relkind = 'r' AND NOT (relhastriggers OR relhasrules OR relrowsecurity)""")
 _OPEN_TRANSACTIONS = """
 WITH locks AS (SELECT * FROM pg_locks WHERE granted),
 sources AS (SELECT database, relation FROM locks JOIN pg_class ON oid = relation
@@ -1197,19 +1207,19 @@ WHERE (strpos(query, '{comment}') = 1 OR pid IN (
 during COPY. No timeout of the server applies while it waits for the rest of a statement. A mere count that stalls
 after the server has parsed it keeps its lock too, which blocks each later ALTER TABLE.
 """
-_WRITE_RULES = f"""
+_WRITE_RULES = StableStatement(f"""
 SELECT to_json(ARRAY(
     SELECT json_build_array(attname, attnotnull, atthasdef OR attidentity <> '', attgenerated <> '', attidentity = 'a')
     FROM pg_attribute WHERE attrelid = own AND attnum > 0 AND NOT attisdropped))::text,
   (SELECT count(*) FROM pg_index WHERE indrelid = own AND (indisunique OR indisexclusion)),
   ARRAY(SELECT prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid WHERE tgrelid = own AND tgtype & 7 = 7)
-FROM CAST({PLACEHOLDER}::text AS regclass) AS own"""
+FROM CAST({PLACEHOLDER}::text AS regclass) AS own""")
 """The arguments of `WriteRules.from_rows`. The triggers are those that run BEFORE INSERT FOR EACH ROW."""
-_ALL_TRIGGERS = f"""
+_ALL_TRIGGERS = StableStatement(f"""
 SELECT DISTINCT tgname::text, prosrc FROM to_regclass({PLACEHOLDER}::text) AS own
 JOIN pg_trigger ON tgrelid IN (SELECT own UNION SELECT relid FROM pg_partition_tree(own))
-JOIN pg_proc ON pg_proc.oid = tgfoid WHERE NOT tgisinternal AND tgenabled IN ('O', 'A')"""
-_SEQUENCES = f"""
+JOIN pg_proc ON pg_proc.oid = tgfoid WHERE NOT tgisinternal AND tgenabled IN ('O', 'A')""")
+_SEQUENCES = StableStatement(f"""
 SELECT attname::text, seqrelid::regclass::text FROM pg_attribute
 JOIN pg_type ON pg_type.oid = atttypid AND typcategory = 'N'
 CROSS JOIN LATERAL (
@@ -1220,7 +1230,7 @@ CROSS JOIN LATERAL (
     WHERE adrelid = attrelid AND adnum = attnum AND refclassid = 'pg_class'::regclass
       AND pg_get_expr(adbin, adrelid) ~ '^[(]*nextval[(][^()]*[)]+(::[a-z]+)?$') AS used (id)
 JOIN pg_sequence ON seqrelid = used.id
-WHERE attrelid = to_regclass({PLACEHOLDER}::text) AND attnum > 0 AND NOT attisdropped"""
+WHERE attrelid = to_regclass({PLACEHOLDER}::text) AND attnum > 0 AND NOT attisdropped""")
 """The sequences of identity columns, and those whose next value is the default of a number, whoever owns them."""
 _ADVANCE_SEQUENCE = f"""
 SELECT setval(seqrelid, used) FROM pg_sequence, {{name}} AS state, LATERAL (
@@ -1244,7 +1254,7 @@ _SERIALS = f"""
 SELECT attname::text FROM pg_attribute JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
 WHERE attrelid = {PLACEHOLDER}::text::regclass AND attnotnull AND pg_get_expr(adbin, adrelid) LIKE 'nextval(%'
   AND atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype)"""
-_COPY_CHANGES = f"SELECT ARRAY({_SERIALS}), ARRAY({_RELAXATIONS}), ({_PARTITION_BOUNDS})"
+_COPY_CHANGES = StableStatement(f"SELECT ARRAY({_SERIALS}), ARRAY({_RELAXATIONS}), ({_PARTITION_BOUNDS})")
 _FOREIGN_KEYS = f"""
 SELECT fk.oid, (SELECT nspname::text FROM pg_namespace WHERE oid = nullif(other.relnamespace, own.relnamespace)),
        other.relname::text, child.attname::text, parent.attname::text,

@@ -2,15 +2,23 @@
 
 Every statement needs our settings, such as the timeouts and the format of dates. Each transaction sets them for itself,
 because a pooler may give the next one another server process. A connection that has a server process for itself also
-sets them once for its session. A single statement can then run without a transaction.
+sets them once for its session. A single statement can then run without a transaction, and frequent ones stay
+prepared.
 
 The server names its process at the login. A pooler has none at that time and makes a number up, which gives it away.
 """
 
 import contextlib
 import dataclasses
-from collections.abc import AsyncIterator, Mapping
+import secrets
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
+
+from plugins.sql.database import Row
+
+PRIMARY_HINT = "/*NO LOAD BALANCE*/"
+"""Keeps Pgpool-II from sending a statement outside of transactions to a standby."""
+MAX_PREPARED_STATEMENTS = 100
 
 Variables = Mapping[str, object]
 """Settings of the server, by name."""
@@ -23,6 +31,7 @@ class Session:
     is_configured: bool = False
     variables: Variables | None = None
     """The settings that apply outside of transactions. None behind a pooler, and before `configure`."""
+    _prepared: dict[str, Any] = dataclasses.field(default_factory=dict)
 
     async def configure(self, connection: Any, variables: Variables) -> None:
         """Apply the settings to the session, unless a pooler shares it with other clients."""
@@ -31,6 +40,17 @@ class Session:
         self.is_configured = True
         if status == "SELECT 1":
             self.variables = variables
+
+    async def fetch_prepared(self, connection: Any, text: str, values: Sequence[Any]) -> Sequence[Row]:
+        """Run a `StableStatement`, and keep it prepared if the session is our own."""
+        if self.variables is None:
+            return list(await connection.fetch(text, *values))
+
+        if text not in self._prepared:
+            if len(self._prepared) >= MAX_PREPARED_STATEMENTS:
+                self._prepared.clear()  # the driver then closes them on the server
+            self._prepared[text] = await connection.prepare(text, name=f"collect_{secrets.token_hex(8)}")
+        return list(await self._prepared[text].fetch(*values))
 
 
 def format_settings(variables: Variables, *, is_local: bool) -> str:

@@ -309,6 +309,15 @@ class SqlCondition(msgspec.Struct, frozen=True):
 EVERY_ROW = SqlCondition("1 = 1")
 
 
+class StableStatement(str):
+    """A frequent statement on the catalogue or the state tables. A dialect may keep it prepared, to save a round trip.
+
+    It must name no table of the user, because the types of its parameters and of its result must never change.
+    """
+
+    __slots__ = ()
+
+
 class RowPage(NamedTuple):
     """Rows that were read.
 
@@ -1015,7 +1024,7 @@ class DatabaseWriter(DatabaseRole[D_co]):
     async def upsert_row(self, table: str, row: Mapping[str, Any], key: Sequence[str]) -> None:
         """Insert or update one row of a table of the sink's own, whose column names need no quotes."""
         insert = f"INSERT INTO {table} ({', '.join(row)}) VALUES ({', '.join(PLACEHOLDER * len(row))})"  # noqa: S608
-        await self._db.execute(f"{insert} {self.build_upsert_clause(list(row), key)}", *row.values())
+        await self._db.execute(StableStatement(f"{insert} {self.build_upsert_clause(list(row), key)}"), *row.values())
 
     @abc.abstractmethod
     async def insert_rows(

@@ -14,7 +14,7 @@ from collect_node.plugin import Field, Permanent, SinkHistory
 from collect_node.plugin.evolution import build_twin_error
 from collect_node.plugin.tables import DELETED_AT, STREAM_PLACEHOLDER, check_added_values
 from collect_node.plugin.types import INTEGER_RANGES
-from plugins.sql.database import PLACEHOLDER, Column, Row, SqlCondition, TableSchema
+from plugins.sql.database import PLACEHOLDER, Column, Row, SqlCondition, StableStatement, TableSchema
 from plugins.sql.writing.schema_manager import SinkPart, index_columns
 from plugins.sql.writing.state import TABLES
 from plugins.tables.scopes import name_shared_owner
@@ -95,7 +95,7 @@ class TableOwnership(SinkPart):
     async def refresh_claims(self, only: str = "") -> None:
         """Read the claims that were stored since the last call. `only`: a single table, which is faster."""
         where = self._match_claims(only)
-        statement = f"SELECT name, claim, field FROM {self.state.quoted_claims} WHERE {where.text}"
+        statement = StableStatement(f"SELECT name, claim, field FROM {self.state.quoted_claims} WHERE {where.text}")
         self._remember_claims(await self.db.fetch_rows(statement, *where.values))
 
     def _match_claims(self, only: str = "") -> SqlCondition:
@@ -114,7 +114,7 @@ class TableOwnership(SinkPart):
         if self.schemas.scope:
             return ()
         writers = f"SELECT task FROM {self.state.quoted_names[TABLES]} WHERE name = {PLACEHOLDER}"
-        statement = (
+        statement = StableStatement(
             f"SELECT DISTINCT {columns} FROM {self.state.quoted_claims} "
             f"WHERE task IN ({writers} AND task <> {PLACEHOLDER}) "
             f"AND name = {PLACEHOLDER} AND claim IN ({', '.join(PLACEHOLDER * len(kinds))})"

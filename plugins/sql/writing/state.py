@@ -32,7 +32,16 @@ from collect_node.plugin.runs import (
 )
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from collect_node.plugin.tables import MAX_LISTED_WRITERS, STREAM_PLACEHOLDER
-from plugins.sql.database import PLACEHOLDER, STATE_MARKER, STATE_SCHEMA, STATE_TABLE_LIST, Database, Row, SqlCondition
+from plugins.sql.database import (
+    PLACEHOLDER,
+    STATE_MARKER,
+    STATE_SCHEMA,
+    STATE_TABLE_LIST,
+    Database,
+    Row,
+    SqlCondition,
+    StableStatement,
+)
 from plugins.sql.state_place import StatePlace
 
 TARGETS = STATE_MARKER
@@ -122,7 +131,7 @@ class StateTables:
         names = self.quoted_names
         own, own_values = self.build_where()
         bookmarks_row, bookmarks_values = self.build_where(**BOOKMARKS_KEY)
-        statement = (
+        statement = StableStatement(
             "SELECT NULL, NULL, NULL, published_generation, published, state_format, "
             f"(SELECT identity FROM {names[IDENTITIES]} WHERE {own}), "
             f"(SELECT high FROM {names[POSITIONS]} WHERE {bookmarks_row}) "
@@ -164,7 +173,9 @@ class StateTables:
         key = list(self._scope)
         placeholders = ", ".join(PLACEHOLDER * len(row))
         insert = f"INSERT INTO {self.quoted_names[TARGETS]} ({', '.join(row)}) VALUES ({placeholders})"
-        await self._db.execute(f"{insert} {self._db.writer.build_upsert_clause(key, key)}", *row.values())
+        await self._db.execute(
+            StableStatement(f"{insert} {self._db.writer.build_upsert_clause(key, key)}"), *row.values()
+        )
 
     async def lower_fence(self) -> None:
         """Undo `fence_older_runs` for a generation that was never published."""
@@ -204,7 +215,7 @@ class StateTables:
     async def find_other_writer(self, name: str) -> str:
         """Return another task that fills the table, or "" if there is none."""
         where = f"name = {PLACEHOLDER} AND task <> {PLACEHOLDER}"
-        statement = f"SELECT task FROM {self.quoted_names[TABLES]} WHERE {where} LIMIT 1"
+        statement = StableStatement(f"SELECT task FROM {self.quoted_names[TABLES]} WHERE {where} LIMIT 1")
         rows = await self._db.fetch_rows(statement, name, self._scope["task"])
         return rows[0][0] if rows else ""
 
@@ -275,7 +286,7 @@ class StateTables:
         """Select the rows of a state table that belong to this task and target."""
         text, values = self.build_where(**where)
         return await self._db.fetch_rows(
-            f"SELECT {columns} FROM {self.quoted_names[table]} WHERE {text}{lock}", *values
+            StableStatement(f"SELECT {columns} FROM {self.quoted_names[table]} WHERE {text}{lock}"), *values
         )
 
     async def upsert_row(self, table: str, row: dict[str, Any], *key: str) -> None:
