@@ -200,7 +200,7 @@ class Postgresql(ServerDatabase):
 
         super().__init__(settings, (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError))
         self.connection: Any = None
-        self._session = Session()
+        self._session = Session(is_configured=settings.url.has_pooler)
         self._handed_over = False
         self._queue: list[str] | None = None
         """The statements that `queue_statements` has not sent yet. None outside of its block."""
@@ -272,7 +272,7 @@ class Postgresql(ServerDatabase):
         text = _number_placeholders(statement)
         if not self._in_transaction:
             await self._configure_session()
-        if self._in_transaction or self._needs_local_settings:
+        if self._in_transaction or not self._session_has_settings:
             async with self.ensure_transaction():
                 yield text
             return
@@ -288,17 +288,17 @@ class Postgresql(ServerDatabase):
             raise
 
     async def _configure_session(self) -> None:
-        """Borrow a connection whose session is configured. After each call, the pool may lend a sink another one."""
+        """Borrow a connection, and configure a new session. The pool may then lend a sink another new one."""
         await self._borrow_connection()
-        while not self._session.is_configured:
+        if not self._session.is_configured:
             async with self.guard_call():
                 await self._session.configure(self.connection, self._choose_variables(self._usual_lock_wait))
             await self._borrow_connection()
 
     @property
-    def _needs_local_settings(self) -> bool:
-        """Whether the session is known to have other settings, as behind a pooler or within `avoid_lock_waits`."""
-        return self._session.is_configured and self._session.variables != self._choose_variables()
+    def _session_has_settings(self) -> bool:
+        """It never has them behind a pooler, nor within `avoid_lock_waits`."""
+        return self._session.variables == self._choose_variables()
 
     @contextlib.asynccontextmanager
     async def queue_statements(self) -> AsyncIterator[None]:
@@ -413,7 +413,9 @@ class Postgresql(ServerDatabase):
 
     def combine_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Share one transaction if each statement would otherwise need its own."""
-        return self.join_transaction() if self._needs_local_settings else contextlib.nullcontext()
+        if self._session.is_configured and not self._session_has_settings:
+            return self.join_transaction()
+        return contextlib.nullcontext()
 
     def join_transaction(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Run the block in the open transaction, which may be that of a snapshot, or else in a new one."""

@@ -70,7 +70,7 @@ _OTHER_PARAMETERS = {
     "connect_timeout": (r"[0-9]{1,3}", "seconds, up to 999"),
     "application_name": (r"[A-Za-z0-9 _.-]{0,50}", "up to 50 letters, digits, spaces and _.-"),
     "charset": (r"utf8(mb4)?", "utf8mb4"),
-    "pgbouncer": (r"true|false", "true or false"),  # connections always work through a pooler
+    "pgbouncer": (r"true|false", "true or false"),
     "socket": (r"/[^\x00-\x1f]+", "the absolute path of a Unix socket"),
     "target_session_attrs": ("|".join(_ROLES), ", ".join(_ROLES)),
     "supa": (r"[\w.-]*", "a label"),  # Supabase adds it, and it means nothing to the server
@@ -155,6 +155,8 @@ class DatabaseUrl(msgspec.Struct, frozen=True, kw_only=True):
     application_name: str = ""
     socket: str = ""
     is_chain_enough: bool = False
+    has_pooler: bool = False
+    """The user says that a pooler shares the sessions. Otherwise each connection finds that out."""
 
     @property
     def server(self) -> str:
@@ -229,6 +231,7 @@ def _parse_server_url(url: str, dialect: Dialect) -> DatabaseUrl:
         connect_timeout=int(parameters.get("connect_timeout", 0)),
         application_name=parameters.get("application_name", ""),
         socket=parameters.get("socket", ""),
+        has_pooler=parameters.get("pgbouncer", "").lower() == "true",
         is_chain_enough=bool(modes) and modes <= _CHAIN_ONLY_MODES,
     )
 

@@ -13,21 +13,23 @@ async def connect(url: str) -> Database:
     return await ConnectionSettings(url=parse_database_url(url), timeout=7, target=".t").create_database().connect()
 
 
-@pytest.mark.parametrize("server", ["postgresql", "pgbouncer"])
+@pytest.mark.parametrize(
+    ("server", "query"), [("postgresql", ""), ("postgresql", "?pgbouncer=true"), ("pgbouncer", "")]
+)
 @pytest.mark.parametrize("kind", [str, StableStatement])
 async def test_a_lone_statement_has_our_settings_and_leaves_none_to_others(
-    postgresql: str, server: str, kind: type[str], request: pytest.FixtureRequest
+    postgresql: str, server: str, query: str, kind: type[str], request: pytest.FixtureRequest
 ) -> None:
     base = ScratchDatabase(postgresql)
     base.run(f"ALTER DATABASE {base.name} SET bytea_output = escape")
-    base.url = f"{request.getfixturevalue(server)}/{base.name}"
+    base.url = f"{request.getfixturevalue(server)}/{base.name}{query}"
     settings = "SELECT current_setting('bytea_output') AS output, current_setting('statement_timeout') AS timeout"
     has_transaction = "EXISTS (SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'advisory')"
 
     async with await connect(base.url) as db:
         for _ in range(4):
             [row] = await db.fetch_rows(kind(f"{settings}, {has_transaction}"))
-            assert tuple(row) == ("hex", "7s", server == "pgbouncer")
+            assert tuple(row) == ("hex", "7s", "pgbouncer" in server + query)
             assert base.fetch_rows(settings) == [{"output": "escape", "timeout": "0"}]
         with db.avoid_lock_waits():
             assert (await db.fetch_rows("SHOW lock_timeout"))[0][0] == "100ms"
