@@ -41,7 +41,7 @@ help:
 	@echo "make check     check style, types and the documentation site, and install the wheels in empty environments"
 	@echo "make fmt       format the code"
 	@echo "make docs      update the generated parts of the documentation and build its site in site/; make docs-serve shows it"
-	@echo "make servers   install ClickHouse, Kafka, MongoDB, MySQL 8, PostgreSQL 18, SeaweedFS, pandas, Polars and Jupyter for make test-all (needs micromamba and Maven)"
+	@echo "make servers   install ClickHouse, Django, Kafka, MongoDB, MySQL 8, PostgreSQL 18, SeaweedFS, pandas, Polars and Jupyter for make test-all (needs micromamba and Maven)"
 	@echo "make sim       SEEDS=300 SECONDS=600: run the core in a simulated mesh with faults"
 	@echo "make chaos     run real nodes under load, and kill, stop and partition them (needs root)"
 	@echo "make bench     measure what a task costs; ONLY=list shows the other benchmarks"
@@ -80,7 +80,7 @@ $(POSTGRESQL18)/bin/postgres: | $(SERVERS)/bin/weed
 	rm -rf $(POSTGRESQL18)
 	micromamba create --yes --quiet --prefix ./$(POSTGRESQL18) --channel conda-forge postgresql=18
 
-servers: $(SERVERS)/bin/weed $(POSTGRESQL18)/bin/postgres .venv-clickhouse/ready .venv-frames/ready .kafka-server/ready
+servers: $(SERVERS)/bin/weed $(POSTGRESQL18)/bin/postgres .venv-clickhouse/ready .venv-django/ready .venv-frames/ready .kafka-server/ready
 
 .kafka-server/ready: tests/plugins/kafka/pom.xml
 	@command -v mvn >/dev/null || { echo "make servers needs Java 17 and Maven for Kafka: apt-get install maven"; exit 1; }
@@ -213,9 +213,10 @@ connectors: $(VENV)/ready .venv-clickhouse/ready
 .venv-airflow/ready: TOOL = apache-airflow~=3.1
 .venv-dagster/ready: TOOL = dagster
 .venv-clickhouse/ready: TOOL = chdb-core~=26.11
+.venv-django/ready: TOOL = django~=5.2 djangorestframework~=3.16 strawberry-graphql~=0.350.0 strawberry-graphql-django~=0.99.0
 # Not in $(VENV): pyarrow imports pandas if it is there, which slows each process and hides a missing dependency.
 .venv-frames/ready: TOOL = pandas~=3.0 polars~=2.0 ipykernel~=7.0
-.venv-airflow/ready .venv-clickhouse/ready .venv-dagster/ready .venv-frames/ready:
+.venv-airflow/ready .venv-clickhouse/ready .venv-dagster/ready .venv-django/ready .venv-frames/ready:
 	$(PYTHON) -m venv $(@D)
 	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check $(TOOL)
 	@touch $@
@@ -233,7 +234,7 @@ check-platforms: $(VENV)/ready
 	for system in darwin win32; do $(BIN)/mypy --platform $$system --cache-dir .mypy_cache/$$system \
 		-p collect_node -p gossip -p node -p plugins -p sharding -p state -p tui || exit 1; done
 
-interop: $(VENV)/ready .venv-interop/drivers $(if $(ONLY),,check-platforms)
+interop: $(VENV)/ready .venv-django/ready .venv-interop/drivers $(if $(ONLY),,check-platforms)
 	$(BIN)/python -m pytest -v -rfEs --tb=short -o python_files='check_*.py' -o pythonpath=.venv-interop/drivers \
 		tests/interop -k '$(ONLY)' $(PYTEST_ARGS)
 

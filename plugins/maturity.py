@@ -36,7 +36,8 @@ PLUGINS = {
     "kafka-changes": Maturity("stable", "with Apache Kafka and Debezium"),
     "delta": Maturity("stable", "with deltalake and Spark"),
     "iceberg": Maturity("stable", "with pyiceberg, Spark and SQL catalogs"),
-    **dict.fromkeys(("http", "crawl", "feed"), Maturity("beta", "with our own web servers, not with public ones")),
+    "http": Maturity("stable", "with Django REST framework; the source also with Gitea, WordPress and others"),
+    **dict.fromkeys(("crawl", "feed"), Maturity("beta", "with our own web servers, not with public ones")),
     "singer": Maturity("stable", "with published taps and targets"),
     "airbyte": Maturity("beta", "with Airbyte's CDK, not with a published connector"),
 }

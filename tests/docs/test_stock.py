@@ -28,6 +28,7 @@ BLOCKS = {
     ("files.md", "python"): 1,  # test_readers.py
     ("http.md", "toml part"): 7,  # test_tasks.py
     ("move-an-application.md", "sql"): 2,  # tests/interop/check_applications.py
+    ("http.md", "toml graphql"): 1,  # tests/plugins/http/test_django.py
     ("curl.md", "sh curl"): 6,  # test_curl.py
     ("orchestration.md", "toml steps"): 1,  # tests/integration/test_orchestration.py
     ("orchestration.md", "toml chain"): 2,  # tests/integration/test_orchestration.py

@@ -3,6 +3,7 @@
 Each file `check_NAME.py` is a module of pytest, so a new one joins by its name, and `ONLY=NAME` selects it.
 
     applications     what `check_applications` needs of an application; each has a module: gitea, mediawiki, synapse
+    check_apis       reads the APIs of Gitea, WordPress and MediaWiki, GraphQL and OData, over two days
     check_applications  moves applications into their own PostgreSQL schemas, following only what the command prints
     check_consumers  gives our change events to Flink and Iceberg, through Consumers.java
     check_databases  copies real databases into five kinds of sinks, and into their own empty schemas
@@ -14,7 +15,8 @@ Each file `check_NAME.py` is a module of pytest, so a new one joins by its name,
     check_windows    installs the wheel in Windows' own Python under Wine, and runs the commands there
     databases        creates these databases as their applications do
     debezium         installs and runs Kafka Connect with Debezium
-    downloads        fetches Debian packages, PyPI applications and Maven artifacts, once
+    downloads        fetches Debian and npm packages, PyPI applications and Maven artifacts, once
+    odata            installs and runs an OData service
     oracle           reads a source and its copy with each system's own driver, and compares all values
     spark            installs and runs Spark, with Delta Lake and Iceberg
 """

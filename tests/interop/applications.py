@@ -42,13 +42,13 @@ class JsonApi:
     """A client of an application's HTTP API."""
 
     def __init__(self, url: str, authorization: str = "") -> None:
-        self._url = url
+        self.url = url
         self._headers = {"Authorization": authorization} if authorization else {}
 
     def call(self, method: str, path: str, **body: object) -> Any:
         data = None if method == "GET" else json.dumps(body).encode()
         headers = {"Content-Type": "application/json", **self._headers}
-        request = urllib.request.Request(self._url + path, data, headers, method=method)
+        request = urllib.request.Request(self.url + path, data, headers, method=method)
         try:
             with urllib.request.urlopen(request, timeout=120) as response:
                 return json.loads(response.read() or "null")

@@ -50,6 +50,15 @@ def install_conda_package(name: str, version: str) -> Path:
     return folder / "bin"
 
 
+def install_npm_packages(name: str, *packages: str) -> Path:
+    """Return a folder `node_modules` that has these packages."""
+    folder = CACHE / name
+    if not (folder / "ready").exists():
+        run_program(find_program("npm"), "install", "--prefix", folder, "--ignore-scripts", "--no-audit", *packages)
+        (folder / "ready").touch()
+    return folder / "node_modules"
+
+
 def fetch_jars(folder: Path, artifact: str) -> Path:
     """Put `GROUP:NAME:VERSION` and its dependencies into a folder, unless that exists."""
     if not folder.exists():

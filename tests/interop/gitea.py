@@ -13,6 +13,7 @@ from tests.interop.applications import Application, JsonApi, serve
 from tests.interop.downloads import install_conda_package, run_program
 from tests.support.ports import reserve_ports
 
+AUTHORIZATION = f"Basic {base64.b64encode(b'ada:long-enough').decode()}"
 SETTINGS = """
 WORK_PATH = {folder}
 [database]
@@ -46,7 +47,7 @@ class Gitea(Application):
 
     def write(self, url: str, label: str) -> None:
         name = uuid.uuid4().hex
-        with self._serve(url) as api:
+        with self.serve(url) as api:
             api.call("POST", "/orgs", username=name)
             api.call("POST", "/user/repos", name=name, description=label, auto_init=True, issue_labels="Default")
             for repository in api.call("GET", "/user/repos"):
@@ -58,7 +59,7 @@ class Gitea(Application):
                 api.call("POST", f"{path}/releases", tag_name=name, name=label)
 
     def read(self, url: str) -> set[str]:
-        with self._serve(url) as api:
+        with self.serve(url) as api:
             oldest = min(api.call("GET", "/user/repos"), key=lambda repository: repository["id"])
             path = f"/repos/{oldest['full_name']}"
             fields = {"issues?state=closed": "title", "issues/comments": "body", "releases": "name"}
@@ -74,8 +75,8 @@ class Gitea(Application):
         return [*user, f"HOME={self.folder}", install_conda_package("gitea", "1.25") / "gitea", "--config", file]
 
     @contextlib.contextmanager
-    def _serve(self, url: str) -> Iterator[JsonApi]:
+    def serve(self, url: str) -> Iterator[JsonApi]:
         port = reserve_ports(1)
         address = f"http://127.0.0.1:{port}/api/v1"
         with serve([*self._configure(url, port), "web"], f"{address}/version", self.folder / "gitea.log"):
-            yield JsonApi(address, f"Basic {base64.b64encode(b'ada:long-enough').decode()}")
+            yield JsonApi(address, AUTHORIZATION)
