@@ -33,7 +33,7 @@ REPOSITORY = "/repos/ada/app"
 GITEA_TASK = """
 mode = "incremental"
 source = { plugin = "http", url = "URL", headers = { Authorization = "AUTHORIZATION" } }
-sink = { plugin = "sql", path = "dwh.duckdb" }
+sink = { plugin = "sql", path = "dwh.duckdb", table = "{stream}" }
 
 [streams.changes]
 source = { url = "/issues", params = { state = "all", since = "{since}" } }
