@@ -150,7 +150,7 @@ def test_wordpress(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     def copy_and_compare() -> int:
         warehouse.copy(url, SINK)
         options = ("--sink-table=changes", "--incremental=modified", "--key=id")
-        written = warehouse.copy(url + "?modified_after={since}", SINK, *options)
+        written = warehouse.copy(url, SINK, "--set=source.params.modified_after={since}", *options)
         for table in ("posts", "changes"):
             warehouse.assert_equal(table, POSTS, "wp_posts WHERE post_type = 'post' AND post_status = 'publish'")
         return written
@@ -193,8 +193,8 @@ def test_mediawiki(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     def copy_and_compare() -> int:
         warehouse.copy(url + "&list=allpages", SINK, "--sink-table=pages")
         warehouse.assert_equal("pages", PAGES, "page")
-        options = ("--sink-table=edits", "--incremental=timestamp", "--key=rcid")
-        written = warehouse.copy(url + "&list=recentchanges&rcdir=newer&rcstart={since}", SINK, *options)
+        options = ("--sink-table=edits", "--incremental=timestamp", "--key=rcid", "--set=source.params.rcstart={since}")
+        written = warehouse.copy(url + "&list=recentchanges&rcdir=newer", SINK, *options)
         warehouse.assert_equal("edits", EDITS, "recentchanges")
         return written
 
@@ -231,7 +231,7 @@ def test_odata(tmp_path: Path) -> None:
         warehouse = Warehouse(tmp_path, partial(odata.select_rows, api))
         warehouse.copy(api.url + path, SINK)
         options = ("--sink-table=changes", "--incremental=modifiedAt", "--key=ID")
-        written = warehouse.copy(api.url + path + "?$filter=modifiedAt gt {since}", SINK, *options)
+        written = warehouse.copy(api.url + path, SINK, "--set=source.params.$filter=modifiedAt gt {since}", *options)
         for table in ("Books", "changes"):
             warehouse.assert_equal(table, BOOKS, "Shop_Books")
         return written

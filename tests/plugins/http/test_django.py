@@ -110,8 +110,8 @@ def test_an_address_is_enough(shop: Shop, tmp_path: Path, pagination: str) -> No
 
 def test_several_endpoints_follow_their_changes(shop: Shop, tmp_path: Path) -> None:
     warehouse = Warehouse(tmp_path, shop.run_sql)
-    command = [shop.url + "/{stream}/?since={since}", SINK, *SIGN_IN, "--incremental=updated_at", "--key=id"]
-    command += [f"--table={name}" for name in PAGINATIONS]
+    command = [shop.url + "/{stream}/", SINK, *SIGN_IN, "--incremental=updated_at", "--key=id"]
+    command += ["--set=source.params.since={since}", *(f"--table={name}" for name in PAGINATIONS)]
     warehouse.copy(*command)
     for table in PAGINATIONS:
         warehouse.assert_equal(table, FIRST_DAY, "orders")
