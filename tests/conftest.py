@@ -29,7 +29,7 @@ from tests.support.event_loops import patch_event_loops
 from tests.support.ports import NO_METADATA_SERVICE
 from tests.support.repetitions import IS_CAMPAIGN, is_campaign_case
 
-pytest_plugins = ["tests.forking.plugin", "tests.support.servers"]
+pytest_plugins = ["tests.forking.plugin", "tests.support.servers", "tests.support.suppressed_errors"]
 
 # Every run draws the same examples, so that a commit passes or fails for good. `make fuzz` explores others.
 settings.register_profile("explore", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow])

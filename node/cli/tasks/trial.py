@@ -175,6 +175,7 @@ async def open_job(
     `connections`: see `export_connections`. `step`: what an error message begins with. `is_command`: see
     `NetworkRules`.
     """
+    from node.execution.host.fallbacks import locate_error
     from node.execution.host.grants import Grants
     from node.execution.host.plugin_context import PluginCounters
     from node.execution.host.plugin_host import PluginHost
@@ -183,7 +184,7 @@ async def open_job(
     from node.execution.host.roots import build_roots
     from node.execution.host.sandbox import Sandboxes
     from node.execution.host.secrets import Secrets
-    from node.execution.jobs.job import classify_error, locate_error
+    from node.execution.jobs.job import classify_error
     from node.security.data_keys import load_secrets_cipher
     from plugins.http.session import SessionPool
     from plugins.network.net import NetworkRules

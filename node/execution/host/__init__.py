@@ -11,6 +11,7 @@
     credentials        the connections and secrets that a job has read
     rotation           lets one job at a time spend a single-use token, and keeps its successor
     notices            the warnings, alerts and log lines of a job
+    fallbacks          reports a bug that only makes a job take a slower path
     plugins            creates and initializes the plugins that a task names
     endpoint_source    presents the endpoints of an API as one source with several streams
     plugin_context     what a plugin can use: rate limit, counters, named locks

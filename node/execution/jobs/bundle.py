@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, Checkpoint, PositionMoved, RecordError, RecordsRefused, Verifiable
 from node.core.protocol.jobs import JobBundle, JobCounts, JobKey, JobReport
 from node.execution.checks.empty_input import replaces_rows
+from node.execution.host.fallbacks import report_unexpected_error
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import JobPlugins
@@ -266,7 +267,8 @@ class BundleQueue:
     def start_bundle(self, number: int, bundle: JobBundle) -> None:
         try:
             run = BundleRun(number, bundle, self._host)
-        except Exception:  # noqa: BLE001 -- each job meets the same error, and reports it
+        except Exception as error:  # noqa: BLE001 -- each job meets the same error, and reports it
+            report_unexpected_error(error, self._host.log)
             self._emit(BundleProgress(number, left=dict.fromkeys(bundle.specs), last=True))
             return
         self._queue.append(run)

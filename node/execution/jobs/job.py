@@ -15,7 +15,6 @@ import asyncio
 import contextlib
 import errno
 import functools
-import traceback
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -49,6 +48,7 @@ from node.core.protocol.jobs import (
 )
 from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
+from node.execution.host.fallbacks import locate_error
 from node.execution.host.job_calls import EraseJob, EraseResult, SlotJob
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugin_host import PluginHost
@@ -625,9 +625,3 @@ def classify_error(error: BaseException, step: str, secrets: Iterable[str]) -> J
             return JobFailure(_ERRNO_CODES.get(error.errno or 0, "io"), message, retryable=True, expected=False)
         case _:
             return JobFailure("error", message, retryable=True, expected=False)
-
-
-def locate_error(error: BaseException) -> str:
-    """Return where the exception was raised, as `file:line in function`. The source line may hold secrets."""
-    frames = traceback.extract_tb(error.__traceback__)
-    return f"{frames[-1].filename}:{frames[-1].lineno} in {frames[-1].name}" if frames else ""

@@ -35,6 +35,7 @@ from node.execution.checks.shared_names import bind_sampled_names, bind_shared_n
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.binding import MAX_LISTED_NAMES, suggest_name
 from node.execution.host.facts import JobFacts
+from node.execution.host.fallbacks import suppress_shortcut_error
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.omissions import report_omitted_tables
@@ -172,7 +173,7 @@ class RunPlanner:
 
     async def _describe_ahead(self, source: Source, names: Sequence[str]) -> None:
         if isinstance(source, ReadsSmallStreams):
-            with contextlib.suppress(Exception):  # each stream meets it again
+            with suppress_shortcut_error(self._plugins.notices.log_event):
                 spec = self._facts.spec
                 await source.describe_ahead([name for name in names if not streams.merge_stream_rules(spec, name).skip])
 

@@ -39,6 +39,7 @@ from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.facts import JobFacts
+from node.execution.host.fallbacks import report_unexpected_error
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.bookmarks import add_planned_notes, build_bookmark, get_draft
@@ -92,6 +93,8 @@ def fall_back_on_error(plugins: JobPlugins) -> Iterator[None]:
             error=error.code if isinstance(error, CollectError) else type(error).__name__,
             verbose=isinstance(error, _Declined),
         )
+        if not isinstance(error, _Declined):
+            report_unexpected_error(error, plugins.notices.log_event)
 
 
 def find_group_sink(facts: JobFacts) -> type[CommitsGroups] | None:
@@ -184,8 +187,7 @@ async def commit_group(sink: Sink, commits: Sequence[RunCommit]) -> Collection[R
     try:
         return await require_capability(sink, CommitsGroups).commit_many(commits)
     except Exception as error:  # noqa: BLE001 -- one run's fault must not stop the others
-        if not isinstance(error, CollectError):
-            sink.context.log("a shared commit failed unexpectedly", error=type(error).__name__)
+        report_unexpected_error(error, sink.context.log)
         await sink.shutdown()  # the next group connects again
         return ()
 

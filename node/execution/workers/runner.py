@@ -7,7 +7,6 @@ A bundle stays together only if a job with the same plugins has succeeded here w
 """
 
 import asyncio
-import contextlib
 import itertools
 import os
 import time
@@ -24,6 +23,7 @@ from node.calls import Ask
 from node.config.credentials import CredentialsConfig
 from node.core.protocol.jobs import UNLEASED_KINDS, BundleReport, Job, JobBundle, JobKey, JobReport
 from node.execution.host.facts import JobFacts, decode_job_spec
+from node.execution.host.fallbacks import suppress_shortcut_error
 from node.execution.host.loop import JobLoop, StopReason
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import Cadence, PluginHost
@@ -331,7 +331,7 @@ class Runner:
 
     def _plan_bundle(self, bundle: JobBundle) -> _BundleEntry | None:
         """Return the entry for running the bundle as a whole, or None if its members must run one by one."""
-        with contextlib.suppress(Exception):  # each job reports the error
+        with suppress_shortcut_error(self._host.log):
             plugins = JobPlugins(self._attach_tenant_policy(bundle.first), self._host)
             simple = plugins.facts.names in self._nonblocking_plugins and can_skip_pipeline(plugins)
             if simple and (executor := self._choose_executor(plugins.facts, len(bundle.specs))) is not None:
