@@ -18,6 +18,7 @@ from state.storage.check import has_stored_state
 SIGNS_OF_USE = {
     "secrets": "connections or secrets",
     "secret-catalog": "connections or secrets",
+    "rotated-tokens": "connections or secrets",
     "access": "access tokens",
     "settings": "changed settings",
     "sites": "sites",

@@ -440,7 +440,7 @@ async def _choose_shard_count(collection: Collection, request: CollectRequest) -
     if offered == 1 or not shard_bytes:
         return offered
 
-    steps = [{"$collStats": {"storageStats": {}}}, {"$project": {"size": "$storageStats.size"}}]
+    steps: list[dict[str, Any]] = [{"$collStats": {"storageStats": {}}}, {"$project": {"size": "$storageStats.size"}}]
     try:
         async with await collection.aggregate(steps) as cursor:
             size = sum([int(part.get("size", 0)) async for part in cursor])
