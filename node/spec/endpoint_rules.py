@@ -13,7 +13,7 @@ from collect_node.schema.tasks import ProblemItem
 from node.spec.connections import CONNECTION_KEYS
 from node.spec.credentials import refuse_url_credentials
 from node.spec.model import SpecContext
-from node.spec.problems import SpecProblems, escape_pointer
+from node.spec.problems import IGNORED_OPTION, SpecProblems, escape_pointer
 from node.spec.rules import require_upgraded_mesh
 from node.spec.stream_sources import list_endpoint_names, merge_stream_options
 from node.spec.streams import narrow_to_endpoint
@@ -51,7 +51,7 @@ def check_endpoints(
         return None
 
     source = None
-    found = []
+    located = []
     names = list_endpoint_names(spec)
     for name in names:
         own = SpecProblems()
@@ -63,10 +63,10 @@ def check_endpoints(
             continue
         refuse_url_credentials(single.source, "/source", own)
         source = check_source(single, own)
-        found += [_locate_problem(spec, name, item) for item in own.items]
+        located += [_locate_problem(spec, name, item) for item in own.items]
 
-    for item, *repeats in group_pairs(((item.pointer, item.message), item) for item in found).values():
-        is_unused_default = item.pointer.startswith("/source/") and "has no effect" in item.message
+    for item, *repeats in group_pairs(((item.pointer, item.message), item) for item in located).values():
+        is_unused_default = item.pointer.startswith("/source/") and item.code == IGNORED_OPTION
         serves_other_endpoints = is_unused_default and 1 + len(repeats) < len(names)
         if not (serves_other_endpoints or problems.full):
             problems.items.append(item)

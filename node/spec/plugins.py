@@ -30,7 +30,7 @@ from node.spec.effective import COMPONENTS_SUFFIX, get_program_name
 from node.spec.functions import DIGEST_MARK, get_function_name, pin_function
 from node.spec.model import DEFAULT_ROOT, SpecContext, split_path
 from node.spec.placeholders import check_placeholders
-from node.spec.problems import MASK, SpecProblems, describe_type, redact_value, suggest_closest_word
+from node.spec.problems import IGNORED_OPTION, MASK, SpecProblems, describe_type, redact_value, suggest_closest_word
 from node.spec.stream_sources import has_endpoints
 from node.spec.streams import has_stream_keys
 from node.spec.tenant_grants import UPSTREAM, explain_grant, get_tenant_folder, owns_secret
@@ -120,7 +120,8 @@ class PluginChecker:
             problems.add(pointer, f"names the host {foreign}, which is not that of its connection", remedy=remedy)
         if not any(map(problems.has_error_at, ("/mode", "/range", "/incremental"))):  # these decide `usage`
             for problem in options.find_ignored(usage):
-                _report_option_problem(problem, pointer, problems)
+                coded = msgspec.structs.replace(problem, code=problem.code or IGNORED_OPTION)
+                _report_option_problem(coded, pointer, problems)
 
         if not self.at_sites:  # a site checks its own secrets and programs
             self._check_secrets(plugin, given, options, pointer, problems)

@@ -14,6 +14,8 @@ from node.problems import MAX_ERRORS, build_validation_error
 from plugins.options.credential_names import Certainty, rate_credential
 
 MASK = "***"
+IGNORED_OPTION = "ignored"
+"""The code of the error for an option that has no effect."""
 MAX_SHOWN_LENGTH = 200
 """Characters of a wrong value that an error repeats."""
 
