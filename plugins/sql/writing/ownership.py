@@ -65,7 +65,7 @@ class TableOwnership(SinkPart):
 
     task: str
     _claims: Claims = dataclasses.field(default_factory=dict)
-    _seen: dict[str, TableSchema] = dataclasses.field(default_factory=dict)
+    _seen: dict[str, TableSchema | None] = dataclasses.field(default_factory=dict)
     """The description of each table after which the claims were last read."""
     _other_claims: Claims = dataclasses.field(default_factory=dict)
     """`CREATED` and `DECLARED` of the other writers. Any task may widen a column that one of them has created."""
@@ -296,7 +296,7 @@ class TableOwnership(SinkPart):
         """
         if self.schemas.scope and not self.has_claim(name, TableClaim.WROTE):
             await self._record_inherited_rows(name)
-        await self.refresh_claims(name)
+        await self._refresh_column_claims(name)
 
         has_written = self.has_claim(name, TableClaim.WROTE)
         overwrites = has_written and self.has_claim(name, TableClaim.PUBLISHED) and not appends
@@ -354,11 +354,16 @@ class TableOwnership(SinkPart):
         """Find the columns whose type the user has chosen. The sink never changes these."""
         table = await self.schemas.describe_table(name)
         if table is not None and table is not self._seen.get(name):
-            await self.refresh_claims(name)
-            self._seen[name] = table
-            if self._select_fixed_columns(name, table):
-                await self._refresh_other_claims(name)
+            await self._refresh_column_claims(name)
         return self._select_fixed_columns(name, table)
+
+    async def _refresh_column_claims(self, name: str) -> None:
+        """Read the claims after the description of a table, so that they cover all its columns."""
+        table = await self.schemas.describe_table(name)
+        await self.refresh_claims(name)
+        self._seen[name] = table
+        if self._select_fixed_columns(name, table):
+            await self._refresh_other_claims(name)
 
     def _select_fixed_columns(self, name: str, table: TableSchema | None) -> set[str]:
         created = self._merge_claims(name, TableClaim.CREATED)

@@ -392,6 +392,7 @@ class SchemaManager:
             except CollectError as error:  # another shard may have made the same change just now
                 if not attempts_left or (isinstance(error, Retryable) and error.code != "conflict"):
                     raise
+            await self.track_table(name)  # the writer needs its version too, and would describe it again
         raise Permanent(f"table {name}: cannot be made to hold the rows", code="column")
 
     def build_create_table(
