@@ -32,7 +32,7 @@ from plugins.postgresql.definitions import read_definitions
 from plugins.postgresql.descriptions import ResolvedType, StoredColumn, StoredIndex, StoredTable
 from plugins.postgresql.pages import copy_page
 from plugins.postgresql.scratch import ScratchTables
-from plugins.postgresql.session import PRIMARY_HINT, Session, format_settings, release_parse_locks
+from plugins.postgresql.session import PRIMARY_HINT, ServerSession, format_settings, release_parse_locks
 from plugins.postgresql.snapshot import ImportedSnapshot, export_snapshot
 from plugins.postgresql.survey import survey_tables
 from plugins.postgresql.wire import parse_type_modifiers, record_messages
@@ -200,7 +200,7 @@ class Postgresql(ServerDatabase):
 
         super().__init__(settings, (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError))
         self.connection: Any = None
-        self._session = Session(is_configured=settings.url.has_pooler)
+        self._session = ServerSession(is_configured=settings.url.has_pooler)
         self._handed_over = False
         self._queue: list[str] | None = None
         """The statements that `queue_statements` has not sent yet. None outside of its block."""

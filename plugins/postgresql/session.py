@@ -25,7 +25,7 @@ Variables = Mapping[str, object]
 
 
 @dataclasses.dataclass
-class Session:
+class ServerSession:
     """What is known of the server's side of one connection. It moves through the pool with that connection."""
 
     is_configured: bool = False
