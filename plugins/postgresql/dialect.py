@@ -300,6 +300,11 @@ class Postgresql(ServerDatabase):
         """It never has them behind a pooler, nor within `avoid_lock_waits`."""
         return self._session.variables == self._choose_variables()
 
+    @property
+    def _needs_local_settings(self) -> bool:
+        """Whether it is already known that each statement needs a transaction."""
+        return self._session.is_configured and not self._session_has_settings
+
     @contextlib.asynccontextmanager
     async def queue_statements(self) -> AsyncIterator[None]:
         """Statements without parameters, and inserts of a few rows, wait for the next statement of another kind."""
@@ -408,14 +413,18 @@ class Postgresql(ServerDatabase):
 
     async def begin_snapshot(self) -> None:
         """Begin without a SELECT, which would take the snapshot. The caller may first import one, or lock a table."""
-        local = "".join(f"; SET LOCAL {name} = '{value}'" for name, value in self._choose_variables().items())
+        await self._configure_session()
+        present = self._session.variables or {}
+        missing = {name: value for name, value in self._choose_variables().items() if present.get(name) != value}
+        local = "".join(f"; SET LOCAL {name} = '{value}'" for name, value in missing.items())
         await self._begin(f"BEGIN READ ONLY, ISOLATION LEVEL REPEATABLE READ{local}", read_only=True)
+
+    def guard_plain_reads(self) -> contextlib.AbstractAsyncContextManager[None]:
+        return self.transaction(read_only=True) if self._needs_local_settings else contextlib.nullcontext()
 
     def combine_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Share one transaction if each statement would otherwise need its own."""
-        if self._session.is_configured and not self._session_has_settings:
-            return self.join_transaction()
-        return contextlib.nullcontext()
+        return self.join_transaction() if self._needs_local_settings else contextlib.nullcontext()
 
     def join_transaction(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Run the block in the open transaction, which may be that of a snapshot, or else in a new one."""
@@ -774,7 +783,7 @@ class PostgresqlReader(DigestingReader[Postgresql]):
 
     async def prefer_index_order(self) -> None:
         """Forbid sorting. Without statistics, as after a load, each page would sort the rest of the shard."""
-        await self._db.execute("SET LOCAL enable_sort = off; SET LOCAL jit = off")
+        await self._db.execute("SELECT set_config('enable_sort', 'off', true), set_config('jit', 'off', true)")
 
     async def copy_page(self, statement: str, values: Sequence[Any], kinds: Sequence[str], max_bytes: int) -> RowPage:
         async with self._db.ensure_transaction():

@@ -544,6 +544,13 @@ class Database(abc.ABC):
             self._in_block = False
         await self.end_transaction(commit=not read_only)
 
+    def guard_plain_reads(self) -> contextlib.AbstractAsyncContextManager[None]:
+        """Surround reads of the catalogue or of stored tables. A dialect may spare them the transaction.
+
+        MySQL must not: it may run the functions of a view in order to describe it.
+        """
+        return self.transaction(read_only=True)
+
     def combine_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Run the block in one transaction if that saves round trips. The block must not continue after an error."""
         return contextlib.nullcontext()

@@ -3,6 +3,7 @@
 import datetime as dt
 import itertools
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,7 +16,7 @@ from collect_node.plugin.testing import SinkTarget, check_sink, check_source, ma
 from plugins.mongodb.changes import MongoChanges
 from plugins.mongodb.sink import MongoSink
 from plugins.mongodb.source import MongoSource
-from tests.plugins.sample_data import make_request
+from tests.plugins.sample_data import collect_run, make_request
 
 pytestmark = [
     pytest.mark.core,
@@ -112,6 +113,18 @@ async def test_documents_of_all_sizes_are_read_in_bounded_batches(
     await source.shutdown()
     assert [record["_id"] for batch in batches for record in batch.records] == list(range(480))
     assert max(batch.bytes for batch in batches) < 1_300_000
+
+
+@pytest.mark.parametrize(("width", "shards"), [(10, 1), (1100, 2), (5000, 4)])
+async def test_larger_documents_get_more_shards(
+    mongodb: str, database: Database[dict[str, Any]], width: int, shards: int
+) -> None:
+    database.rows.insert_many([{"_id": number, "text": "x" * width} for number in range(200)])
+    options = MongoSource.Options(url=build_url(mongodb, database), collection="rows")
+    request = make_request(hints={"shards": 4, "shard_bytes": 100_000})
+    plans, records, _ = await collect_run(MongoSource, options, Path(), request)
+    assert len(plans) == shards
+    assert sorted(record["_id"] for record in records) == list(range(200))
 
 
 async def test_ids_of_mixed_types_are_all_read(mongodb: str, database: Database[dict[str, Any]]) -> None:

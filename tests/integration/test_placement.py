@@ -90,6 +90,7 @@ async def test_tables_arrive_and_can_be_compared_repaired_and_erased(
         "name": "shop",
         "mode": "incremental",
         "incremental": {"field": "id"},
+        "limits": {"shards": 8},
         "source": {"plugin": "sql", "path": "shop.db", "schema": "main", **AT_A},
         "sink": {"plugin": "sqlite", "path": "copy.db", "table": "{stream}", **AT_B},
     }
@@ -155,7 +156,7 @@ async def test_records_refused_at_commit_are_dead_letters_and_steps_run_at_the_s
         "name": "checked",
         "source": {"plugin": "sql", "path": "checked.db", "table": "t", **AT_A},
         "sink": {"connection": "warehouse", "table": "t", "mode": "upsert", "key": ["id"], **AT_B},
-        "limits": {"batch_records": 300, "shards": 8},
+        "limits": {"batch_records": 300},
         "steps": [{"sql": "CREATE TABLE IF NOT EXISTS counted AS SELECT count(*) AS n FROM t"}],
     }
     base.run("ALTER TABLE t ADD PRIMARY KEY (id)")

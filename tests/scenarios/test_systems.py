@@ -48,7 +48,7 @@ async def test_mariadb_to_s3_and_mongodb_survives_a_kill(
     documents = {"plugin": "mongodb", "url": url, "collection": "flights", "key": ["id"]}
     async with _run_mesh(tmp_path) as mesh:
         sharded = {**table, "snapshot": "off"}  # a snapshot has one shard, which may report no records before its end
-        await _run_with_kill(mesh, {"source": sharded, "sink": parquet})
+        await _run_with_kill(mesh, {"source": sharded, "sink": parquet, "limits": {"shards": 12}})
         slowly = {"limits": {"rate": 40, "concurrency": 3}}  # or the day may be done before the kill
         await _run_with_kill(mesh, {"source": table, "sink": documents, "mode": "range", "range": DAY, **slowly})
     with bucket.open_store("out").open_file("flights.parquet") as data:

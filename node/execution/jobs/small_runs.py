@@ -63,7 +63,7 @@ from plugins.capabilities import CommitsGroups, RunCommit, require_capability
 from plugins.records.json_batches import to_json_batch
 from state.facts import merge_fields
 
-MAX_RECORDS = 5000
+MAX_RECORDS = 10_000
 MAX_BYTES = 4 << 20
 MAX_BATCHES = 20
 """The limits of a small run. A larger one gains little from a shared commit, and delays the others in it."""

@@ -46,6 +46,9 @@ class BatchReader(msgspec.Struct, frozen=True):
         rows, end, row_filter = prepare_scan(self.db, self.relation, context)
         rows.guard_page = self.guard_page or rows.guard_page
         rows.single_page = single_page
+        since = context.request.since
+        reads_all_rows = context.request.range is None and (since is None or since.value is None)
+        rows.expects_many_rows = reads_all_rows and not single_page
 
         position = context.resume
         max_bytes = context.batch_bytes if context.accepts_columns else 0

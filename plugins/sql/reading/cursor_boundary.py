@@ -17,7 +17,7 @@ from plugins.reading.boundary import BoundaryRows, KeyGroup, KeyList
 from plugins.reading.future import HighestValue
 from plugins.sql.database import TIME_KINDS, Column, Database, SqlCondition, join_and, join_or
 from plugins.sql.reading.keyset import Keyset
-from plugins.sql.reading.relation import Relation
+from plugins.sql.reading.relation import Relation, guard_reads
 from plugins.sql.reading.row_filter import (
     RowFilter,
     ShardSpan,
@@ -113,7 +113,7 @@ async def _select_maxima(
         selects.append(f"(SELECT {column.select} FROM {relation.source} WHERE {where.text} ORDER BY {order} LIMIT 1)")  # noqa: S608 -- quoted
         values += where.values
     statement = f"SELECT {', '.join(selects)}, {db.reader.select_clock()}"
-    async with db.transaction(read_only=True):
+    async with guard_reads(db, *(relation for relation, _, _ in searches)):
         [[*row, now]] = (await db.fetch_page(statement, values, (), sys.maxsize)).rows
 
     maxima = [

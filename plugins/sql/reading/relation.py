@@ -128,12 +128,10 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
         return index if index is not None and (index.descending or index.collations) else None
 
 
-def guard_reads(db: Database, relation: Relation) -> contextlib.AbstractAsyncContextManager[None]:
-    """Keep the SELECTs of the block from writing, as the functions in a view or a query could.
-
-    A relation with a primary key stores its rows, so it is spared the round trips of a read-only transaction.
-    """
-    return db.combine_statements() if relation.primary_key else db.transaction(read_only=True)
+def guard_reads(db: Database, *relations: Relation) -> contextlib.AbstractAsyncContextManager[None]:
+    """Keep the SELECTs of the block from writing, as the functions in a view or a query could."""
+    are_stored = all(relation.primary_key for relation in relations)
+    return db.guard_plain_reads() if are_stored else db.transaction(read_only=True)
 
 
 async def describe_table(
@@ -149,7 +147,7 @@ async def describe_table(
         children: Whether to include the rows of the tables that inherit from this one, as a plain SELECT does.
 
     """
-    async with db.transaction(read_only=True):  # some servers run a view to describe it
+    async with db.guard_plain_reads():
         described = await db.catalog.describe_table(schema, name)
     if described is None:
         hint = _suggest_name(name, await db.catalog.list_tables(schema))

@@ -31,17 +31,22 @@ from collect_node.plugin.values import to_json_value
 from plugins.concurrency import cancel_and_wait
 from plugins.sql.database import Column, Database, Row, RowPage, SortKey, SqlCondition, join_and
 from plugins.sql.reading.keyset import Keyset
-from plugins.sql.reading.relation import Relation
+from plugins.sql.reading.relation import Relation, guard_reads
+from plugins.sql.reading.sizing import estimate_row_bytes
 from plugins.sql.text_rows import TextRows, measure_lines, split_lines
 
 PAGE_ROWS = 5000
 """Rows of a page. More would save little time, and cost memory twice: a second page is on its way."""
+MAX_SMALL_ROWS = 10_000
+"""`read_all_rows` reads fewer rows than this. That is two pages, because it reads nothing ahead."""
 MAX_PAGE_BYTES = 4 << 20
 """Bytes of the large values in a page. If there are more, the page ends earlier."""
 FIRST_ROWS = 32
 """The rows by which the size of a page is estimated."""
 FIRST_TEXT_ROWS = 1000
 """Rows of the first page of `TextRows`, whose width is unknown. Most tables have no more."""
+MAX_ESTIMATED_ROWS = 100_000
+"""The most rows of that page if their width was estimated; see `KeysetScan.expects_many_rows`."""
 MAX_PAGE_GROWTH = 4
 """A page of `TextRows` may grow to this many times `MAX_PAGE_BYTES`."""
 MAX_OVERHEAD = 0.2
@@ -55,7 +60,7 @@ PageGuard = Callable[[], contextlib.AbstractAsyncContextManager[None]]
 async def has_row(db: Database, relation: Relation, condition: SqlCondition) -> bool:
     """Check whether any row matches the condition."""
     statement = f"SELECT 1 FROM {relation.source} WHERE {condition.text} LIMIT 1"
-    async with db.transaction(read_only=True):
+    async with guard_reads(db, relation):
         return bool(await db.fetch_rows(statement, *condition.values))
 
 
@@ -82,6 +87,7 @@ class KeysetScan:
 
     `order`: what orders the rows. `where`: conditions that they must fulfil. `keep`: tests position and row.
     `is_dense`: few rows between two positions fail `where`, so reading them in the order of the primary key is best.
+    `expects_many_rows`: a statement that estimates their width pays, because it saves a short first page.
     """
 
     def __init__(
@@ -99,6 +105,7 @@ class KeysetScan:
         self._keep = keep
         self.guard_page: PageGuard = functools.partial(db.transaction, read_only=True)
         self.single_page = False
+        self.expects_many_rows = False
         self._statement_seconds = 0.0
         self.is_dense = not where
         self._has_index = relation.is_ordered_by_primary_key and order == relation.order
@@ -131,7 +138,7 @@ class KeysetScan:
     async def _read_text_slices(
         self, low: Position, end: Position, max_records: int, max_bytes: int
     ) -> AsyncGenerator[tuple[RowPage, Position], None]:
-        first_rows = max(max_records, PAGE_ROWS) if self.single_page else min(FIRST_TEXT_ROWS, PAGE_ROWS)
+        first_rows = await self._choose_first_rows(max_records, max_bytes)
         read = functools.partial(self._read_measured_page, end=end, size=PageSize(first_rows, max_bytes))
         rest: Sequence[bytes] = ()
         async with contextlib.aclosing(self._prefetch_pages(read, low)) as pages:
@@ -143,6 +150,14 @@ class KeysetScan:
         if rest:
             yield self._build_text_slice(rest)
 
+    async def _choose_first_rows(self, max_records: int, max_bytes: int) -> int:
+        if self.single_page:
+            return max(max_records, PAGE_ROWS)
+        if self.expects_many_rows:
+            fitting = max_bytes // await estimate_row_bytes(self._db, self._relation)
+            return max(1, min(fitting, MAX_ESTIMATED_ROWS))
+        return min(FIRST_TEXT_ROWS, PAGE_ROWS)
+
     def _build_text_slice(self, lines: Sequence[bytes]) -> tuple[RowPage, Position]:
         rows = TextRows(lines, self._driver_kinds)
         return RowPage(rows), self._get_end(rows)
@@ -152,7 +167,8 @@ class KeysetScan:
         where = self._where_between(low, end)
         suffix = f"ORDER BY {self._keyset.build_order_by()} LIMIT {size.rows}"
         max_bytes = 2 * max(size.bytes, MAX_PAGE_BYTES)  # later rows may be wider
-        page = await self._run_select(self._select, where, suffix, max_bytes, bulk=True, is_long=low is not None)
+        is_long = self.expects_many_rows or low is not None
+        page = await self._run_select(self._select, where, suffix, max_bytes, bulk=True, is_long=is_long)
         if not page.truncated and len(page.rows) < size.rows:
             return page, None
 
@@ -177,12 +193,12 @@ class KeysetScan:
         return await self._read_page(low, end, count)
 
     async def read_all_rows(self) -> RowPage | None:
-        """Read all rows in one statement. None: they do not fit into a page, and the transaction may have ended."""
+        """Read all rows in one statement. None: they are too many or too large, and the transaction may have ended."""
         order = "" if self._relation.keyless else f"ORDER BY {self._keyset.build_order_by()} "
         where = join_and(self._where)
         bulk = bool(self._db.row_encoding)
-        page = await self._run_select(self._select, where, f"{order}LIMIT {PAGE_ROWS}", MAX_PAGE_BYTES, bulk=bulk)
-        return None if page.truncated or len(page.rows) == PAGE_ROWS else page
+        page = await self._run_select(self._select, where, f"{order}LIMIT {MAX_SMALL_ROWS}", MAX_PAGE_BYTES, bulk=bulk)
+        return None if page.truncated or len(page.rows) == MAX_SMALL_ROWS else page
 
     async def read_column(self, column: Column) -> AsyncIterator[list[tuple[Any, Position]]]:
         """Yield the value of a column and the position for all rows, page by page."""

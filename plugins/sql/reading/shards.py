@@ -10,6 +10,7 @@ A relation without a key is not cut; see `snapshot`.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
+import functools
 import itertools
 import sys
 from collections import Counter
@@ -26,7 +27,7 @@ from plugins.sql.database import TIME_KINDS, Column, Database, Row, SqlCondition
 from plugins.sql.reading.cursor_boundary import find_boundary_rows, narrow_to_group
 from plugins.sql.reading.keyless_scan import SnapshotScan
 from plugins.sql.reading.keyset import Keyset
-from plugins.sql.reading.relation import Relation
+from plugins.sql.reading.relation import Relation, guard_reads
 from plugins.sql.reading.row_filter import (
     MIN_CURSOR_TIME,
     RowFilter,
@@ -180,13 +181,14 @@ async def _find_split_points(db: Database, relation: Relation, request: CollectR
     if relation.keyless:
         return [None, None]
     scan = KeysetScan(db, relation, relation.order)
-    last_position = await scan.find_edge_position(last=True)
-    if last_position is None:
-        return [None, None]
-
-    low = _get_first_column(await scan.find_edge_position(last=False))
-    top = _get_first_column(last_position)
-    shard_count = await choose_shard_count(db, relation, request)
+    scan.guard_page = functools.partial(guard_reads, db, relation)
+    async with scan.guard_page():  # if the statements need a transaction, they share this one
+        last_position = await scan.find_edge_position(last=True)
+        if last_position is None:
+            return [None, None]
+        low = _get_first_column(await scan.find_edge_position(last=False))
+        top = _get_first_column(last_position)
+        shard_count = await choose_shard_count(db, relation, request)
 
     # An integer key is cut into equal ranges, which needs no further statement.
     # `arithmetic`: the column can be compared with integers that it does not hold, as the cuts may be.

@@ -1,4 +1,4 @@
-"""Decides how many shards a relation is worth.
+"""Decides how many shards a relation is worth, and estimates the width of its rows.
 
 It measures the rows themselves. The statistics of a server may be missing or stale, and views and queries have none.
 """
@@ -30,7 +30,7 @@ async def choose_shard_count(db: Database, relation: Relation, request: CollectR
     if not shard_bytes:
         return 1 if await has_few_rows(db, relation) else offered
 
-    shard_rows = max(1, shard_bytes // await _estimate_row_bytes(db, relation))
+    shard_rows = max(1, shard_bytes // await estimate_row_bytes(db, relation))
     limit = min(offered * shard_rows, MAX_COUNTED_ROWS)
     rows = await count_first_rows(db, relation, limit)
     return offered if rows == limit else max(1, rows // shard_rows)
@@ -48,7 +48,8 @@ async def count_first_rows(db: Database, relation: Relation, limit: int) -> int:
     return int(count)
 
 
-async def _estimate_row_bytes(db: Database, relation: Relation) -> int:
+async def estimate_row_bytes(db: Database, relation: Relation) -> int:
+    """Estimate the width of a row from a sample. The database sends only the lengths of its values."""
     columns = relation.columns.values()
     fixed = SCALAR_BYTES * max(1, len(columns))
     varying = [column for column in columns if not column.kind.startswith(_SCALAR_KINDS)]

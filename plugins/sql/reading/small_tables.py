@@ -4,7 +4,7 @@ A group of tables shares the statements that read the catalogue, the highest cur
 Most tables then take one more statement. Those that are copied in full come from the snapshot of the run. Incremental
 ones must not, because their upper bounds are newer than that snapshot.
 
-A table is left out if it has more than one page of rows to collect, if it is locked, or if anything about it needs a
+A table is left out if it has too many rows for one statement, if it is locked, or if anything about it needs a
 closer look. It is then planned and read by shards, which report any error.
 """
 # ruff: noqa: S608 -- identifiers are quoted
@@ -32,7 +32,7 @@ from plugins.sql.reading.new_columns import find_backfilled_columns
 from plugins.sql.reading.probing import probe_fields
 from plugins.sql.reading.relation import Relation, build_relation, has_null_key
 from plugins.sql.reading.row_filter import is_natively_ordered
-from plugins.sql.reading.scan import PAGE_ROWS
+from plugins.sql.reading.scan import MAX_PAGE_BYTES, MAX_SMALL_ROWS
 from plugins.sql.reading.shards import IRREGULAR, has_irregular_key
 from plugins.sql.reading.sizing import has_few_rows
 from plugins.sql.reading.snapshot import SnapshotPlanner, attach_snapshot, get_holders, pick_version
@@ -40,8 +40,8 @@ from plugins.sql.server import ServerDatabase
 
 T = TypeVar("T")
 
-MAX_TABLE_BYTES = 1 << 20
-"""A table that the server estimates to be larger is not tried. Its rows cost more than its statements."""
+MAX_TABLE_BYTES = MAX_PAGE_BYTES
+"""A table that the server estimates to be larger is not tried. It would probably be read in vain."""
 MAX_GROUP_BYTES = 4 << 20
 """A group ends after the table with which its records reach this size."""
 MAX_SCANNED_ROWS = 100_000
@@ -125,7 +125,7 @@ class SmallTableReader:
                     yield streams
 
     def _is_small(self, name: str) -> bool:
-        return self.sizes.get(name, 0) <= MAX_TABLE_BYTES and (self.rows.get(name) or 0) < PAGE_ROWS
+        return self.sizes.get(name, 0) <= MAX_TABLE_BYTES and (self.rows.get(name) or 0) < MAX_SMALL_ROWS
 
     def _has_cursor(self, name: str) -> bool:
         since = self.contexts[name].request.since

@@ -292,14 +292,7 @@ class SqlSource(
         if self.options.is_whole_schema and not name:
             return Stream(name=self.options.stream)
 
-        described = self._described.get(name)
-        if self.options.is_whole_schema and described:
-            place = (self.options.schema, name)
-            db = await self._ensure_connected()
-            table = relation.build_relation(db, place, described, self.options.key_columns, children=False)
-        else:
-            (table,) = await self._describe_relations(name)
-
+        (table,) = await self._recall_relations(name)
         if await has_null_key(await self._ensure_connected(), table.source, table.columns, table.primary_key):
             table = msgspec.structs.replace(table, primary_key=())
         return Stream(name=self.options.stream or table.name, schema=table.schema)
@@ -333,7 +326,7 @@ class SqlSource(
             yield group
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        relations = await self._describe_relations(request.stream)
+        relations = await self._recall_relations(request.stream)
         combined = self._combines_tables(request)
         db = await self._ensure_connected()
         since = request.since
@@ -503,6 +496,15 @@ class SqlSource(
     def _combines_tables(self, request: CollectRequest) -> bool:
         """Tell whether the run reads all tables of a schema as one stream."""
         return self.options.is_whole_schema and not request.stream
+
+    async def _recall_relations(self, stream: str) -> list[Relation]:
+        """Do what `_describe_relations` does, but reuse what `describe_ahead` has read. A shard must look again."""
+        described = self._described.get(stream) if self.options.is_whole_schema else None
+        if described is None or described.user_rows:
+            return await self._describe_relations(stream)
+        db = await self._ensure_connected()
+        place = (self.options.schema, stream)
+        return [relation.build_relation(db, place, described, self.options.key_columns, children=False)]
 
     async def _describe_relations(self, stream: str = "") -> list[Relation]:
         """Describe the query or the tables that the options name. `stream`: only this table of the schema."""

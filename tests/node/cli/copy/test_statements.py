@@ -148,13 +148,13 @@ def test_new_rows_of_mysql(tmp_path: Path) -> None:
     queries = [f"SELECT * FROM {name} ORDER BY id" for name in (*NAMES, "plain")]
     with run_mariadb(tmp_path) as url, connect_session(shop := ScratchDatabase(url).url) as session:
         for name in NAMES:
-            rows = f"SELECT seq AS id, seq AS version FROM seq_1_to_{6000 if name == 't0' else 9}"
+            rows = f"SELECT seq AS id, seq AS version FROM seq_1_to_{12_000 if name == 't0' else 9}"
             session.run(f"CREATE TABLE {name} (id int PRIMARY KEY, version int) {rows}")
         session.run("CREATE TABLE plain (id int PRIMARY KEY) SELECT 1 AS id")
         for _ in range(2):
             session.run("UPDATE plain SET id = id + 1")
             for name in NAMES[::10]:
-                session.run(f"UPDATE {name} SET version = version + 10000 WHERE id < 4")
+                session.run(f"UPDATE {name} SET version = version + 20000 WHERE id < 4")
             [(_, before)] = session.run("SHOW GLOBAL STATUS LIKE 'Questions'")
             read_result(shop, "copy.db", "--incremental", "version")
             [(_, after)] = session.run("SHOW GLOBAL STATUS LIKE 'Questions'")

@@ -44,7 +44,7 @@ FORMS = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rows", [pytest.param(2, marks=pytest.mark.core), 6000])
+@pytest.mark.parametrize("rows", [pytest.param(2, marks=pytest.mark.core), 11_000])
 def test_the_same_value_arrives_in_the_form_of_the_sink(postgresql: str, rows: int) -> None:
     given, values, stored, expected, kinds = zip(*FORMS, strict=True)
     old, new = (", ".join(f"c{n} {name}" for n, name in enumerate(names)) for names in (given, stored))

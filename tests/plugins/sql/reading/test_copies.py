@@ -20,6 +20,7 @@ from typing import Any
 
 import pytest
 
+from plugins.postgresql.dialect import Postgresql
 from plugins.sql.database import Database
 from plugins.sql.reading import scan, sizing
 from plugins.sql.reading.source import SqlSource
@@ -197,7 +198,9 @@ def campaign(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest
             yield
 
     monkeypatch.setattr(Database, "transaction", interleaved)
+    monkeypatch.setattr(Postgresql, "guard_plain_reads", Database.guard_plain_reads)  # writes precede these reads too
     monkeypatch.setattr(scan, "PAGE_ROWS", 3)
+    monkeypatch.setattr(scan, "MAX_ESTIMATED_ROWS", 3)
     monkeypatch.setattr(scan, "FIRST_ROWS", 1)
     monkeypatch.setattr(sizing, "MIN_ROWS_TO_SHARD", 4)
     with open_session(request, server, tmp_path) as session:

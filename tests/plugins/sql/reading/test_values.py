@@ -96,6 +96,7 @@ _numbers = itertools.count()
 @pytest.fixture(autouse=True)
 def _small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan, "PAGE_ROWS", 4)
+    monkeypatch.setattr(scan, "MAX_ESTIMATED_ROWS", 4)
     monkeypatch.setattr(scan, "FIRST_ROWS", 1)
 
 

@@ -24,7 +24,7 @@ from node.execution.jobs.job import JobRun
 from plugins.capabilities import RunCommit
 from plugins.registry import Registry
 from plugins.sql.database import Database
-from plugins.sql.reading.scan import PAGE_ROWS
+from plugins.sql.reading.scan import MAX_SMALL_ROWS
 from plugins.sql.reading.source import SqlSource
 from plugins.sql.writing.group_commit import GroupCommit
 from plugins.sql.writing.sink import SqlSink
@@ -146,7 +146,7 @@ async def test_two_executors_of_one_run_store_the_rows_once(route: Route) -> Non
 
 @pytest.mark.campaign("duckdb")
 async def test_a_table_that_needs_a_closer_look_is_left_to_its_shards(route: Route) -> None:
-    route.fill_table("large", PAGE_ROWS)
+    route.fill_table("large", MAX_SMALL_ROWS)
     route.fill_table("prepared", 3)
     route.fill_table("invalid", 3)
     route.source.executescript("UPDATE invalid SET note = CAST(x'ff' AS TEXT) WHERE id = 1")
