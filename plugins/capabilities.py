@@ -370,6 +370,14 @@ class IdentifiesServer(Capability):
     async def identify_server(self) -> ServerIdentity: ...
 
 
+class OpensAtPosition(Capability):
+    """The sink can open a shard and store its first position in one step, which saves a commit for each plan."""
+
+    @abstractmethod
+    async def open_at(self, context: SinkContext, position: Position) -> Checkpoint:
+        """Do what `open` does. A shard that was never opened begins at this position."""
+
+
 class ReopensGenerations(Capability):
     """The sink can go on in its published generation after a run of a newer one has opened the destination."""
 
@@ -478,7 +486,7 @@ class HandlesFutureTimes(Capability):
 
 
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
-    RunsSql, HasReferences, CommitsGroups, AcceptsStructs, AcceptsEncodedRows,
+    RunsSql, HasReferences, CommitsGroups, OpensAtPosition, AcceptsStructs, AcceptsEncodedRows,
     ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents, IdentifiesServer, KeepsScopes,
     HandlesFutureTimes, ReopensGenerations, TracksNewestRows, ListsKeys, DeletesByKey, ChecksFirstRequest,
     ChoosesOptions,

@@ -930,12 +930,10 @@ class PostgresqlEditor(DatabaseEditor[Postgresql]):
         await self._db.execute(
             f"ALTER TABLE {source} DROP {dropped_column}; ALTER TABLE {source} RENAME TO {self._db.quote_name(name)}"
         )
-        for (key,) in await self._db.fetch_rows(_PRIMARY_KEY_NAME, old):
-            with contextlib.suppress(Permanent):  # the name is taken
-                async with self._db.savepoint():
-                    await self._db.execute(
-                        f"ALTER TABLE {old} RENAME CONSTRAINT {key} TO {self._db.quote_name(f'{name}_pkey')}"
-                    )
+        usual_name = f"{name}_pkey"
+        if_name_is_free = f"{_PRIMARY_KEY_NAME} AND to_regclass({PLACEHOLDER}::text) IS NULL"
+        for (key,) in await self._db.fetch_rows(if_name_is_free, old, self._db.quote_table(schema, usual_name)):
+            await self._db.execute(f"ALTER TABLE {old} RENAME CONSTRAINT {key} TO {self._db.quote_name(usual_name)}")
         return True
 
     async def _try_drop_table(self, schema: str | None, name: str) -> bool:

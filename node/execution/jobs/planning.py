@@ -52,7 +52,14 @@ from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
 from node.spec.stream_patterns import is_stream_pattern
-from plugins.capabilities import HasReferences, IdentifiesServer, ReadsOffsets, ReadsSmallStreams, References
+from plugins.capabilities import (
+    HasReferences,
+    IdentifiesServer,
+    OpensAtPosition,
+    ReadsOffsets,
+    ReadsSmallStreams,
+    References,
+)
 from plugins.files.stores.inputs import NoMatchingFile
 from plugins.options.decoding import suggest_nearest_name
 from plugins.tables.names import matches_name
@@ -169,6 +176,7 @@ class RunPlanner:
         if self._control.stop_reason is not None:
             raise PlanInterrupted
         self.profiles = copier.profiles
+        self._references |= copier.references
         return copier.plans
 
     async def _describe_ahead(self, source: Source, names: Sequence[str]) -> None:
@@ -385,10 +393,9 @@ class RunPlanner:
                 await compare_with_nightly_cursor(plugins, index, source, sink)
                 await verify_sink(plugins, index, sink, may_rewind=True)
                 self._plugins.notices.pending.add_notices(plugins.notices.pending.select_warnings())
-            if plugins.facts.stream_name and isinstance(sink, HasReferences):
-                self._references[index, plugins.facts.stream_name] = await sink.find_references(
-                    plugins.facts.job.key.task
-                )
+            stream = plugins.facts.stream_name
+            if stream and isinstance(sink, HasReferences) and (index, stream) not in self._references:
+                self._references[index, stream] = await sink.find_references(plugins.facts.job.key.task)
             yield sink
         finally:
             with contextlib.suppress(Exception):  # the plan is stored whatever happens here
@@ -402,13 +409,19 @@ async def agree_on_plan(facts: JobFacts, index: int, sink: Sink, plan: FixedPlan
     different there, so the plans may differ. Each side would then publish its own shards, duplicating rows. So the plan
     is stored in the sink as the position of a shard named "plan", which only one side can move from null.
     """
-    stored = (await sink.open(facts.build_sink_context(index, shard="plan"))).position
+    context = facts.build_sink_context(index, shard="plan")
+    own = facts.checkpoints.encrypt(msgspec.to_builtins(plan))
+    if isinstance(sink, OpensAtPosition):
+        stored = (await sink.open_at(context, own)).position
+    else:
+        stored = (await sink.open(context)).position
+
     if stored is None:
         try:
-            await sink.commit(None, Checkpoint(facts.checkpoints.encrypt(msgspec.to_builtins(plan))))
+            await sink.commit(None, Checkpoint(own))
         except PositionMoved as moved:
             stored = moved.position
-    return plan if stored is None else msgspec.convert(facts.checkpoints.decrypt(stored), FixedPlan)
+    return plan if stored in (None, own) else msgspec.convert(facts.checkpoints.decrypt(stored), FixedPlan)
 
 
 def collects_several_streams(facts: JobFacts, source: Source) -> bool:

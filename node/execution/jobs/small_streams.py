@@ -44,6 +44,7 @@ from plugins.capabilities import (
     CommitsGroups,
     ListsColumns,
     ReadsSmallStreams,
+    References,
     RunCommit,
     SmallStream,
 )
@@ -150,6 +151,8 @@ class SmallStreamCopier:
         self._rows = 0
         self.plans: dict[str, FixedPlan] = {}
         self.profiles: dict[str, StreamProfile] = {}
+        self.references: dict[tuple[int, str], References] = {}
+        """(index of a sink, stream) -> how its table is connected to others. It includes the larger streams."""
 
     async def copy_streams(self, source: ReadsSmallStreams) -> None:
         """Copy the small streams. The others are planned as usual, and those that meet an error again report it."""
@@ -181,6 +184,10 @@ class SmallStreamCopier:
         tables = {name: stream.facts.spec.sink[0].get("table", "") for name, stream in self._streams.items()}
         known = await sink.list_references(list(tables.values())) if isinstance(sink, CommitsGroups) else {}
         references = {(0, name): known[table] for name, table in tables.items() if table in known}
+        first, *others = ({**stream.facts.spec.sink[0], "table": ""} for stream in self._streams.values())
+        if all(options == first for options in others):  # otherwise, `sink` may have looked in the wrong schema
+            self.references = references
+
         plans = [plan for stream in self._streams.values() if (plan := stream.facts.job.stream)]
         self._parents = {plan.name: plan.after for plan in order_by_references(plans, references) if not plan.together}
 

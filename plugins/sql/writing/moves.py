@@ -33,6 +33,7 @@ class TableMove:
         columns: The name of a column of the table -> the staged column that fills it.
         key: A staged row updates the row that has the same values in these columns. Empty: it is inserted.
         replaces: The rows that are not staged are deleted.
+        is_empty: The table is known to have no rows to replace.
         partitions: With `replaces`: only these rows are replaced.
         has_other_columns: The table has columns that the task does not write.
         filled_columns: Those of them in which somebody has stored values.
@@ -46,6 +47,7 @@ class TableMove:
     columns: Mapping[str, Column] = dataclasses.field(default_factory=dict)
     key: Sequence[str] = ()
     replaces: bool = False
+    is_empty: bool = False
     partitions: SqlCondition | None = None
     has_other_columns: bool = False
     filled_columns: Sequence[str] = ()
@@ -69,6 +71,11 @@ class RowMover:
 
     async def move_rows(self, moves: Sequence[TableMove], triggered: Mapping[str, Collection[str]] = {}) -> None:
         """Raise Permanent if the database refuses. `triggered`: table -> the tables whose triggers write into it."""
+        # With several tables, the triggers of one may fill another that was empty.
+        if len(moves) == 1 and moves[0].is_empty and not moves[0].redefine:
+            await self._insert_staged_rows([move for move in moves if move.staging])
+            return
+
         self._moved = {self.schemas.quote_table(move.name) for move in moves}
         for move in moves:
             if move.replaces or len(moves) > 1:

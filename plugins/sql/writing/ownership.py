@@ -137,7 +137,8 @@ class TableOwnership(SinkPart):
     async def lock_writers(self, name: str) -> bool:
         """Make the other tasks of a table wait at this call until the transaction ends. False: there are none."""
         statement = f"SELECT task FROM {self.state.quoted_names[TABLES]} WHERE name = {PLACEHOLDER} ORDER BY task, run"
-        return any(task != self.task for (task,) in await self.db.fetch_rows(statement + self.db.for_update, name))
+        writers = await self.db.fetch_rows(StableStatement(statement + self.db.for_update), name)
+        return any(task != self.task for (task,) in writers)
 
     async def reload_claims(self) -> None:
         """Forget the claims of a transaction that was rolled back."""
@@ -187,6 +188,9 @@ class TableOwnership(SinkPart):
 
     async def drop_staging_table(self, name: str, staging: str) -> None:
         await self.schemas.drop_table(staging)
+        await self.forget_staging_table(name, staging)
+
+    async def forget_staging_table(self, name: str, staging: str) -> None:
         if any(claim.startswith(staging) for claim in self.get_claimed_columns(name, TableClaim.STANDALONE)):
             await self.remove_claims(name, TableClaim.STANDALONE, f"{staging} %")
 
@@ -194,7 +198,7 @@ class TableOwnership(SinkPart):
         """Delete the claims of one kind whose field matches a LIKE pattern."""
         where = " AND ".join(f"{field} {'LIKE' if field == 'field' else '='} {PLACEHOLDER}" for field in _FIELDS)
         delete = f"DELETE FROM {self.state.quoted_claims} WHERE {where}"
-        await self.db.execute(delete, self.task, name, claim.value, pattern)
+        await self.db.execute(StableStatement(delete), self.task, name, claim.value, pattern)
 
     async def record_existing_rows(self, name: str) -> None:
         """Store whether the table has rows before the task's first upsert."""

@@ -6,9 +6,9 @@ table. If that step is missed, the next publish drops them.
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 import dataclasses
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 
-from collect_node.plugin import Retryable, RunSummary
+from collect_node.plugin import Retryable, RunSummary, SinkHistory
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.runs import (
@@ -28,7 +28,7 @@ from plugins.sql.writing.newest_rows import (
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SinkPart
 from plugins.sql.writing.sequences import advance_sequences
-from plugins.sql.writing.state import MOVING, POSITIONS, PUBLISHED, STAGED, TABLES, TARGETS
+from plugins.sql.writing.state import MOVING, POSITIONS, PUBLISHED, STAGED, TABLES, TARGETS, StoredRun, StoredShard
 from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.verify import SqlVerifier
 
@@ -44,33 +44,48 @@ class SqlPublisher(SinkPart):
     on_delete: OnDelete
     _tables: Sequence[Row] = ()
     """The name and the staging table of each table that the run fills."""
+    _stored: StoredRun = dataclasses.field(default_factory=StoredRun)
+    """The state of the run when the transaction locked the target."""
+    _moving: Sequence[str] = ()
+    """The shards whose staged rows this publish takes."""
+    _swapped: Collection[str] = ()
+    """The tables whose place a staging table has taken."""
 
     async def prepare(self) -> None:
         """Do what must precede the transaction."""
         async with self.db.combine_statements():
             self._tables = await self.state.select_rows(TABLES, "name, staging", run=self.run.run)
-            await self.ownership.refresh_claims()
-        await self._prepare_tables(self._tables)
+            history = await self.ownership.load_state()
+
+        starts_over = await self._starts_over(history)
+        await self.transfer.prepare_tables(self._tables, starts_over=starts_over)
+        if starts_over and not self.db.transactional_ddl:
+            self._check_staging_complete(await self.state.read_shards(self.run.run))
+            listed = SqlCondition(", ".join(PLACEHOLDER * len(self.run.shards)) or "NULL", tuple(self.run.shards))
+            await self.transfer.rebuild_tables(listed)
 
     async def plan_moves(self) -> list[TableMove] | None:
         """Begin to publish, within the transaction. Returns None if the run is not to be published now."""
         run = self.run
         last_published = await self.state.read_last_published_run(run.generation)
+        self._stored = await self.state.read_run(run.run)
         publication = decide_publication(run, last_published)
         if last_published is not None and publication is Publication.LATE:
-            await self._check_run_superseded(last_published)
+            self._check_run_superseded(last_published)
             return None
-        await self._check_staging_complete()
+        self._check_staging_complete(self._stored.shards)
         if publication is Publication.DEFER:
             return None
 
         if run.bookmark or (last_published and last_published[0] != run.generation):
-            await self.state.store_bookmarks(run)
-        await self.state.update_shard_status(run.run, run.shards, STAGED, MOVING)
+            await self.state.store_bookmarks(run, self._stored.bookmarks)
+        staged = {shard.name for shard in self._stored.shards if shard.status == STAGED}
+        self._moving = sorted(staged.intersection(run.shards))
+        await self.state.update_shard_status(run.run, self._moving, STAGED, MOVING)
         return await self._plan_transfer(replaces=publication is Publication.REPLACE, first=last_published is None)
 
     async def finish(self) -> Sequence[Row]:
-        """End the publish after the moves, within the transaction. Returns the result of `record_publication`."""
+        """End the publish after the moves, within the transaction. Returns the result of `_record_publication`."""
         run = self.run
         if run.complete:
             await self.transfer.add_missing_keys()
@@ -82,33 +97,34 @@ class SqlPublisher(SinkPart):
         if run.replaces and run.complete and self.on_delete != "keep":
             await self._sweep_missing_rows()
 
-        await self.state.update_shard_status(run.run, run.shards, MOVING, PUBLISHED)
-        return await self.record_publication([name for name, _ in self._tables])
+        await self.state.update_shard_status(run.run, self._moving, MOVING, PUBLISHED)
+        return await self._record_publication()
 
-    async def _prepare_tables(self, tables: Sequence[Row]) -> None:
+    async def _starts_over(self, history: SinkHistory) -> bool:
+        """Check whether the staged rows replace those of another generation."""
         run = self.run
-        state = self.state
-        last = await state.read_last_published_run(run.generation) if any(staging for _, staging in tables) else None
-        starts_over = last is not None and last[0] != run.generation
-        starts_over = starts_over and decide_publication(run, last) is Publication.REPLACE
-        await self.transfer.prepare_tables(tables, starts_over=starts_over)
-        if starts_over:
-            await self._check_staging_complete()
-            listed = SqlCondition(", ".join(PLACEHOLDER * len(run.shards)) or "NULL", tuple(run.shards))
-            await self.transfer.rebuild_tables(listed)
+        if not any(staging for _, staging in self._tables):
+            return False
+        last = (history.generation, history.run) if history.run else await self.state.find_predecessor(run.generation)
+        return last is not None and last[0] != run.generation and decide_publication(run, last) is Publication.REPLACE
 
-    async def record_publication(self, names: Iterable[str]) -> Sequence[Row]:
-        """Record that the rows of the run are in these tables of the user. Needs a transaction.
+    async def _record_publication(self) -> Sequence[Row]:
+        """Record that the rows of the run are in the tables of the user.
 
         Returns the run, the name and the staging table of each table that the task has filled, for `drop_leftovers`.
         """
-        for name in names:
+        for name, _ in self._tables:
             await self.ownership.add_claim(name, TableClaim.PUBLISHED)
-            await advance_sequences(self.db, self.schemas, name)
-        counts = await self.verifier.record_counts()
-        await publish_marks(self, self.run.generation, is_small=counts.get(self.state.target, 0) < MAX_VERIFIED_ROWS)
+            if name not in self._swapped:  # the sink creates no sequences
+                await advance_sequences(self.db, self.schemas, name)
+
+        filled = await self.state.select_rows(TABLES, "run, name, staging")
+        counts = await self.verifier.record_counts(sorted({name for _, name, _ in filled}), self._swapped)
+        if self._stored.has_marks:
+            is_small = counts.get(self.state.target, 0) < MAX_VERIFIED_ROWS
+            await publish_marks(self, self.run.generation, is_small=is_small)
         await self.state.upsert_row(TARGETS, {"published_generation": self.run.generation, "published": self.run.run})
-        return await self.state.select_rows(TABLES, "run, name, staging")
+        return filled
 
     async def _plan_transfer(self, *, replaces: bool, first: bool) -> list[TableMove]:
         """Swap tables, or else plan to move the rows of the shards that are being published.
@@ -121,22 +137,22 @@ class SqlPublisher(SinkPart):
         shards = SqlCondition(f"SELECT shard FROM {self.state.quoted_names[POSITIONS]} WHERE {where}", tuple(values))
 
         # A staging table can only be swapped in if this publish takes all its rows, and is the first to take any.
-        left = await self.state.select_rows(POSITIONS, "records", run=run.run, published=STAGED) if names else ()
-        whole = run.complete and not any(records for (records,) in left)  # `left`: the shards that stay staged
-        if whole and names:
-            whole = not await self.state.select_rows(POSITIONS, "1", run=run.run, published=PUBLISHED)
-        swapped = await self.transfer.swap_tables(replaces=replaces, whole=whole)
+        filled = {shard.name for shard in self._stored.shards if shard.has_staged_records}
+        is_repeated = any(shard.status == PUBLISHED for shard in self._stored.shards)
+        whole = run.complete and filled.issubset(self._moving) and not is_repeated
+        self._swapped = await self.transfer.swap_tables(replaces=replaces, whole=whole)
 
         if replaces:
-            staged = names or await self.db.fetch_rows(shards.text, *shards.values)  # a direct upsert replaces nothing
+            staged = names or self._moving  # a direct upsert replaces nothing
             if staged and run.complete and not first:
                 earlier = await self.state.list_tables()
                 names |= {name for name in earlier if self.ownership.has_claim(name, TableClaim.PUBLISHED)}
             keys = dict.fromkeys(names, run.key)
-            return await self.transfer.plan_replacements(sorted(names - swapped), shards, first=first, keys=keys)
+            moved = sorted(names.difference(self._swapped))
+            return await self.transfer.plan_replacements(moved, shards, first=first, keys=keys)
 
         if field := self.schemas.context.options.replace_by:
-            has_rows = await self.state.select_rows(POSITIONS, "1", " AND records > 0", run=run.run, published=MOVING)
+            has_rows = not filled.isdisjoint(self._moving)
             return await self.transfer.plan_partitions(shards, field) if has_rows else []
         return await self.transfer.plan_appends(shards)
 
@@ -156,7 +172,7 @@ class SqlPublisher(SinkPart):
                     await self.transfer.report_missed_deletes(name, run, self.on_delete)
                 await self.ownership.add_claim(name, TableClaim.SWEPT, [self.on_delete])
 
-    async def _check_run_superseded(self, last_published: tuple[int, str]) -> None:
+    def _check_run_superseded(self, last_published: tuple[int, str]) -> None:
         """Handle a publish that comes after a newer run was published.
 
         Raises Permanent if records of this run are thereby missing from the result.
@@ -165,24 +181,18 @@ class SqlPublisher(SinkPart):
         if run.replaces or last_published[0] != run.generation:
             return
 
-        rows = await self.state.select_rows(POSITIONS, "shard, position, records, published", run=run.run)
-        lost = set()
-        for shard, position, records, status in rows:
-            was_discarded = position is None
-            if was_discarded or (records and status == STAGED):
-                lost.add(shard)
+        lost = {shard.name for shard in self._stored.shards if shard.position is None or shard.has_staged_records}
         if not lost.isdisjoint(run.shards):
             raise build_superseded_error(run.run, last_published[1])
 
-    async def _check_staging_complete(self) -> None:
+    def _check_staging_complete(self, stored: Sequence[StoredShard]) -> None:
         """Raise Retryable if committed records are missing, because somebody removed the tables.
 
         Records count as missing only if a shard has no position and the tables lack records. Either alone is normal:
         some shards have no record, and with several sinks each may refuse other records.
         """
-        rows = await self.state.select_rows(POSITIONS, "shard, records", run=self.run.run)
-        lost = sorted(set(self.run.shards) - {shard for shard, _ in rows})
-        if lost and sum(records for _, records in rows) < self.run.records:
+        lost = sorted(set(self.run.shards) - {shard.name for shard in stored})
+        if lost and sum(shard.records for shard in stored) < self.run.records:
             raise Retryable(
                 f"{self.db.label}: rows that this run committed are missing (shard {lost[0]}); "
                 f"restore the database and retry, or {Phrase('resubmit')}",
@@ -200,7 +210,9 @@ class SqlPublisher(SinkPart):
         for run, name, staging in tables:
             if rank_run(0, run) < this_rank:
                 older.add(run)
-            if staging and (run in older or (run == self.run.run and self.run.complete)):
+            if run == self.run.run and name in self._swapped:
+                await self.ownership.forget_staging_table(name, staging)
+            elif staging and (run in older or (run == self.run.run and self.run.complete)):
                 await self.ownership.drop_staging_table(name, staging)
         if not older:
             return
@@ -211,7 +223,7 @@ class SqlPublisher(SinkPart):
                     where = f"UPDATE {{table}} SET position = NULL WHERE published = {STAGED} AND records > 0"
                     await self.state.modify_rows(POSITIONS, where, run=run)
                 await self.state.modify_rows(POSITIONS, "DELETE FROM {table} WHERE position IS NOT NULL", run=run)
-                for (name,) in await self.state.select_rows(TABLES, "name", run=self.run.run):
+                for name, _ in self._tables:
                     await self.state.modify_rows(TABLES, "DELETE FROM {table} WHERE 1 = 1", run=run, name=name)
 
 

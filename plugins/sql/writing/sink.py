@@ -71,6 +71,7 @@ from plugins.capabilities import (
     KeepsScopes,
     KeptRows,
     ListsCopies,
+    OpensAtPosition,
     ReadsDefinitions,
     References,
     ReopensGenerations,
@@ -193,6 +194,7 @@ class SqlSink(
     AcceptsEncodedRows,
     ReadsDefinitions,
     ListsCopies,
+    OpensAtPosition,
     KeepsScopes,
     TracksNewestRows,
     DeletesByKey,
@@ -248,6 +250,9 @@ class SqlSink(
 
     async def open(self, context: SinkContext) -> Checkpoint:
         """Raise Permanent if a newer run of the task has already opened the table."""
+        return await self.open_at(context, None)
+
+    async def open_at(self, context: SinkContext, position: Position) -> Checkpoint:
         if context.mode == "upsert" and not (context.key or context.changes):
             raise Permanent("mode upsert needs key, the fields that identify a row", code="options")
         self._context = context
@@ -258,7 +263,7 @@ class SqlSink(
                 await self._admit_scope(self.options.table)
 
         async with db.transaction():
-            stored = await self._open_shard(db, context)
+            stored = await self._open_shard(db, context, position)
         if self._status != STAGED:
             await db.writer.enforce_constraints()
         return stored
@@ -268,7 +273,7 @@ class SqlSink(
             await admit_scope(self._ownership, name)
             self._admitted.add(name)
 
-    async def _open_shard(self, db: Database, context: SinkContext) -> Checkpoint:
+    async def _open_shard(self, db: Database, context: SinkContext, start: Position) -> Checkpoint:
         """Claim the target, decide whether the run is staged, and create its writer. Returns the stored checkpoint."""
         await self._verifier.restart_emptied_upsert(context, deletes=self._sweeps_rows)
         published = await self._state.fence_older_runs(context)
@@ -282,7 +287,7 @@ class SqlSink(
 
         stored = await self._state.read_checkpoint(context.run, context.shard)
         if stored is None:
-            stored = NEW_CHECKPOINT
+            stored = Checkpoint(start, committed_records=0)
             await self._state.write_checkpoint(context.run, context.shard, stored, self._status)
 
         if context.changes and context.mode == "upsert":  # in another mode, the changes are kept as a history
@@ -503,8 +508,7 @@ class SqlSink(
         """Leave out the columns that others have added: `read_content` notices their values."""
         db = await self._ensure_connected(task)
         name = self.options.table
-        await self._ownership.refresh_claims()
-        columns = self._ownership.list_written_columns(name, await db.catalog.describe_table(self.options.schema, name))
+        columns = self._ownership.list_written_columns(name, await self._schemas.describe_table(name))
         return await db.reader.digest_table(await self._schemas.quote_only(name), columns) if columns else ""
 
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
@@ -626,10 +630,15 @@ class SqlSink(
         return self._history
 
     async def write_identity(self, task: str, identity: str) -> None:
-        async with (await self._ensure_connected(task)).transaction():
-            await self._state.upsert_row(IDENTITIES, {})  # so that there is a row to lock
-            await expand_state(self._ownership, self.options.table)
-            await self._state.upsert_row(IDENTITIES, {"identity": identity})
+        await self._ensure_connected(task)
+        row = {"identity": identity}
+        if not self._history.identity:
+            # A group may have stored a `CompactState` since we looked, which must be expanded before it is overwritten.
+            await self._state.insert_missing_row(IDENTITIES, row)
+            await self._load_state()
+            if self._history.identity == identity:
+                return
+        await self._state.upsert_row(IDENTITIES, row)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
         return await (await self._get_verifier(task)).verify_published(accept=accept)
@@ -646,9 +655,8 @@ class SqlSink(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
         verifier = await self._get_verifier(context.task)
-        async with verifier.db.combine_statements():
-            await verifier.restart_emptied_upsert(context, deletes=self._sweeps_rows)
-            return await verifier.verify_shards(context, shards, discard=discard)
+        await verifier.restart_emptied_upsert(context, deletes=self._sweeps_rows)
+        return await verifier.verify_shards(context, shards, discard=discard)
 
     async def erase_records(self, erasure: Erasure) -> int:
         await self._ensure_connected(erasure.task)

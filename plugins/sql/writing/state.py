@@ -18,7 +18,7 @@ Fencing. Once a newer run of a task has opened a target, older runs that still e
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -61,6 +61,7 @@ _COLUMNS = {
     COUNTS: "task {name}, target {name}, name {name}, min_rows {integer}, PRIMARY KEY (task, target, name)",
     IDENTITIES: "task {name}, target {name}, identity {text}, PRIMARY KEY (task, target)",
 }
+_SHARD_COLUMNS = "shard, position, records, published"
 BOOKMARKS_KEY = {"run": "", "shard": "bookmarks"}
 """The row of `POSITIONS` whose `high` is `SinkHistory.bookmarks`. It has no position, so version 3.0.0 ignores it."""
 MARKS_RUN = "newest"
@@ -76,6 +77,27 @@ MAX_CREATE_ATTEMPTS = 5
 """Attempts to create the tables."""
 SHARDS_PER_STATEMENT = 500
 """Shards that one statement names."""
+
+
+class StoredShard(NamedTuple):
+    """A row of `POSITIONS`. `position`: its JSON; None if the unpublished records of the shard were discarded."""
+
+    name: str
+    position: str | None
+    records: int
+    status: int
+
+    @property
+    def has_staged_records(self) -> bool:
+        return bool(self.records) and self.status == STAGED
+
+
+class StoredRun(NamedTuple):
+    """All that a publish needs from `POSITIONS`. The bookmarks and the marks are those of the task."""
+
+    shards: Sequence[StoredShard] = ()
+    bookmarks: str = ""
+    has_marks: bool = False
 
 
 class StateTables:
@@ -154,7 +176,7 @@ class StateTables:
         fence = {"generation": context.generation, "run": context.run}
         rows = await self.select_rows(TARGETS, columns, self._db.for_update)
         if not rows:
-            await self._create_target(fence)
+            await self.insert_missing_row(TARGETS, fence)
             rows = await self.select_rows(TARGETS, columns, self._db.for_update)
 
         [(opened_generation, opened_run, published_generation, published_run)] = rows
@@ -164,15 +186,15 @@ class StateTables:
             await self.upsert_row(TARGETS, fence)
 
         if published_run is None:
-            return await self._find_predecessor(context.generation)
+            return await self.find_predecessor(context.generation)
         return published_generation, published_run
 
-    async def _create_target(self, fence: dict[str, Any]) -> None:
-        """Insert the row of the target, unless another run was faster."""
-        row = self._scope | fence
+    async def insert_missing_row(self, table: str, values: dict[str, Any]) -> None:
+        """Insert the only row that the target has in a table, unless another run was faster."""
+        row = self._scope | values
         key = list(self._scope)
         placeholders = ", ".join(PLACEHOLDER * len(row))
-        insert = f"INSERT INTO {self.quoted_names[TARGETS]} ({', '.join(row)}) VALUES ({placeholders})"
+        insert = f"INSERT INTO {self.quoted_names[table]} ({', '.join(row)}) VALUES ({placeholders})"
         await self._db.execute(
             StableStatement(f"{insert} {self._db.writer.build_upsert_clause(key, key)}"), *row.values()
         )
@@ -182,7 +204,7 @@ class StateTables:
         update = "UPDATE {table} SET generation = published_generation, run = published"
         await self.modify_rows(TARGETS, f"{update} WHERE generation > published_generation")
 
-    async def _find_predecessor(self, generation: int) -> tuple[int, str] | None:
+    async def find_predecessor(self, generation: int) -> tuple[int, str] | None:
         """Return a run older than any other if an earlier generation has filled the table under another target.
 
         That happens when a task starts over and its streams are separated or combined: the target is then either the
@@ -204,7 +226,7 @@ class StateTables:
 
     async def list_other_writers(self) -> dict[str, str]:
         """Return `SinkHistory.others`."""
-        statement = (
+        statement = StableStatement(
             f"SELECT DISTINCT filled.task, known.identity FROM {self.quoted_names[TABLES]} AS filled "
             f"LEFT JOIN {self.quoted_names[IDENTITIES]} AS known ON known.task = filled.task "
             f"AND known.target = filled.target WHERE filled.task <> {PLACEHOLDER} AND name = {PLACEHOLDER} "
@@ -252,7 +274,7 @@ class StateTables:
     async def read_last_published_run(self, generation: int = 0) -> tuple[int, str] | None:
         """Return generation and name of the run that was published last. `generation`: that of the next one."""
         rows = await self.select_rows(TARGETS, "published_generation, published", self._db.for_update)
-        return (rows[0][0], rows[0][1]) if rows and rows[0][1] is not None else await self._find_predecessor(generation)
+        return (rows[0][0], rows[0][1]) if rows and rows[0][1] is not None else await self.find_predecessor(generation)
 
     async def read_checkpoint(self, run: str, shard: str) -> Checkpoint | None:
         """Read the checkpoint of a shard, or return None if the shard was never opened."""
@@ -275,9 +297,27 @@ class StateTables:
         }
         await self.upsert_row(POSITIONS, row, "run", "shard")
 
-    async def store_bookmarks(self, run: RunSummary) -> None:
-        """Raise Permanent if the cursor has moved. The transaction must have locked the target."""
-        [(stored,)] = await self.select_rows(POSITIONS, "high", self._db.for_update, **BOOKMARKS_KEY) or [("",)]
+    async def read_shards(self, run: str, lock: str = "") -> list[StoredShard]:
+        rows = await self.select_rows(POSITIONS, _SHARD_COLUMNS, lock, run=run)
+        return [StoredShard(*row) for row in rows]
+
+    async def read_run(self, run: str) -> StoredRun:
+        """Read with one statement. No commit and no publish can change the result while the target is locked."""
+        own, values = self.build_where()
+        statement = StableStatement(
+            f"SELECT run, high, {_SHARD_COLUMNS} FROM {self.quoted_names[POSITIONS]} "
+            f"WHERE {own} AND run IN ({PLACEHOLDER}, {PLACEHOLDER}, {PLACEHOLDER})"
+        )
+        rows = await self._db.fetch_rows(statement, *values, run, BOOKMARKS_KEY["run"], MARKS_RUN)
+        bookmarks = [high for owner, high, shard, *_ in rows if {"run": owner, "shard": shard} == BOOKMARKS_KEY]
+        return StoredRun(
+            shards=[StoredShard(*shard) for owner, _, *shard in rows if owner == run],
+            bookmarks=bookmarks[0] if bookmarks else "",
+            has_marks=any(owner == MARKS_RUN for owner, *_ in rows),
+        )
+
+    async def store_bookmarks(self, run: RunSummary, stored: str) -> None:
+        """Raise Permanent if the cursor has moved. `stored`: the bookmarks, read after the target was locked."""
         if (text := advance_bookmarks(stored, run)) != stored:
             row = {**BOOKMARKS_KEY, "records": 0, "high": text, "published": PUBLISHED}
             await self.upsert_row(POSITIONS, row, *BOOKMARKS_KEY)

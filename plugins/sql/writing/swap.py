@@ -71,7 +71,7 @@ async def try_swap(ownership: TableOwnership, name: str, staging: str, key: Sequ
     if exists and not (await is_swappable(ownership, name) and await db.editor.wait_for_readers()):
         return False
 
-    refusal = await add_primary_key(ownership, staging, key)
+    refusal = await add_primary_key(ownership, staging, key, has_readers=False)
     if not await db.editor.swap_tables(schemas.schema, name, staging, dropped_column=SHARD_COLUMN):
         return False
     if await ownership.state.find_other_writer(name):
@@ -83,15 +83,19 @@ async def try_swap(ownership: TableOwnership, name: str, staging: str, key: Sequ
     return True
 
 
-async def add_primary_key(ownership: TableOwnership, name: str, key: Sequence[str]) -> Permanent | None:
+async def add_primary_key(
+    ownership: TableOwnership, name: str, key: Sequence[str], *, has_readers: bool = True
+) -> Permanent | None:
     """Give a table a primary key, unless it has one. Returns the error if its rows do not allow that."""
     db = ownership.db
     table = await ownership.schemas.describe_table(name)
     if not key or table is None or table.primary_key:
         return None
+
+    execute = db.editor.execute_exclusive if has_readers else db.execute
     try:
         async with db.savepoint():
-            await db.editor.execute_exclusive(
+            await execute(
                 f"ALTER TABLE {ownership.schemas.quote_table(name)} ADD PRIMARY KEY ({db.quote_columns(key)})"
             )
     except Permanent as error:

@@ -128,7 +128,6 @@ class RowTransfer:
     async def _list_changes(self, name: str, staged: Sequence[Field]) -> list[Field]:
         """Return the staged columns that the table lacks, or has in a narrower form."""
         existing = await self._schemas.describe_columns(name)
-        fixed = await self._ownership.find_fixed_columns(name)
         changes = []
         for column in staged:
             field = self._db.fold_case(column.name)
@@ -137,7 +136,9 @@ class RowTransfer:
                 changes.append(column)
             elif self._schemas.scope:  # the table was fitted first, so it is at least as wide
                 await self._refuse_rounded_integers(name, old)
-            elif field not in fixed and name not in self._redefined:
+            elif old.field == column or name in self._redefined:
+                continue
+            elif field not in await self._ownership.find_fixed_columns(name):
                 new = await self._widen_column(name, old, column)
                 if (new.native, new.nullable) != (old.native, old.nullable):
                     changes.append(new)
@@ -329,6 +330,7 @@ class RowTransfer:
 
         move = await self._plan_move(name, shards, ())
         move.replaces = True
+        move.is_empty = is_new
         move.has_other_columns = name in self._staged and await self._has_other_columns(name)
         move.filled_columns = await self._ownership.list_filled_columns(name) if name in self._staged else []
         if name in self._redefined:
@@ -430,10 +432,10 @@ class RowTransfer:
 
     async def _has_other_columns(self, name: str) -> bool:
         table = await self._describe_existing_table(name)
-        rules = await self._schemas.read_write_rules(name)
         own = self._ownership.get_claimed_columns(name, TableClaim.WROTE)
         own = own | self._ownership.get_claimed_columns(name, TableClaim.CREATED)
-        return any(self._db.fold_case(field) not in own for field in set(table.columns) - rules.generated)
+        others = {field for field in table.columns if self._db.fold_case(field) not in own}
+        return bool(others) and not others.issubset((await self._schemas.read_write_rules(name)).generated)
 
     async def _match_columns(self, name: str) -> Mapping[str, Column]:
         """Map the names of the table's columns to the staged columns that fill them."""

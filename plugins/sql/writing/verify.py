@@ -11,11 +11,11 @@ that a larger table was restored.
 import contextlib
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 
 import msgspec
 
-from collect_node.plugin import Position, SinkContext
+from collect_node.plugin import Permanent, Position, SinkContext
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from collect_node.plurals import format_count
 from plugins.sql.database import PLACEHOLDER, Database
@@ -32,8 +32,8 @@ from plugins.sql.writing.state import (
     COUNTS,
     POSITIONS,
     SHARD_COLUMN,
-    STAGED,
     TABLES,
+    StoredShard,
 )
 from plugins.tables.row_marks import (
     PUBLISHED_MARKS,
@@ -44,12 +44,16 @@ from plugins.tables.row_marks import (
 class SqlVerifier(SinkPart):
     """Compares the state tables of one task with the tables that hold its records."""
 
-    async def record_counts(self) -> dict[str, int]:
-        """Record and return the present size of the task's tables. Needs a transaction."""
+    async def record_counts(self, names: Sequence[str], created: Collection[str] = ()) -> dict[str, int]:
+        """Record and return the present size of the task's tables. Needs a transaction.
+
+        `created`: the tables that this transaction has created, which therefore exist.
+        """
         await self.state.select_rows(COUNTS, "name", self.db.for_update)  # wait for an erasure that is deleting rows
-        counts = {name: await self._count_rows(name) for name in await self.state.list_tables()}
-        for name, rows in counts.items():
-            await self.state.upsert_row(COUNTS, {"name": name, "min_rows": rows}, "name")
+        counts = {}
+        for name in names:
+            counts[name] = await self._count_existing_rows(name) if name in created else await self._count_rows(name)
+            await self.state.upsert_row(COUNTS, {"name": name, "min_rows": counts[name]}, "name")
         return counts
 
     async def raise_count(self, name: str, limit: int) -> None:
@@ -71,7 +75,7 @@ class SqlVerifier(SinkPart):
     async def verify_published(self, *, accept: bool) -> str:
         async with self.db.transaction():
             if accept:
-                await self.record_counts()
+                await self.record_counts(await self.state.list_tables())
                 return ""
             # The lock keeps the sink from deleting rows between the two reads.
             counts = await self.state.select_rows(COUNTS, "name, min_rows", self.db.for_update)
@@ -122,6 +126,9 @@ class SqlVerifier(SinkPart):
     async def _count_rows(self, name: str, limit: int = MAX_VERIFIED_ROWS) -> int:
         if await self.schemas.describe_table(name) is None:
             return 0
+        return await self._count_existing_rows(name, limit)
+
+    async def _count_existing_rows(self, name: str, limit: int = MAX_VERIFIED_ROWS) -> int:
         own = self.schemas.own_rows
         first_rows = f"SELECT 1 AS one FROM {self.schemas.quote_table(name)} WHERE {own.text} LIMIT {limit}"
         [[count]] = await self.db.fetch_rows(f"SELECT COUNT(*) FROM ({first_rows}) AS first_rows", *own.values)
@@ -130,24 +137,38 @@ class SqlVerifier(SinkPart):
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
-        wanted = set(shards)
-        async with self.db.transaction():
-            await self.state.read_last_published_run()  # locks out commits, and a publish that drops the staging tables
-            rows = await self.state.select_rows(POSITIONS, "shard, position, records, published", run=context.run)
-            rows = [row for row in rows if row[0] in wanted]
-            staged_counts = {shard: records for shard, _, records, status in rows if records and status == STAGED}
-            # A shard whose unpublished records were discarded has NULL for its position.
-            positions = {shard: msgspec.json.decode(position) for shard, position, _, _ in rows if position}
-            if context.mode == "upsert" or not staged_counts:  # records with one key share a row: counts prove nothing
-                return positions
+        """Lock the target only to confirm a loss: without the lock, a commit or a publish can look like one."""
+        stored = await self._read_shards(context.run, shards, self.db.for_share)  # waits for commits that have begun
+        # In an upsert, records with one key share a row, so counts prove nothing.
+        is_countable = context.mode != "upsert" and any(shard.has_staged_records for shard in stored)
+        damaged: Collection[str] = ()
+        if is_countable and not await self._is_staging_intact(context.run, stored):
+            async with self.db.transaction():
+                await self.state.read_last_published_run()  # locks the target
+                stored = await self._read_shards(context.run, shards)
+                staging = await self._list_written_tables(context.run)
+                damaged = await self._find_damaged_shards(stored, staging)
+                if discard:
+                    for name in sorted(damaged):
+                        await self._discard_shard(context.run, name, staging)
 
-            staging = list(map(self.schemas.quote_table, await self._list_written_tables(context.run)))
-            staged = await self._count_staged_rows(staging)
-            damaged = {shard for shard, count in staged_counts.items() if shard in positions and staged[shard] != count}
-            if discard:
-                for shard in sorted(damaged):
-                    await self._discard_shard(context.run, shard, staging)
-        return {shard: position for shard, position in positions.items() if shard not in damaged}
+        intact = [shard for shard in stored if shard.name not in damaged]
+        return {shard.name: msgspec.json.decode(shard.position) for shard in intact if shard.position}
+
+    async def _read_shards(self, run: str, names: Sequence[str], lock: str = "") -> list[StoredShard]:
+        """Leave out the shards whose records were discarded."""
+        wanted = set(names)
+        return [shard for shard in await self.state.read_shards(run, lock) if shard.name in wanted and shard.position]
+
+    async def _is_staging_intact(self, run: str, shards: Sequence[StoredShard]) -> bool:
+        """Count the staged rows without asking the catalogue. Call it outside of transactions."""
+        staging = [name for (name,) in await self.state.select_rows(TABLES, "staging", run=run) if name]
+        try:
+            return not await self._find_damaged_shards(shards, staging)
+        except Permanent as error:
+            if error.code not in ("source-missing", "query"):  # a table was dropped, or was just swapped in
+                raise
+            return False
 
     async def restart_emptied_upsert(self, context: SinkContext, *, deletes: bool) -> None:
         """Forget the positions of an upsert whose tables were dropped or truncated since it committed records.
@@ -175,16 +196,16 @@ class SqlVerifier(SinkPart):
         names = [staging or name for name, staging in await self.state.select_rows(TABLES, "name, staging", run=run)]
         return [name for name in names if await self.schemas.describe_table(name)]
 
-    async def _count_staged_rows(self, staging_tables: Sequence[str]) -> Counter[str]:
+    async def _find_damaged_shards(self, shards: Sequence[StoredShard], staging: Sequence[str]) -> set[str]:
         column = self.db.quote_name(SHARD_COLUMN)
         counts = Counter[str]()
-        for table in staging_tables:
+        for table in map(self.schemas.quote_table, staging):
             for shard, count in await self.db.fetch_rows(f"SELECT {column}, COUNT(*) FROM {table} GROUP BY {column}"):
                 counts[shard] += count
-        return counts
+        return {shard.name for shard in shards if shard.has_staged_records and counts[shard.name] != shard.records}
 
     async def _discard_shard(self, run: str, shard: str, staging: Sequence[str]) -> None:
-        for table in staging:
+        for table in map(self.schemas.quote_table, staging):
             await self.db.execute(
                 f"DELETE FROM {table} WHERE {self.db.quote_name(SHARD_COLUMN)} = {PLACEHOLDER}", shard
             )
