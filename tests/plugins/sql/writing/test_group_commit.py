@@ -14,8 +14,18 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import Batch, CollectContext, Erasable, Erasure, PluginOptions, Record, RunSummary, Source
-from node.core.protocol.jobs import JobKey, JobReport, TaskPast
+from collect_node.plugin import (
+    Batch,
+    CollectContext,
+    Erasable,
+    Erasure,
+    PluginOptions,
+    Record,
+    RunSummary,
+    ShardPlan,
+    Source,
+)
+from node.core.protocol.jobs import FixedPlan, JobKey, JobReport, TaskPast
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import PluginHost
@@ -24,6 +34,7 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs import small_runs
 from node.execution.jobs.job import JobRun
+from node.execution.jobs.planning import agree_on_plan
 from plugins.registry import Registry
 from plugins.sql.writing.sink import SqlSink
 from state.facts import FIRST_RUN
@@ -175,6 +186,29 @@ async def test_a_receipt_stands_for_the_whole_state(worker: Worker) -> None:
     assert await sink.erase_records(Erasure(task="t3", field="id", values=("3",))) == 1
     await sink.shutdown()
     assert worker.select("SELECT * FROM items WHERE id > 0") == [(1, 5, None), (2, 2, "old")]
+
+
+async def test_a_late_identity_does_not_overwrite_a_receipt(worker: Worker) -> None:
+    async with worker.load_plugins("t1", [], {}).open_sink(0) as late:
+        assert isinstance(late, SqlSink)
+        assert not (await late.read_history("t1")).identity
+        await asyncio.gather(*(worker.run(f"t{n}", [{"id": n}]) for n in (1, 2)))
+        assert worker.list_receipts() == ["t1", "t2"]
+        await late.write_identity("t1", "late")
+
+    assert worker.select("SELECT identity FROM _collect_identities WHERE task = 't1'") == [("late",)]
+    assert worker.select("SELECT published FROM _collect_targets WHERE task = 't1'") == [(FIRST_RUN,)]
+
+
+async def test_of_concurrent_plans_only_one_counts(worker: Worker) -> None:
+    async def propose(key: str) -> str:
+        plugins = worker.load_plugins("t1", [], {})
+        async with plugins.open_sink(0) as sink:
+            return (await agree_on_plan(plugins.facts, 0, sink, FixedPlan((ShardPlan(key=key),)))).shards[0].key
+
+    [winner] = {*await asyncio.gather(*map(propose, ["east", "west", "north"])), await propose("south")}
+    [(stored,)] = worker.select("SELECT position FROM _collect_positions WHERE task = 't1'")
+    assert winner in stored
 
 
 async def test_no_task_deletes_the_rows_of_those_with_receipts(worker: Worker) -> None:
