@@ -42,7 +42,14 @@ from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SchemaManager, index_columns
 from plugins.sql.writing.scopes import check_scope_batch, count_scopes
 from plugins.sql.writing.sequences import advance_sequences
-from plugins.sql.writing.state import COUNTS, IDENTITIES, TABLES, StateTables
+from plugins.sql.writing.state import (
+    StateTables,
+    build_bookmarks_row,
+    build_count_row,
+    build_identity_row,
+    build_marks_row,
+    build_table_row,
+)
 from plugins.sql.writing.table_states import COMPACT_TASKS, CompactState, StoredTarget, StoredTargets, Target
 from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.verify import count_rows
@@ -488,7 +495,7 @@ class GroupCommit:
         if not db.transactional_ddl:
             targets = StoredTargets(db, self.place)
             for load in missing.values():
-                targets.add_claims(load.commits[0].run.task, load.claims, load.state.claims)
+                targets.add_claims(load.writer.ownership, load.claims, load.state.claims)
             await targets.flush_rows()
 
         async with db.queue_statements():
@@ -566,7 +573,7 @@ class GroupCommit:
         for load, states in (await self._look_up_marks(candidates, rows)).items():
             marks = confirm_marks(candidates[load], states)
             if marks != list(load.state.marks):
-                targets.add_marks(_get_target(load.commits[0]), marks)
+                targets.add_row(_get_target(load.commits[0]), build_marks_row(PUBLISHED_MARKS, marks))
 
         digested = {}
         for load in own:
@@ -597,6 +604,7 @@ def _add_state(targets: StoredTargets, load: _Load, commit: RunCommit, identity:
     """Add the state of a published run. `rows`: those that its table has afterwards."""
     run = commit.run
     name = load.name
+    target = _get_target(commit)
     shards = {commit.shard.shard: Checkpoint(commit.to.position, run.records, commit.to.max_cursor)}
     if (plan := commit.build_plan()) is not None:
         shards["plan"] = Checkpoint(plan, 0)
@@ -604,14 +612,14 @@ def _add_state(targets: StoredTargets, load: _Load, commit: RunCommit, identity:
     if load.kind is WriteKind.JOIN:
         ends = {shard: (end.position, end.committed_records or 0) for shard, end in shards.items()}
         fields = sorted(load.claims.get((name, TableClaim.WROTE), ()))
-        targets.add_compact_state((run.task, name), CompactState(identity, run.generation, run.run, ends, fields))
-        targets.add_row(TABLES, COMPACT_TASKS, name, "", name, "")
+        targets.add_compact_state(target, CompactState(identity, run.generation, run.run, ends, fields))
+        targets.add_row((COMPACT_TASKS, name), build_table_row("", name))
         return
 
-    targets.add_row(IDENTITIES, run.task, name, identity, is_new=not load.state.history.identity)
-    targets.add_run((run.task, name), (run.generation, run.run), shards, is_first=not load.state.published)
+    targets.add_row(target, build_identity_row(identity), is_new=not load.state.history.identity)
+    targets.add_run(target, (run.generation, run.run), shards, is_first=not load.state.published)
     if (bookmarks := advance_bookmarks(load.state.history.bookmarks, run)) != load.state.history.bookmarks:
-        targets.add_bookmarks((run.task, name), bookmarks)
-    targets.add_row(COUNTS, run.task, name, name, rows)
+        targets.add_row(target, build_bookmarks_row(bookmarks))
+    targets.add_row(target, build_count_row(name, rows))
     load.claims |= {(name, claim): {""} for claim in (TableClaim.OPENED, TableClaim.PUBLISHED)}
-    targets.add_claims(run.task, load.claims, load.state.claims)
+    targets.add_claims(load.writer.ownership, load.claims, load.state.claims)

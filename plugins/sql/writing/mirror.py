@@ -46,7 +46,7 @@ from plugins.sql.writing.net_changes import MOVED_ROWS, ChangeWriter, NetChanges
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SinkPart
 from plugins.sql.writing.sequences import advance_sequences
-from plugins.sql.writing.state import COUNTS, NEW_CHECKPOINT, PUBLISHED, TABLES
+from plugins.sql.writing.state import COUNTS, NEW_CHECKPOINT, PUBLISHED, TABLES, build_table_row
 from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.triggers import move_past_triggers
 from plugins.sql.writing.unique_values import MirrorWriter
@@ -620,7 +620,7 @@ class Mirror(SinkPart):
         await advance_sequences(self.db, self.schemas, name)
         for claim in (TableClaim.OPENED, TableClaim.PUBLISHED):
             await self.ownership.add_claim(name, claim)
-        await self.state.upsert_row(TABLES, {"run": self.context.run, "name": name, "staging": ""}, "run", "name")
+        await self.state.upsert_row(build_table_row(self.context.run, name))
         await self.state.record_deletions(name, MAX_VERIFIED_ROWS)
         await self._claim_rows(_Target(name, ""))
 

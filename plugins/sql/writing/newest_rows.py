@@ -20,7 +20,7 @@ from plugins.sql.database import (
 from plugins.sql.reading.cursor_boundary import find_present_maximum
 from plugins.sql.reading.relation import build_relation
 from plugins.sql.writing.schema_manager import SchemaManager, SinkPart, index_columns
-from plugins.sql.writing.state import MARKS_RUN, POSITIONS, PUBLISHED, StateTables
+from plugins.sql.writing.state import MARKS_RUN, POSITIONS, StateTables, build_marks_row
 from plugins.tables.row_marks import (
     PUBLISHED_MARKS,
     RowMark,
@@ -28,7 +28,6 @@ from plugins.tables.row_marks import (
     confirm_marks,
     decode_marks,
     drop_touched_marks,
-    encode_marks,
     list_candidates,
 )
 
@@ -134,8 +133,7 @@ async def read_marks(state: StateTables, lock: str = "") -> dict[str, list[RowMa
 
 
 async def write_marks(state: StateTables, shard: str, marks: Sequence[RowMark]) -> None:
-    row = {"run": MARKS_RUN, "shard": shard, "records": 0, "high": encode_marks(marks), "published": PUBLISHED}
-    await state.upsert_row(POSITIONS, row, "run", "shard")
+    await state.upsert_row(build_marks_row(shard, marks))
 
 
 async def publish_marks(part: SinkPart, generation: int, *, is_small: bool) -> None:

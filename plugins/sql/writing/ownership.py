@@ -16,10 +16,10 @@ from collect_node.plugin.tables import DELETED_AT, STREAM_PLACEHOLDER, check_add
 from collect_node.plugin.types import INTEGER_RANGES
 from plugins.sql.database import PLACEHOLDER, Column, Row, SqlCondition, StableStatement, TableSchema
 from plugins.sql.writing.schema_manager import SinkPart, index_columns
-from plugins.sql.writing.state import TABLES
+from plugins.sql.writing.state import CLAIMS_TABLE, PRIMARY_KEYS, TABLES
 from plugins.tables.scopes import name_shared_owner
 
-_FIELDS = ("task", "name", "claim", "field")
+_FIELDS = PRIMARY_KEYS[CLAIMS_TABLE]
 
 
 Claims = dict[tuple[str, str], set[str]]
@@ -175,13 +175,16 @@ class TableOwnership(SinkPart):
             for column in sorted(set(map(self.db.fold_case, claims[claim])) - self.get_claimed_columns(name, claim))
         ]
 
+    def build_claim_row(self, name: str, claim: str, column: str) -> dict[str, str]:
+        """Build a row of `CLAIMS_TABLE`, for the steps of a large run and for a group."""
+        is_shared = claim in (TableClaim.CREATED, TableClaim.DECLARED, TableClaim.SCOPED)
+        task = self.owner if is_shared else self.task
+        return dict(zip(_FIELDS, (task, name, str(claim), column), strict=True))
+
     async def _insert_claims(self, rows: Sequence[Row]) -> None:
         if not rows:
             return
-        values = []
-        for name, claim, column in rows:
-            task = self.owner if claim in (TableClaim.CREATED, TableClaim.DECLARED, TableClaim.SCOPED) else self.task
-            values += [task, name, claim, column]
+        values = [value for row in rows for value in self.build_claim_row(*row).values()]
         placeholders = ", ".join([f"({', '.join(PLACEHOLDER * len(_FIELDS))})"] * len(rows))
         insert = f"INSERT INTO {self.state.quoted_claims} ({', '.join(_FIELDS)}) VALUES {placeholders}"
         await self.db.execute(f"{insert} {self.db.writer.build_upsert_clause(_FIELDS, _FIELDS)}", *values)

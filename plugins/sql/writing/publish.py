@@ -28,7 +28,17 @@ from plugins.sql.writing.newest_rows import (
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SinkPart
 from plugins.sql.writing.sequences import advance_sequences
-from plugins.sql.writing.state import MOVING, POSITIONS, PUBLISHED, STAGED, TABLES, TARGETS, StoredRun, StoredShard
+from plugins.sql.writing.state import (
+    MOVING,
+    POSITIONS,
+    PUBLISHED,
+    STAGED,
+    TABLES,
+    TARGETS,
+    StoredRun,
+    StoredShard,
+    build_target_row,
+)
 from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.verify import SqlVerifier
 
@@ -123,7 +133,7 @@ class SqlPublisher(SinkPart):
         if self._stored.has_marks:
             is_small = counts.get(self.state.target, 0) < MAX_VERIFIED_ROWS
             await publish_marks(self, self.run.generation, is_small=is_small)
-        await self.state.upsert_row(TARGETS, {"published_generation": self.run.generation, "published": self.run.run})
+        await self.state.upsert_row(build_target_row(published=(self.run.generation, self.run.run)))
         return filled
 
     async def _plan_transfer(self, *, replaces: bool, first: bool) -> list[TableMove]:

@@ -107,7 +107,6 @@ from plugins.sql.writing.scope_list import erase_scope_rows, read_scope_rows, wr
 from plugins.sql.writing.scopes import admit_scope, check_scope_batch, check_scope_key
 from plugins.sql.writing.state import (
     CLAIMS_TABLE,
-    IDENTITIES,
     NEW_CHECKPOINT,
     POSITIONS,
     PUBLISHED,
@@ -115,6 +114,7 @@ from plugins.sql.writing.state import (
     TABLES,
     TARGETS,
     StateTables,
+    build_identity_row,
 )
 from plugins.sql.writing.table_states import COMPACT_TASKS, StoredTargets, expand_state, is_compact
 from plugins.sql.writing.transfer import RowTransfer, erase_rows
@@ -631,14 +631,14 @@ class SqlSink(
 
     async def write_identity(self, task: str, identity: str) -> None:
         await self._ensure_connected(task)
-        row = {"identity": identity}
+        row = build_identity_row(identity)
         if not self._history.identity:
             # A group may have stored a `CompactState` since we looked, which must be expanded before it is overwritten.
-            await self._state.insert_missing_row(IDENTITIES, row)
+            await self._state.insert_missing_row(row)
             await self._load_state()
             if self._history.identity == identity:
                 return
-        await self._state.upsert_row(IDENTITIES, row)
+        await self._state.upsert_row(row)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
         return await (await self._get_verifier(task)).verify_published(accept=accept)

@@ -13,11 +13,14 @@ So records and position are stored in one transaction, and each record exactly o
     _collect_identities  (task, target): the identity of the task, which tells it from others with the same name; or
                          the whole state of a small task; see `table_states`
 
+The steps of a large run store these rows one by one, and a group stores them all at once. Both get each kind of row
+from the same function, `build_*_row`.
+
 Fencing. Once a newer run of a task has opened a target, older runs that still execute somewhere cannot commit.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -43,6 +46,7 @@ from plugins.sql.database import (
     StableStatement,
 )
 from plugins.sql.state_place import StatePlace
+from plugins.tables.row_marks import RowMark, encode_marks
 
 TARGETS = STATE_MARKER
 POSITIONS = "_collect_positions"
@@ -53,13 +57,20 @@ CLAIMS_TABLE = "_collect_owned"
 """See `plugins.sql.writing.ownership`."""
 _COLUMNS = {
     TARGETS: "task {name}, target {name}, generation {integer}, run {name}, published_generation {integer}, "
-    f"published {{name}}, state_format {{integer}} DEFAULT {STATE_FORMAT}, PRIMARY KEY (task, target)",
+    f"published {{name}}, state_format {{integer}} DEFAULT {STATE_FORMAT}",
     POSITIONS: "task {name}, target {name}, run {name}, shard {name}, position {text}, records {integer}, "
-    "high {text}, published {integer}, PRIMARY KEY (task, target, run, shard)",
-    TABLES: "task {name}, target {name}, run {name}, name {name}, staging {name}, "
-    "PRIMARY KEY (task, target, run, name)",
-    COUNTS: "task {name}, target {name}, name {name}, min_rows {integer}, PRIMARY KEY (task, target, name)",
-    IDENTITIES: "task {name}, target {name}, identity {text}, PRIMARY KEY (task, target)",
+    "high {text}, published {integer}",
+    TABLES: "task {name}, target {name}, run {name}, name {name}, staging {name}",
+    COUNTS: "task {name}, target {name}, name {name}, min_rows {integer}",
+    IDENTITIES: "task {name}, target {name}, identity {text}",
+}
+PRIMARY_KEYS = {
+    TARGETS: ("task", "target"),
+    POSITIONS: ("task", "target", "run", "shard"),
+    TABLES: ("task", "target", "run", "name"),
+    COUNTS: ("task", "target", "name"),
+    IDENTITIES: ("task", "target"),
+    CLAIMS_TABLE: ("task", "name", "claim", "field"),
 }
 _SHARD_COLUMNS = "shard, position, records, published"
 BOOKMARKS_KEY = {"run": "", "shard": "bookmarks"}
@@ -98,6 +109,61 @@ class StoredRun(NamedTuple):
     shards: Sequence[StoredShard] = ()
     bookmarks: str = ""
     has_marks: bool = False
+
+
+class StateRow(NamedTuple):
+    """A row to store, without its task and target. The columns that it does not name keep their values."""
+
+    table: str
+    values: Mapping[str, Any]
+
+
+def build_target_row(*, opened: tuple[int, str] | None = None, published: tuple[int, str] | None = None) -> StateRow:
+    """Each argument is the generation and the id of a run."""
+    values: dict[str, Any] = {}
+    if opened:
+        values["generation"], values["run"] = opened
+    if published:
+        values["published_generation"], values["published"] = published
+    return StateRow(TARGETS, values)
+
+
+def build_checkpoint_row(run: str, shard: str, checkpoint: Checkpoint, status: int) -> StateRow:
+    values = {
+        "run": run,
+        "shard": shard,
+        "position": encode_position(checkpoint.position),
+        "records": checkpoint.committed_records,
+        "high": encode_position(checkpoint.max_cursor),
+        "published": status,
+    }
+    return StateRow(POSITIONS, values)
+
+
+def build_bookmarks_row(bookmarks: str) -> StateRow:
+    return _build_text_row(BOOKMARKS_KEY["run"], BOOKMARKS_KEY["shard"], bookmarks)
+
+
+def build_marks_row(shard: str, marks: Sequence[RowMark]) -> StateRow:
+    return _build_text_row(MARKS_RUN, shard, encode_marks(marks))
+
+
+def _build_text_row(run: str, shard: str, text: str) -> StateRow:
+    """Build a row of `POSITIONS` that is no checkpoint. It has all columns, so that one statement can store both."""
+    empty = build_checkpoint_row(run, shard, NEW_CHECKPOINT, PUBLISHED)
+    return StateRow(POSITIONS, {**empty.values, "position": None, "high": text})
+
+
+def build_table_row(run: str, name: str, staging: str = "") -> StateRow:
+    return StateRow(TABLES, {"run": run, "name": name, "staging": staging})
+
+
+def build_count_row(name: str, min_rows: int) -> StateRow:
+    return StateRow(COUNTS, {"name": name, "min_rows": min_rows})
+
+
+def build_identity_row(identity: str) -> StateRow:
+    return StateRow(IDENTITIES, {"identity": identity})
 
 
 class StateTables:
@@ -143,7 +209,8 @@ class StateTables:
                     if self.place.schema == STATE_SCHEMA:
                         await self._db.editor.ensure_state_schema()
                     for name, columns in _COLUMNS.items():
-                        definition = f"{self.quoted_names[name]} ({columns.format_map(self._db.types)})"
+                        key = f"PRIMARY KEY ({', '.join(PRIMARY_KEYS[name])})"
+                        definition = f"{self.quoted_names[name]} ({columns.format_map(self._db.types)}, {key})"
                         await self._db.execute(f"CREATE TABLE IF NOT EXISTS {definition}{self._db.table_options}")
             except CollectError as error:
                 refusal = error
@@ -173,30 +240,30 @@ class StateTables:
     async def fence_older_runs(self, context: SinkContext) -> tuple[int, str] | None:
         """Open the target for this run. Returns the run published last. Raises Permanent if a newer run has it."""
         columns = "generation, run, published_generation, published"
-        fence = {"generation": context.generation, "run": context.run}
+        fence = build_target_row(opened=(context.generation, context.run))
         rows = await self.select_rows(TARGETS, columns, self._db.for_update)
         if not rows:
-            await self.insert_missing_row(TARGETS, fence)
+            await self.insert_missing_row(fence)
             rows = await self.select_rows(TARGETS, columns, self._db.for_update)
 
         [(opened_generation, opened_run, published_generation, published_run)] = rows
         if opened_run is not None:
             require_current_run((context.generation, context.run), (opened_generation, opened_run))
         if (opened_generation, opened_run) != (context.generation, context.run):
-            await self.upsert_row(TARGETS, fence)
+            await self.upsert_row(fence)
 
         if published_run is None:
             return await self.find_predecessor(context.generation)
         return published_generation, published_run
 
-    async def insert_missing_row(self, table: str, values: dict[str, Any]) -> None:
-        """Insert the only row that the target has in a table, unless another run was faster."""
-        row = self._scope | values
-        key = list(self._scope)
-        placeholders = ", ".join(PLACEHOLDER * len(row))
-        insert = f"INSERT INTO {self.quoted_names[table]} ({', '.join(row)}) VALUES ({placeholders})"
+    async def insert_missing_row(self, row: StateRow) -> None:
+        """Insert a row, unless another run was faster."""
+        values = {**self._scope, **row.values}
+        key = PRIMARY_KEYS[row.table]
+        placeholders = ", ".join(PLACEHOLDER * len(values))
+        insert = f"INSERT INTO {self.quoted_names[row.table]} ({', '.join(values)}) VALUES ({placeholders})"
         await self._db.execute(
-            StableStatement(f"{insert} {self._db.writer.build_upsert_clause(key, key)}"), *row.values()
+            StableStatement(f"{insert} {self._db.writer.build_upsert_clause(key, key)}"), *values.values()
         )
 
     async def lower_fence(self) -> None:
@@ -264,7 +331,7 @@ class StateTables:
         statement = f"DELETE FROM {self.quoted_names[TABLES]} WHERE task <> {PLACEHOLDER} AND name = {PLACEHOLDER}"
         await self._db.execute(statement, *self._scope.values())
         if await self.read_last_published_run() is None:
-            await self.upsert_row(TARGETS, {"published_generation": 0, "published": "0"})
+            await self.upsert_row(build_target_row(published=(0, "0")))
 
     async def check_fence(self, context: SinkContext) -> None:
         """Raise Permanent if a newer run has opened the target. None can do so before this transaction ends."""
@@ -287,15 +354,7 @@ class StateTables:
         return Checkpoint(msgspec.json.decode(position), records, msgspec.json.decode(max_cursor))
 
     async def write_checkpoint(self, run: str, shard: str, checkpoint: Checkpoint, status: int) -> None:
-        row = {
-            "run": run,
-            "shard": shard,
-            "position": encode_position(checkpoint.position),
-            "records": checkpoint.committed_records,
-            "high": encode_position(checkpoint.max_cursor),
-            "published": status,
-        }
-        await self.upsert_row(POSITIONS, row, "run", "shard")
+        await self.upsert_row(build_checkpoint_row(run, shard, checkpoint, status))
 
     async def read_shards(self, run: str, lock: str = "") -> list[StoredShard]:
         rows = await self.select_rows(POSITIONS, _SHARD_COLUMNS, lock, run=run)
@@ -319,8 +378,7 @@ class StateTables:
     async def store_bookmarks(self, run: RunSummary, stored: str) -> None:
         """Raise Permanent if the cursor has moved. `stored`: the bookmarks, read after the target was locked."""
         if (text := advance_bookmarks(stored, run)) != stored:
-            row = {**BOOKMARKS_KEY, "records": 0, "high": text, "published": PUBLISHED}
-            await self.upsert_row(POSITIONS, row, *BOOKMARKS_KEY)
+            await self.upsert_row(build_bookmarks_row(text))
 
     async def select_rows(self, table: str, columns: str, lock: str = "", **where: Any) -> Sequence[Row]:
         """Select the rows of a state table that belong to this task and target."""
@@ -329,9 +387,9 @@ class StateTables:
             StableStatement(f"SELECT {columns} FROM {self.quoted_names[table]} WHERE {text}{lock}"), *values
         )
 
-    async def upsert_row(self, table: str, row: dict[str, Any], *key: str) -> None:
-        """Insert or update a row. `key`: the columns of the primary key besides task and target."""
-        await self._db.writer.upsert_row(self.quoted_names[table], {**self._scope, **row}, (*self._scope, *key))
+    async def upsert_row(self, row: StateRow) -> None:
+        values = {**self._scope, **row.values}
+        await self._db.writer.upsert_row(self.quoted_names[row.table], values, PRIMARY_KEYS[row.table])
 
     async def list_tables(self) -> list[str]:
         """List the user's tables that the task's runs have filled, sorted."""

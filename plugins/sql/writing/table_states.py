@@ -18,27 +18,29 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Checkpoint, SinkHistory
-from collect_node.plugin.runs import encode_position
 from collect_node.plugin.state_format import STATE_FORMAT
 from plugins.sql.database import PLACEHOLDER, Database, Row, group_rows
 from plugins.sql.state_place import StatePlace
 from plugins.sql.writing.ownership import Claims, TableClaim, TableOwnership
 from plugins.sql.writing.state import (
-    BOOKMARKS_KEY,
     CLAIMS_TABLE,
     COUNTS,
     IDENTITIES,
     MARKS_RUN,
     POSITIONS,
+    PRIMARY_KEYS,
     PUBLISHED,
     TABLES,
     TARGETS,
+    StateRow,
+    build_checkpoint_row,
+    build_identity_row,
+    build_table_row,
+    build_target_row,
 )
 from plugins.tables.row_marks import (
-    PUBLISHED_MARKS,
     RowMark,
     decode_marks,
-    encode_marks,
 )
 from plugins.tables.scopes import name_shared_owner
 
@@ -47,15 +49,6 @@ Target = tuple[str, str]
 COMPACT_PREFIX = "receipt:"
 COMPACT_TASKS = "(several tasks)"
 """Stands for the tasks with a `CompactState` in `TABLES`, so that no other task takes the table for its own."""
-_COLUMNS = {
-    IDENTITIES: ("task target", "identity"),
-    TARGETS: ("task target", "generation run published_generation published"),
-    POSITIONS: ("task target run shard", "position records high published"),
-    TABLES: ("task target run name", "staging"),
-    COUNTS: ("task target name", "min_rows"),
-    CLAIMS_TABLE: ("task name claim field", ""),
-}
-"""The primary key of each state table, and its other columns."""
 
 
 class CompactState(msgspec.Struct, frozen=True, array_like=True):
@@ -99,7 +92,8 @@ class StoredTargets:
 
     db: Database
     place: StatePlace
-    _rows: dict[tuple[str, bool], set[tuple[Any, ...]]] = dataclasses.field(default_factory=dict)
+    _rows: dict[tuple[str, bool], dict[tuple[str, ...], Mapping[str, Any]]] = dataclasses.field(default_factory=dict)
+    """For each table and value of `is_new`, the added rows by their primary key."""
 
     async def list_targets(self, task: str) -> list[str]:
         """List all targets of a task, whatever their state."""
@@ -187,45 +181,48 @@ class StoredTargets:
             rows, values = self._match_targets(table, keys)
             await self.db.execute(f"DELETE {rows}{condition}", *values)
 
-    def add_row(self, table: str, *row: Any, is_new: bool = False) -> None:
-        """Add a row for a state table.
+    def add_row(self, key: Target, row: StateRow, *, is_new: bool = False) -> None:
+        """Add a row. All rows of a state table must name the same columns.
 
         `is_new`: the database must refuse the row if another executor has stored one with its key meanwhile.
         """
-        self._rows.setdefault((table, is_new), set()).add(row)
+        task, target = key
+        self._add_values(row.table, {"task": task, "target": target, **row.values}, is_new=is_new)
+
+    def _add_values(self, table: str, values: Mapping[str, Any], *, is_new: bool = False) -> None:
+        primary_key = tuple(values[column] for column in PRIMARY_KEYS[table])
+        self._rows.setdefault((table, is_new), {})[primary_key] = values
 
     def add_run(self, key: Target, run: tuple[int, str], shards: Mapping[str, Checkpoint], *, is_first: bool) -> None:
         """Add the rows of a published run. `run`: its generation and its id."""
-        self.add_row(TARGETS, *key, *run, *run, is_new=is_first)
-        self.add_row(TABLES, *key, run[1], key[1], "")
+        _, name = key
+        _, run_id = run
+        self.add_row(key, build_target_row(opened=run, published=run), is_new=is_first)
+        self.add_row(key, build_table_row(run_id, name))
         for shard, end in shards.items():
-            checkpoint = (encode_position(end.position), end.committed_records, encode_position(end.max_cursor))
-            self.add_row(POSITIONS, *key, run[1], shard, *checkpoint, PUBLISHED)
+            self.add_row(key, build_checkpoint_row(run_id, shard, end, PUBLISHED))
 
-    def add_bookmarks(self, key: Target, text: str) -> None:
-        self.add_row(POSITIONS, *key, *BOOKMARKS_KEY.values(), None, 0, text, PUBLISHED)
-
-    def add_marks(self, key: Target, marks: Sequence[RowMark]) -> None:
-        self.add_row(POSITIONS, *key, MARKS_RUN, PUBLISHED_MARKS, None, 0, encode_marks(marks), PUBLISHED)
-
-    def add_claims(self, task: str, claims: Claims, stored: Claims) -> None:
+    def add_claims(self, ownership: TableOwnership, claims: Claims, stored: Claims) -> None:
         for (name, claim), fields in claims.items():
             for field in fields - stored.get((name, claim), set()):
-                self.add_row(CLAIMS_TABLE, task, name, str(claim), field)
+                self._add_values(CLAIMS_TABLE, ownership.build_claim_row(name, claim, field))
 
     def add_compact_state(self, key: Target, state: CompactState) -> None:
         encoded = COMPACT_PREFIX + msgspec.json.encode(state, order="deterministic").decode()
-        self.add_row(IDENTITIES, *key, encoded, is_new=True)
+        self.add_row(key, build_identity_row(encoded), is_new=True)
 
     async def flush_rows(self) -> None:
         """Write the added rows. They are sorted, so that two transactions lock them in the same order."""
         writer = self.db.writer
         async with self.db.queue_statements():
             for (table, is_new), rows in self._rows.items():
-                key, others = map(str.split, _COLUMNS[table])
-                columns = dict(zip(key + others, map(list, zip(*sorted(rows), strict=True)), strict=True))
-                updated = [] if table == TABLES else others  # all workers would wait for the row of `COMPACT_TASKS`
-                on_conflict = "" if is_new else writer.build_upsert_clause(key + updated, key)
+                ordered = [row for _, row in sorted(rows.items())]
+                columns = {column: [row[column] for row in ordered] for column in ordered[0]}
+
+                key = PRIMARY_KEYS[table]
+                # With an update in `TABLES`, all workers would wait for the row of `COMPACT_TASKS`.
+                upserted = key if table == TABLES else list(columns)
+                on_conflict = "" if is_new else writer.build_upsert_clause(upserted, key)
                 await writer.insert_rows(self.place.schema, table + self.place.suffix, columns, on_conflict)
 
 
@@ -264,7 +261,7 @@ async def expand_state(ownership: TableOwnership, name: str) -> None:
                 targets = StoredTargets(ownership.db, ownership.state.place)
                 shards = {shard: Checkpoint(*end) for shard, end in state.shards.items()}
                 targets.add_run((ownership.task, name), (state.generation, state.run), shards, is_first=False)
-                targets.add_row(IDENTITIES, ownership.task, name, state.identity)
+                targets.add_row((ownership.task, name), build_identity_row(state.identity))
                 await targets.flush_rows()
 
                 for claim in (TableClaim.OPENED, TableClaim.JOINED, TableClaim.PUBLISHED):

@@ -34,6 +34,7 @@ from plugins.sql.writing.state import (
     SHARD_COLUMN,
     TABLES,
     StoredShard,
+    build_count_row,
 )
 from plugins.tables.row_marks import (
     PUBLISHED_MARKS,
@@ -53,7 +54,7 @@ class SqlVerifier(SinkPart):
         counts = {}
         for name in names:
             counts[name] = await self._count_existing_rows(name) if name in created else await self._count_rows(name)
-            await self.state.upsert_row(COUNTS, {"name": name, "min_rows": counts[name]}, "name")
+            await self.state.upsert_row(build_count_row(name, counts[name]))
         return counts
 
     async def raise_count(self, name: str, limit: int) -> None:
@@ -61,7 +62,7 @@ class SqlVerifier(SinkPart):
         recorded = await self.state.select_rows(COUNTS, "min_rows", name=name)
         if not recorded or recorded[0][0] < limit:
             rows = max([await self._count_rows(name, limit), *(count for (count,) in recorded)])
-            await self.state.upsert_row(COUNTS, {"name": name, "min_rows": rows}, "name")
+            await self.state.upsert_row(build_count_row(name, rows))
 
     @contextlib.asynccontextmanager
     async def track_deletions(self, names: Sequence[str]) -> AsyncIterator[None]:

@@ -58,7 +58,7 @@ from plugins.sql.writing.constraints import StagingCheck, delete_rows, plan_stag
 from plugins.sql.writing.fitting import FittedBatch, TableFitter, TablePlan, build_scope_key_error, decode_batch
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import BATCH_COLUMN, ColumnValues, SchemaManager, SinkPart
-from plugins.sql.writing.state import SHARD_COLUMN, TABLES
+from plugins.sql.writing.state import SHARD_COLUMN, build_table_row
 from plugins.sql.writing.swap import plan_swap
 from plugins.sql.writing.triggers import warn_of_assignments
 from plugins.tables.names import INTERNAL_PREFIX
@@ -256,7 +256,7 @@ class ShardWriter(SinkPart):
 
         async with self.db.transaction():
             await self._claim_table(name)
-            await self.state.upsert_row(TABLES, {"run": context.run, "name": name, "staging": staging}, "run", "name")
+            await self.state.upsert_row(build_table_row(context.run, name, staging))
         self._destinations[name] = Destination(staging or name)
         return self._destinations[name]
 
