@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from collect_node.platform.files import path_exists
 from collect_node.plugin import Plugin, SinkTraits, Source
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, check_hosts
