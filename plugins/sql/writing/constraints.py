@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from collect_node.plugin import Permanent
-from plugins.sql.database import PLACEHOLDER, Database, ForeignKey, SqlCondition
+from plugins.sql.database import EVERY_ROW, PLACEHOLDER, Database, ForeignKey, SqlCondition
 from plugins.sql.writing.schema_manager import BATCH_COLUMN, SchemaManager
 
 
@@ -146,6 +146,8 @@ async def find_blocking_key(db: Database, deletions: Sequence[Deletion]) -> Fore
     selected = {deletion.table: deletion.where for deletion in deletions}
     for _, keys, where in deletions:
         for key in keys:
+            if selected.get(key.child) == EVERY_ROW:  # no referring row stays
+                continue
             referenced = f"SELECT {db.quote_columns(key.referenced)} FROM {key.parent} WHERE {where.text}"
             text = f"({db.quote_columns(key.columns)}) IN ({referenced})"
             values = where.values

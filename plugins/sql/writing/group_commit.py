@@ -8,6 +8,9 @@ A run that cannot be stored as it is leaves the group: it is *declined*. It then
 change columns, make dead letters and report errors. If the database refuses something, the group is cut in halves until
 the run concerned is alone.
 
+A replaced table is emptied, unless rows outside of the group refer to it, such as those of a large child table. It is
+then updated in place, from a staging table that exists only within the transaction.
+
 A group may also consist of scopes of one table. Each counts and replaces only its own rows. The first of them has
 created the table in the steps of a large run.
 
@@ -31,9 +34,10 @@ from collect_node.plugin.runs import Publication, decide_publication
 from collect_node.plugin.tables import OnDelete, choose_on_delete
 from plugins.capabilities import RunCommit
 from plugins.sql.connection import name_target
-from plugins.sql.database import Database, Row, TableSchema, WriteRules
+from plugins.sql.database import Database, Row, SqlCondition, TableSchema, WriteRules
 from plugins.sql.state_place import StatePlace
 from plugins.sql.writing.constraints import Deletion, delete_together, find_blocking_key
+from plugins.sql.writing.moves import RowMover, TableMove
 from plugins.sql.writing.newest_rows import (
     MarkedRows,
     look_up_marks,
@@ -53,7 +57,14 @@ from plugins.sql.writing.state import (
 from plugins.sql.writing.table_states import COMPACT_TASKS, CompactState, StoredTarget, StoredTargets, Target
 from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.verify import count_rows
-from plugins.sql.writing.writer import Destination, PendingRecords, ShardWriter, TableWrite, name_key_table
+from plugins.sql.writing.writer import (
+    Destination,
+    PendingRecords,
+    ShardWriter,
+    TableWrite,
+    name_key_table,
+    name_staging_table,
+)
 from plugins.tables.row_marks import (
     PUBLISHED_MARKS,
     RowMark,
@@ -191,12 +202,14 @@ class _KnownTable(SchemaManager):
     table: TableSchema | None = None
     key_table: TableSchema | None = None
     """See `name_key_table`."""
+    staging = ""
+    """The name of a copy that receives the rows, if the table is updated in place."""
     is_plain = True
     columns: Sequence[Field] = ()
     key: Sequence[str] = ()
 
     async def describe_table(self, name: str) -> TableSchema | None:
-        return self.table if name == self.context.options.table else self.key_table
+        return self.table if name in (self.context.options.table, self.staging) else self.key_table
 
     track_table = describe_table
 
@@ -264,6 +277,34 @@ class _Load:
     @property
     def changes_rows(self) -> bool:
         return bool(self.writes) or self.sweeps or self.kind is WriteKind.REPLACE
+
+    @property
+    def can_update_in_place(self) -> bool:
+        """Whether it can have a staging table within the transaction. DuckDB cannot update a referenced row."""
+        db = self.writer.db
+        is_whole_table = not (self.commits[0].run.key or self.schemas.scope)
+        return is_whole_table and db.transactional_ddl and not db.is_columnar
+
+    async def create_staging_table(self) -> None:
+        """Direct the prepared writes to an empty table with the same columns."""
+        run = self.commits[0].run
+        schemas = self.schemas
+        schemas.staging = name_staging_table(schemas, run.task, run.run, self.name)
+        no_rows = f"SELECT * FROM {schemas.quote_table(self.name)} WHERE 1 = 0"
+        await self.writer.db.execute(f"CREATE TABLE {schemas.quote_table(schemas.staging)} AS {no_rows}")
+        destination = await self.writer.open_destination(self.name)
+        destination.table = schemas.staging
+
+    def build_move(self) -> TableMove:
+        schemas = self.schemas
+        assert schemas.table is not None
+        return TableMove(
+            name=self.name,
+            staging=schemas.staging,
+            staged=SqlCondition(f"FROM {schemas.quote_table(schemas.staging)} AS staged WHERE 1 = 1"),
+            columns=schemas.table.columns,
+            replaces=True,
+        )
 
     def list_mark_candidates(self) -> list[RowMark]:
         commit = self.commits[0]
@@ -513,19 +554,24 @@ class GroupCommit:
 
     async def _write_rows(self, loads: list[_Load]) -> list[_Load]:
         """Return the loads that were written. Raises the error of the first row that the database refuses."""
-        filled = [load for load in loads if load.kind is WriteKind.REPLACE and self._rows[load.part]]
-        loads, emptied = await self._empty_special_tables(loads, filled)
-
         db = self.db
+        loads = await self._empty_special_tables(loads)
+
+        # The children of a table that is updated in place need its new rows.
+        direct = [load for load in loads if not load.schemas.staging]
+        independent = self._drop_orphans(direct)
+        staged = [load for load in loads if load.schemas.staging]
         async with db.queue_statements():
             await db.writer.make_constraints_immediate()
-            for load in loads:
-                if load in filled and load not in emptied:
-                    own = load.schemas.own_rows
-                    where = f" WHERE {own.text}" if own.values else ""  # only a scope's condition has values
-                    await db.execute(f"DELETE FROM {load.schemas.quote_table(load.name)}{where}", *own.values)
-                if refusals := await load.writer.write(load.writes, search=False):
-                    raise refusals[0].error
+            for load in independent + staged:
+                await self._write_load(load)
+
+        if staged:
+            await self._update_in_place(staged)
+            async with db.queue_statements():
+                for load in direct:
+                    if load not in independent:
+                        await self._write_load(load)
 
         for load in reversed(loads):  # children before their parents
             if load.sweeps:
@@ -537,30 +583,56 @@ class GroupCommit:
             await advance_sequences(db, load.schemas, name)
         return loads
 
-    async def _empty_special_tables(
-        self, loads: list[_Load], filled: Sequence[_Load]
-    ) -> tuple[list[_Load], Collection[_Load]]:
-        """Delete the old rows of the `filled` tables that are not plain, because other rows may refer to them.
+    def _replaces_rows(self, load: _Load) -> bool:
+        return load.kind is WriteKind.REPLACE and self._rows[load.part] > 0
 
-        Returns the loads that stay in the group, and those whose old rows were deleted.
-        """
+    async def _write_load(self, load: _Load) -> None:
+        if load.schemas.is_plain and self._replaces_rows(load):
+            own = load.schemas.own_rows
+            where = f" WHERE {own.text}" if own.values else ""  # only a scope's condition has values
+            await self.db.execute(f"DELETE FROM {load.schemas.quote_table(load.name)}{where}", *own.values)
+        if refusals := await load.writer.write(load.writes, search=False):
+            raise refusals[0].error
+
+    async def _update_in_place(self, loads: Sequence[_Load]) -> None:
+        """Move the staged rows into their tables, as the publish of a large run does."""
+        schemas = SchemaManager(self.db, loads[0].schemas.context)
+        await RowMover(self.db, schemas, keeps_rows=True).move_rows([load.build_move() for load in loads])
+
+        # These staging tables have no unique index, so SQLite would merge two rows with the same key.
+        counts = await count_rows(self.db, self.schema, [load.name for load in loads])
+        if any(counts[load.name] != sum(len(write.records) for write in load.writes) for load in loads):
+            raise Permanent("two rows have the same key", code="refused")
+
+        async with self.db.queue_statements():
+            for load in loads:
+                await schemas.drop_table(load.schemas.staging)
+
+    async def _empty_special_tables(self, loads: list[_Load]) -> list[_Load]:
+        """Delete the replaced rows of the tables that are not plain. Returns the loads that stay in the group."""
         deletions = {
             load: Deletion(
                 load.schemas.quote_table(load.name),
                 await load.schemas.find_foreign_keys(load.name, incoming=True),
                 load.schemas.own_rows,
             )
-            for load in filled
-            if not load.schemas.is_plain
+            for load in loads
+            if self._replaces_rows(load) and not load.schemas.is_plain
         }
 
-        # A table to whose rows others still refer must be updated in place, so its run is declined.
+        # A table cannot be emptied while rows outside of the group refer to it.
+        referenced = set[_Load]()
         while key := await find_blocking_key(self.db, list(deletions.values())):
-            loads = self._drop_orphans(load for load in loads if load.schemas.quote_table(load.name) != key.parent)
-            deletions = {load: deletion for load, deletion in deletions.items() if load in loads}
+            referenced.update(load for load, deletion in deletions.items() if deletion.table == key.parent)
+            loads = self._drop_orphans(load for load in loads if load not in referenced or load.can_update_in_place)
+            deletions = {load: deletions[load] for load in loads if load in deletions and load not in referenced}
 
         await delete_together(self.db, list(deletions.values()))
-        return loads, deletions.keys()
+        async with self.db.queue_statements():
+            for load in loads:
+                if load in referenced:
+                    await load.create_staging_table()
+        return loads
 
     async def _write_state(self, loads: Sequence[_Load]) -> None:
         """Count and digest the written tables, and store the state that says that the runs are published."""
