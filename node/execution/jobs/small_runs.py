@@ -28,6 +28,7 @@ from collect_node.plugin import (
     RunSummary,
     Sink,
     Source,
+    Transform,
     Verifiable,
     WritesFiles,
     types,
@@ -136,12 +137,20 @@ def may_commit_at_once(facts: JobFacts) -> bool:
 def may_run_in_plan(facts: JobFacts) -> bool:
     """Check whether the job that plans a small run may also read and commit it.
 
-    Only a shard's job has a share of the rate. The user's code may be slow, and should not run twice.
+    Only a shard's job has a share of the rate. The user's code may be slow, so it runs here only within the
+    `CodeBudget` of several streams, which needs it to be in a thread. It may also have crashed an earlier attempt.
     """
     limits = facts.spec.limits
     has_limits = limits.rate or limits.rate_key or limits.timeout
-    is_typed = all(facts.registry.get_transform(str(table["plugin"])).typed for table in facts.spec.transform)
-    return is_typed and not has_limits and may_commit_at_once(facts)
+    may_run_code = facts.stream_name and facts.job.attempt <= 1
+    allows_transforms = all(may_run_code and transform.runs_in_thread for transform in list_code_transforms(facts))
+    return allows_transforms and not has_limits and may_commit_at_once(facts)
+
+
+def list_code_transforms(facts: JobFacts) -> list[type[Transform]]:
+    """List the transforms of the job's own stream that run the user's code."""
+    transforms = (facts.registry.get_transform(str(table["plugin"])) for table in facts.spec.transform)
+    return [transform for transform in transforms if not transform.typed]
 
 
 def is_small_source(facts: JobFacts, source: Source) -> bool:

@@ -33,6 +33,7 @@ from node.execution.jobs.small_runs import (
     derive_shard,
     fall_back_on_error,
     finish_steps,
+    list_code_transforms,
     may_run_in_plan,
     run_planned_shard,
 )
@@ -55,6 +56,10 @@ CONCURRENT_STREAMS = 8
 """Streams that `commit_in_steps` stores at once. Each waits for its disk or its bucket."""
 GROUP_EVENT = "small tables copied so far"
 """Logged after each group, with the fields `tables` and `rows`. The mesh learns of them only when the plan is done."""
+REPEAT_EVENT = "the transforms get the rows of this table again, because it cannot be copied with the small tables"
+CODE_SECONDS = 1.0
+CODE_SECONDS_PER_STREAM = 0.05
+"""The `CodeBudget` of a plan. Each stream adds about the time that its own jobs would cost."""
 
 FixPlan = Callable[[Source, JobPlugins, Sequence[ShardPlan]], FixedPlan]
 """Checks what a source has planned for a stream, and returns the plan."""
@@ -92,10 +97,44 @@ def _may_copy_stream(facts: JobFacts) -> bool:
     return is_repeatable and not is_limited and may_run_in_plan(facts)
 
 
+class CodeBudget:
+    """The time for which the user's code may run in the job that plans.
+
+    No other table starts until the plan is done, and the code runs again for a stream that is not published. The budget
+    bounds both costs. Once it is spent, the streams with code are left to shards, which spread over the nodes.
+    """
+
+    def __init__(self) -> None:
+        self._seconds = CODE_SECONDS
+        self._timeout: asyncio.Timeout | None = None
+
+    @property
+    def is_spent(self) -> bool:
+        return self._seconds <= 0
+
+    @contextlib.asynccontextmanager
+    async def limit_stream(self) -> AsyncIterator[None]:
+        """Leave the block when the budget is spent. The time counts from `start_clock`, so imports are free."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(None) as timeout:
+                self._timeout = timeout
+                yield
+
+        self._timeout = None
+        deadline = timeout.when()
+        if deadline is not None:
+            self._seconds = 0 if timeout.expired() else deadline - asyncio.get_running_loop().time()
+
+    def start_clock(self) -> None:
+        if self._timeout is not None:
+            self._timeout.reschedule(asyncio.get_running_loop().time() + self._seconds + CODE_SECONDS_PER_STREAM)
+
+
 class _ReadStream(Source[Any], ListsColumns):
     """A source that stands for a stream which has been planned and read already."""
 
-    def __init__(self, stream: SmallStream) -> None:
+    def __init__(self, stream: SmallStream, on_read: Callable[[], None]) -> None:
+        self._on_read = on_read
         self._batch = stream.batch
         self.source_state = {**stream.source_state}
         self.highest_cursor = stream.highest_cursor
@@ -111,6 +150,7 @@ class _ReadStream(Source[Any], ListsColumns):
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         if context.request.schema.fields and context.request.schema != self._batch.schema:
             raise Permanent("a transform needs the values in another form; see `protect_verbatim_fields`")
+        self._on_read()
         yield self._batch
 
 
@@ -149,6 +189,7 @@ class SmallStreamCopier:
         self._fix_plan = fix_plan
         self._parents: dict[str, Sequence[str]] = {}
         self._rows = 0
+        self._budget = CodeBudget()
         self.plans: dict[str, FixedPlan] = {}
         self.profiles: dict[str, StreamProfile] = {}
         self.references: dict[tuple[int, str], References] = {}
@@ -206,11 +247,16 @@ class SmallStreamCopier:
         """Store the streams of a group that need no parent which is missing, and note those that are published."""
         commits: dict[str, RunCommit] = {}
         streams: dict[RunCommit, _CopiedStream] = {}
+        transformed = []
         for name, read in group.items():
             has_effect = read.batch.records or self._streams[name].facts.job.cursor is None
             parents = [parent for parent in self._parents[name] if has_effect and parent not in self.plans]
             if not set(parents) <= commits.keys():  # a parent is neither published nor in this group
                 continue
+            if list_code_transforms(self._streams[name].facts) and read.batch.records:
+                if self._budget.is_spent:
+                    continue
+                transformed.append(name)
             if result := await self._run_stream(self._streams[name], read):
                 commit, stream = result
                 after = [commits[parent] for parent in parents]
@@ -222,6 +268,9 @@ class SmallStreamCopier:
             self.plans[stream.plugins.facts.stream_name] = stream.plan
             self.profiles = merge_profiles(self.profiles, stream.progress.build_final_fields()["streams"])
             self._rows += stream.progress.counts.read
+        for name in transformed:
+            if name not in self.plans:
+                log(REPEAT_EVENT, stream=name)
         log(GROUP_EVENT, tables=len(self.plans), rows=self._rows, verbose=True)
 
     async def _run_stream(self, plugins: JobPlugins, read: SmallStream) -> tuple[RunCommit, _CopiedStream] | None:
@@ -232,12 +281,14 @@ class SmallStreamCopier:
             commits.append(commit)
             return True
 
-        source = _ReadStream(read)
+        source = _ReadStream(read, self._budget.start_clock)
         plan = self._fix_plan(source, plugins, [read.shard])
         schema = msgspec.to_builtins(read.batch.schema) if plugins.facts.spec.transform else None
         shard = derive_shard(plugins, replace(plan, schema=schema))
         changed = {**read.changed}
-        progress = await run_planned_shard(shard, JobControl(), hold_commit, source.restart)
+        progress = None
+        async with self._budget.limit_stream() if list_code_transforms(plugins.facts) else contextlib.nullcontext():
+            progress = await run_planned_shard(shard, JobControl(), hold_commit, source.restart)
         read.changed.clear()  # the pipeline may have decoded a sample, but the sink gets the rows as they were
         read.changed.update(changed)
         return (commits[0], _CopiedStream(shard, plan, read, progress)) if progress else None
