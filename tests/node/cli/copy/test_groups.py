@@ -9,10 +9,11 @@ from pathlib import Path
 import duckdb
 import pytest
 
+from node.execution.jobs.small_streams import CODE_SECONDS
 from tests.node.cli.copy.conftest import COMMAND, locate_state, read_result
 from tests.node.cli.copy.test_many_tables import ONE_BY_ONE
 from tests.node.cli.copy.test_servers import create_database, run_psql
-from tests.plugins.databases import Session, connect_session, name_state_table, open_session
+from tests.plugins.databases import Session, connect_session, name_state_table, open_session, query_sqlite
 from tests.plugins.sql.writing.test_small_tables import sink
 from tests.support.waiting import block_until
 
@@ -105,3 +106,39 @@ def test_a_group_appends_the_files_that_shards_append(postgresql: str, kind: str
         rows = duckdb.execute(query.format("grouped")).fetchall()
         assert rows == duckdb.execute(query.format("single")).fetchall()
         assert [str(len(rows))] == run_psql(shop, f"SELECT count(*) FROM {name}")
+
+
+FUNCTION = """
+import os, time
+
+def note(row):
+    is_first_call = not os.path.exists({calls!r})
+    with open({calls!r}, "a") as calls:
+        print(row["id"], file=calls)
+    {action}
+    return row
+"""
+
+
+@pytest.mark.parametrize(
+    ("action", "repeated", "rejected"),
+    [
+        ("pass", [], []),
+        (f"if is_first_call: time.sleep({3 * CODE_SECONDS})", [0], []),
+        ("if is_first_call: os._exit(1)", [0], []),
+        ("assert row['id'] != 3", [2, 3], [3]),
+    ],
+    ids=["quick", "slow", "crashes", "rejects"],
+)
+def test_a_function_is_called_again_only_for_a_table_that_leaves_its_group(
+    action: str, repeated: list[int], rejected: list[int]
+) -> None:
+    calls = Path("calls").resolve()
+    Path("notes.py").write_text(FUNCTION.format(calls=str(calls), action=action))
+    for first in (0, 2, 4):
+        query_sqlite(Path("shop.db"), f"CREATE TABLE t{first} AS SELECT {first} AS id UNION SELECT {first + 1}")
+
+    read_result("shop.db", "copy.db", "--transform", "notes.py:note", code=3 if rejected else 0)
+    assert sorted(map(int, calls.read_text().split())) == sorted([*range(6), *repeated])
+    rows = query_sqlite(Path("copy.db"), "SELECT id FROM t0 UNION ALL SELECT id FROM t2 UNION ALL SELECT id FROM t4")
+    assert sorted(rows) == [(number,) for number in range(6) if number not in rejected]

@@ -5,6 +5,7 @@ the catalogue once for a group of tables.
 """
 
 import contextlib
+import itertools
 import sqlite3
 import subprocess
 import tempfile
@@ -28,6 +29,10 @@ MAX_STATEMENTS = {
     "nightly": 6.3,
     "prepared": 7.4,
     "on_delete": 12.9,
+    "python": 9,
+    "foreign keys": 20,
+    "referenced": 45,
+    "targets": 60,
     "three tables": 65,
     "appended": 7.7,
     "parquet": 4,
@@ -162,3 +167,44 @@ def test_new_rows_of_mysql(tmp_path: Path) -> None:
                 for query in queries:
                     assert copy.execute(query).fetchall() == [*map(tuple, session.run(query))]
     assert (int(after) - int(before)) / len(NAMES) <= MAX_MYSQL_STATEMENTS
+
+
+@pytest.mark.core
+def test_a_copy_with_a_python_transform(server: str) -> None:
+    shop = create_database(server, TABLES + ROWS)
+    copy = create_database(server)
+    Path("clean.py").write_text("def negate(row):\n    return row | {'version': -row['version']}\n")
+    with bound_statements(server, "python"):
+        assert read_result(shop, copy, "--transform", "clean.py:negate").warnings == []
+    assert read_rows(copy) == [row.replace("|", "|-") for row in read_rows(shop)]
+
+
+def test_a_second_copy_with_foreign_keys(server: str) -> None:
+    """Each table refers to the one before it. A row of the user refers to the last, so none can be emptied."""
+    links = itertools.pairwise(NAMES)
+    keys = "".join(f"ALTER TABLE {child} ADD FOREIGN KEY (id) REFERENCES {parent};" for parent, child in links)
+    shop = create_database(server, TABLES + ROWS)
+    copy = create_database(server, TABLES + keys)
+    read_result(shop, copy)
+    with bound_statements(server, "foreign keys"):
+        assert read_result(shop, copy).warnings == []
+
+    run_psql(copy, f"CREATE TABLE mine (id int REFERENCES {NAMES[-1]} ON DELETE CASCADE); INSERT INTO mine VALUES (1)")
+    run_psql(shop, "".join(f"UPDATE {name} SET id = id * id, version = 0 WHERE id IN (1, 9);" for name in NAMES))
+    with bound_statements(server, "referenced"):
+        assert read_result(shop, copy).warnings == []
+    assert read_rows(copy) == read_rows(shop)
+    assert run_psql(copy, "TABLE mine") == ["1"]
+
+
+def test_a_copy_with_targets(server: str) -> None:
+    shop = create_database(server, TABLES + ROWS)
+    copy = create_database(server)
+    target = shop.rpartition("/")[2]
+    Path("list.csv").write_text(f"id\n{target}\n")
+    rows = "".join(f"SELECT id, version FROM {name} WHERE _target = '{target}' ORDER BY id;" for name in NAMES)
+    for _ in range(2):
+        with bound_statements(server, "targets"):
+            assert read_result(f"{server}/{{target.id}}", copy, "--targets", "list.csv").warnings == []
+        assert run_psql(copy, rows) == read_rows(shop)
+        run_psql(shop, "DELETE FROM t0 WHERE id = 1")

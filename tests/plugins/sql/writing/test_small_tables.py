@@ -196,14 +196,40 @@ async def test_prepared_tables_with_foreign_keys_are_one_group(route: Route) -> 
 
 
 @pytest.mark.parametrize("sink", ["sqlite", pytest.param("mariadb", marks=pytest.mark.slow)], indirect=True)
-async def test_a_group_leaves_triggers_and_referring_rows_to_the_shards(route: Route) -> None:
+async def test_a_group_leaves_triggers_to_the_shards_and_keeps_referring_rows(route: Route) -> None:
     for name in TABLES:
         route.fill_table(name, 1)
     await route.plan_run("1-run")
     route.sink.run("CREATE TRIGGER copies AFTER INSERT ON t0 FOR EACH ROW BEGIN UPDATE t2 SET n = 0; END")
     route.sink.run("CREATE TABLE mine (id bigint, FOREIGN KEY (id) REFERENCES t1 (id) ON DELETE CASCADE)")
     route.sink.run("INSERT INTO mine VALUES (0)")
-    assert [*count_copied(await route.plan_run("2-run"))] == TABLES[3:]
+    updated_in_place = [] if route.sink.url.startswith("mysql") else ["t1"]
+    assert [*count_copied(await route.plan_run("2-run"))] == [*updated_in_place, *TABLES[3:]]
+    assert len(route.sink.run("SELECT * FROM mine")) == 1
+
+
+@pytest.mark.parametrize("sink", ["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)], indirect=True)
+async def test_a_group_updates_referenced_tables_in_place(route: Route) -> None:
+    """Each table refers to the one before it, and a row of the user refers to t2."""
+    for number, name in enumerate(TABLES):
+        parent = f"REFERENCES t{number - 1} (id) ON DELETE CASCADE" if number else ""
+        route.sink.run(f"CREATE TABLE {name} (id bigint PRIMARY KEY {parent}, n bigint, note text)")
+        route.fill_table(name, 5)
+    await route.plan_run("0-run")
+    route.sink.run("CREATE TABLE mine (id bigint REFERENCES t2 (id) ON DELETE CASCADE)")
+    route.sink.run("INSERT INTO mine VALUES (1)")
+
+    for run, count in (("1-run", 600), ("2-run", 3)):
+        for name in TABLES:
+            route.fill_table(name, count)
+        assert [*count_copied(await route.plan_run(run))] == TABLES
+        assert route.read_sink() == route.read_source()
+
+    before = route.read_sink()
+    for run, fault in (("3-run", "INSERT INTO t2 VALUES (1, 0, 'twice')"), ("4-run", "DELETE FROM t2 WHERE id = 1")):
+        route.source.executescript(fault)
+        assert [*count_copied(await route.plan_run(run))] == TABLES[:2]
+        assert route.read_sink() == before
     assert len(route.sink.run("SELECT * FROM mine")) == 1
 
 
