@@ -11,8 +11,7 @@ the run concerned is alone.
 A replaced table is emptied, unless rows outside of the group refer to it, such as those of a large child table. It is
 then updated in place, from a staging table that exists only within the transaction.
 
-A group may also consist of scopes of one table. Each counts and replaces only its own rows. The first of them has
-created the table in the steps of a large run.
+A group may also consist of scopes of one table. Each counts and replaces only its own rows.
 
 MySQL cannot create tables in a transaction. There, the claims are stored first, and the tables are created empty.
 """
@@ -44,7 +43,7 @@ from plugins.sql.writing.newest_rows import (
 )
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SchemaManager, index_columns
-from plugins.sql.writing.scopes import check_scope_batch, count_scopes
+from plugins.sql.writing.scopes import admit_scope, check_scope_batch, check_scope_key, count_scopes
 from plugins.sql.writing.sequences import advance_sequences
 from plugins.sql.writing.state import (
     StateTables,
@@ -91,7 +90,7 @@ def choose_write_kind(commit: RunCommit, state: StoredTarget, columns: Collectio
     run = commit.run
     _, name = _get_target(commit)
     publication = decide_publication(run, state.published)
-    if not _may_store(commit, state, publication, columns, rows):
+    if not _may_store(commit, state, publication, rows):
         return None
 
     if _is_joining(commit, state):
@@ -108,23 +107,15 @@ def choose_write_kind(commit: RunCommit, state: StoredTarget, columns: Collectio
     return WriteKind.REPLACE if may_delete_rows and not state.is_shared(name) else None
 
 
-def _may_store(
-    commit: RunCommit, state: StoredTarget, publication: Publication, columns: Collection[str], rows: int
-) -> bool:
+def _may_store(commit: RunCommit, state: StoredTarget, publication: Publication, rows: int) -> bool:
     """Check the conditions that hold for every `WriteKind`."""
     run = commit.run
-    _, name = _get_target(commit)
     # The run is neither late nor incomplete (`LATE`, `DEFER`), and has not been published before.
     is_next = publication in (Publication.APPEND, Publication.REPLACE) and state.history.run != run.run
     is_taken = state.has_other_writer and run.replaces and not run.key  # it would delete the other task's rows
     if not is_next or is_taken or not _continues_deletes(commit, state):
         return False
     if commit.plugin.options.replace_by:  # its partitions are found by a join with the staging table
-        return False
-
-    # The first scope must admit itself to the table in the steps of a large run, which stores `SCOPED`.
-    is_open_to_scopes = columns and (name, TableClaim.SCOPED) in state.claims
-    if commit.plugin.scope and not is_open_to_scopes:
         return False
 
     # An incremental upsert must remember that somebody has added rows, for a later run with `on_delete`.
@@ -325,6 +316,16 @@ class _Load:
         others = {} if self.state.history.identity else await self.writer.state.list_other_writers()
         return not others or commit.accepts_history(replace(self.state.history, others=others), False)
 
+    async def admit_first_scope(self) -> None:
+        """Open the table to the scopes of the task, unless one has done so. Raises Permanent as `admit_scope` does."""
+        schemas = self.schemas
+        check_scope_key(schemas.scope, self.commits[0].shard.key)
+        if not self.writer.ownership.has_claim(self.name, TableClaim.SCOPED):
+            if schemas.table:
+                schemas.require_scope_column(self.name, schemas.table)
+            await admit_scope(self.writer.ownership, self.name)
+            await self.writer.ownership.add_claim(self.name, TableClaim.SCOPED)
+
     async def prepare_writes(self) -> None:
         """Convert the rows, or find the columns of a missing table. Raises an error if a row does not fit."""
         self.schemas.check_column_names(self.name, ())
@@ -491,6 +492,8 @@ class GroupCommit:
             load.claims[name, TableClaim.JOINED] = {""}
 
         try:
+            if load.schemas.scope:
+                await load.admit_first_scope()
             await load.prepare_writes()
             return not (replaces and not load.schemas.scope and await self._needs_new_types(load))
         except (Permanent, RecordError, RecordsRefused) as error:
@@ -544,6 +547,9 @@ class GroupCommit:
                 wanted = load.schemas
                 await db.execute(wanted.build_create_table(name, wanted.columns, wanted.key, if_missing=False))
                 self._created.add(name)
+        for name, load in missing.items():
+            if load.schemas.scope and not load.schemas.key:
+                await SchemaManager(db, load.schemas.context).index_scopes(name)
 
         if db.transactional_ddl:
             tables = await db.catalog.describe_tables(self.schema, list(missing))

@@ -105,12 +105,12 @@ class SchemaManager:
         return self._tables.get(name)
 
     def _remember_table(self, name: str, table: TableSchema) -> None:
-        self._require_scope_column(name, table)
+        self.require_scope_column(name, table)
         if table.user_rows and name == self.context.options.table:
             self.own_rows = SqlCondition(table.user_rows)
         self._tables[name] = table
 
-    def _require_scope_column(self, name: str, table: TableSchema) -> None:
+    def require_scope_column(self, name: str, table: TableSchema) -> None:
         """Keep a scope away from all tables that are not meant for scopes."""
         column = table.columns.get(self.scope.column)
         if self.scope and not (column and column.value_type.kind in ("text", "null")):
