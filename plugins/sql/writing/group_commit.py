@@ -25,6 +25,7 @@ from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from collect_node.grouping import group_pairs
 from collect_node.plugin import Checkpoint, CollectError, Field, Permanent, RecordError, RecordsRefused, Retryable
 from collect_node.plugin.bookmarks import advance_bookmarks
 from collect_node.plugin.context import NO_SCOPE, Scope
@@ -633,7 +634,9 @@ class GroupCommit:
             loads = self._drop_orphans(load for load in loads if load not in referenced or load.can_update_in_place)
             deletions = {load: deletions[load] for load in loads if load in deletions and load not in referenced}
 
-        await delete_together(self.db, list(deletions.values()))
+        # `delete_together` takes one condition for each table, but scopes share theirs.
+        for of_scope in group_pairs((load.schemas.scope, deletion) for load, deletion in deletions.items()).values():
+            await delete_together(self.db, of_scope)
         async with self.db.queue_statements():
             for load in loads:
                 if load in referenced:

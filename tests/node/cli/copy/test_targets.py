@@ -288,3 +288,14 @@ def test_a_problem_is_printed_once() -> None:
     Path("list.csv").write_text("id\n")
     output = run_copy(*arguments).stderr
     assert (output.count("held back"), output.count("previous list")) == (1, 1), output
+
+
+def test_targets_that_commit_together_each_replace_their_rows_in_a_prepared_table(postgresql: str) -> None:
+    copy = create_database(postgresql, "CREATE TABLE t (_target text, id bigserial)")
+    shops = "cdefghijklmn"
+    for shop in shops:
+        add_row(shop, 1)
+    Path("list.csv").write_text("\n".join(["id", *shops]))
+    for _ in range(2):
+        read_result(SHOPS, copy, *LIST, "--set", "limits.shards=1")
+        assert run_psql(copy, "SELECT _target FROM t ORDER BY 1") == list(shops)
