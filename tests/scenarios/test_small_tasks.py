@@ -165,3 +165,25 @@ async def test_a_small_file_is_stored_by_the_job_that_plans_it(small_tasks: Smal
 
     await wait_until(has_run_again, "the second run")
     assert ((await wait_for_end(node, ids[1])).state, base.fetch_rows(receipts)) == ("succeeded", [])
+
+
+async def test_small_tasks_in_a_row_need_few_transactions(small_tasks: SmallTasks) -> None:
+    """The count includes the first task, which creates the state tables, and the start of each connection."""
+    base = small_tasks.base
+    others = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+    counted = "SELECT xact_commit + xact_rollback FROM pg_stat_database WHERE datname = current_database()"
+    with connect_session(base.url) as session:
+
+        async def count_transactions() -> int | None:
+            session.run("SELECT pg_stat_clear_snapshot()")
+            return None if session.run(others) else int(session.run(counted)[0][0])
+
+        session.run("BEGIN")  # so that its own queries do not count
+        before = await wait_until(count_transactions, "the other sessions have reported their statistics")
+        for _ in range(20):
+            await small_tasks.submit(1)
+            await small_tasks.wait_for_success()
+        after = await wait_until(count_transactions, "the workers have closed their connections")
+    print("XACT", after - before)
+    assert 1 <= (after - before) / 20 <= 3
+    small_tasks.check_rows()

@@ -35,7 +35,7 @@ from collect_node.plugin.tables import OnDelete, choose_on_delete
 from plugins.capabilities import RunCommit
 from plugins.sql.connection import name_target
 from plugins.sql.database import Database, Row, SqlCondition, TableSchema, WriteRules
-from plugins.sql.state_place import StatePlace
+from plugins.sql.state_place import StatePlace, locate_state
 from plugins.sql.writing.constraints import Deletion, delete_together, find_blocking_key
 from plugins.sql.writing.moves import RowMover, TableMove
 from plugins.sql.writing.newest_rows import (
@@ -350,11 +350,15 @@ class _Load:
 
 @dataclasses.dataclass
 class GroupCommit:
-    """One call of `CommitsGroups.commit_many`. `schema`: the option of all its sinks. `stored`: its result."""
+    """One call of `CommitsGroups.commit_many`. `schema`: the option of all its sinks. `stored`: its result.
+
+    `locates_state`: the first transaction finds the `place`, and raises Permanent if the state cannot be read there.
+    """
 
     db: Database
     place: StatePlace
     schema: str | None
+    locates_state: bool = False
     stored: set[RunCommit] = dataclasses.field(default_factory=set)
     declarations: dict[str, str | None] = dataclasses.field(default_factory=dict)
     _created: set[str] = dataclasses.field(default_factory=set)
@@ -377,6 +381,8 @@ class GroupCommit:
                     await self._write_state(loads)
             except CollectError as error:
                 if isinstance(error, Retryable) and error.code != "conflict":
+                    raise
+                if self.locates_state and isinstance(error, Permanent):
                     raise
                 half = len(commits) // 2
                 if half and not is_reported:
@@ -439,8 +445,14 @@ class GroupCommit:
         """Lock and read the state of the targets, and describe their tables and staging tables. Also sets `_rows`."""
         db = self.db
         names = sorted({name for _, name in targets})
+        if self.locates_state:
+            self.place = await locate_state(db, self.schema)
+            if self.place.lacks_schema:
+                raise Permanent("the schema is missing", code="source-missing")
+
         await db.writer.mark_targets([name_target(self.schema, name) for name in names])
         states = await StoredTargets(db, self.place).read_targets(targets, locks=True, has_scopes=has_scopes)
+        self.locates_state = False
         staging = [table for state in states.values() for table in state.staging]
         tables = await db.catalog.describe_tables(self.schema, names + staging)
 

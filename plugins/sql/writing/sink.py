@@ -91,7 +91,7 @@ from plugins.sql.connection import (
     name_target,
 )
 from plugins.sql.database import MAX_GROUP_TABLES, Database
-from plugins.sql.state_place import locate_state
+from plugins.sql.state_place import StatePlace, locate_state
 from plugins.sql.url import Dialect
 from plugins.sql.writing import contents, newest_rows
 from plugins.sql.writing.group_commit import GroupCommit
@@ -416,9 +416,19 @@ class SqlSink(
                 return
 
     async def commit_many(self, commits: Sequence[RunCommit]) -> Collection[RunCommit]:
+        # Usually the state tables exist. A server then needs no transaction besides that of the group.
+        schema = self.options.schema
+        if self._db is None and not self.options.parsed_url.path:
+            async with await self._open_database() as db:
+                group = GroupCommit(db, StatePlace(schema), schema, locates_state=True)
+                with contextlib.suppress(Permanent):
+                    return await self._store_group(group, commits)
+
         db = await self._ensure_connected(COMPACT_TASKS)
-        await db.writer.enforce_constraints()
-        group = GroupCommit(db, self._state.place, self.options.schema)
+        return await self._store_group(GroupCommit(db, self._state.place, schema), commits)
+
+    async def _store_group(self, group: GroupCommit, commits: Sequence[RunCommit]) -> Collection[RunCommit]:
+        await group.db.writer.enforce_constraints()
         await group.store_runs([commit for commit in commits if commit.plugin.options.schema == group.schema])
         return group.stored
 
@@ -717,11 +727,7 @@ class SqlSink(
             if not await db.execute_script(script):
                 raise Permanent("it left a transaction open, which was rolled back; add COMMIT", code="query")
 
-    async def _ensure_connected(self, task: str) -> Database:
-        """Connect at the first call, and load the state of the task. Creates the state tables if they are missing."""
-        if self._db is not None:
-            return self._db
-
+    async def _open_database(self) -> Database:
         options = self.options
         if self.context.scope.column not in ("", TARGET) and options.schema == ALL_SCHEMAS:
             raise Permanent(
@@ -729,8 +735,17 @@ class SqlSink(
                 code="options",
             )
 
-        self._db = await connect_database(self.context, target=name_target(options.schema, options.table))
-        self._db.hides_details = bool(self.context.scope)
+        db = await connect_database(self.context, target=name_target(options.schema, options.table))
+        db.hides_details = bool(self.context.scope)
+        return db
+
+    async def _ensure_connected(self, task: str) -> Database:
+        """Connect at the first call, and load the state of the task. Creates the state tables if they are missing."""
+        if self._db is not None:
+            return self._db
+
+        options = self.options
+        self._db = await self._open_database()
         self._schemas = SchemaManager(self._db, self.context)
         place = await locate_state(self._db, options.schema)
         if place.lacks_schema and options.schema:
