@@ -168,15 +168,18 @@ async def test_a_small_file_is_stored_by_the_job_that_plans_it(small_tasks: Smal
 
 
 async def test_small_tasks_in_a_row_need_few_transactions(small_tasks: SmallTasks) -> None:
-    """The count includes the first task, which creates the state tables, and the start of each connection."""
+    """The count includes the first task, which creates the state tables.
+
+    It leaves out two transactions for the start of each session, because idle connections expire on a busy host.
+    """
     base = small_tasks.base
     others = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
-    counted = "SELECT xact_commit + xact_rollback FROM pg_stat_database WHERE datname = current_database()"
+    counted = "SELECT xact_commit + xact_rollback - 2 * sessions FROM pg_stat_database WHERE datname = current_database()"
     with connect_session(base.url) as session:
 
-        async def count_transactions() -> int | None:
+        async def count_transactions() -> list[int]:
             session.run("SELECT pg_stat_clear_snapshot()")
-            return None if session.run(others) else int(session.run(counted)[0][0])
+            return [] if session.run(others) else [count for (count,) in session.run(counted)]
 
         session.run("BEGIN")  # so that its own queries do not count
         before = await wait_until(count_transactions, "the other sessions have reported their statistics")
@@ -184,6 +187,5 @@ async def test_small_tasks_in_a_row_need_few_transactions(small_tasks: SmallTask
             await small_tasks.submit(1)
             await small_tasks.wait_for_success()
         after = await wait_until(count_transactions, "the workers have closed their connections")
-    print("XACT", after - before)
-    assert 1 <= (after - before) / 20 <= 3
+    assert 0 < (after[0] - before[0]) / 20 <= 2.5
     small_tasks.check_rows()

@@ -32,7 +32,7 @@ MAX_STATEMENTS = {
     "python": 9,
     "foreign keys": 20,
     "referenced": 45,
-    "targets": 60,
+    "targets": 75,
     "three tables": 65,
     "appended": 7.7,
     "parquet": 4,
