@@ -174,7 +174,9 @@ async def test_small_tasks_in_a_row_need_few_transactions(small_tasks: SmallTask
     """
     base = small_tasks.base
     others = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
-    counted = "SELECT xact_commit + xact_rollback - 2 * sessions FROM pg_stat_database WHERE datname = current_database()"
+    counted = (
+        "SELECT xact_commit + xact_rollback - 2 * sessions FROM pg_stat_database WHERE datname = current_database()"
+    )
     with connect_session(base.url) as session:
 
         async def count_transactions() -> list[int]:

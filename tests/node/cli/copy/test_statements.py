@@ -32,7 +32,7 @@ MAX_STATEMENTS = {
     "python": 9,
     "foreign keys": 20,
     "referenced": 45,
-    "targets": 75,
+    "targets": 53,
     "three tables": 65,
     "appended": 7.7,
     "parquet": 4,
