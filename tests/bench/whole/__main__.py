@@ -15,13 +15,14 @@ from collect_node.launcher import INTERNAL_PACKAGES
 from plugins.files.stores.uploads import CLOSED_SECONDS
 from tests.bench import rates
 from tests.bench.whole import report
-from tests.bench.whole.jobs import JOBS, MAIN_JOBS, ROUTE_JOBS, ROUTE_TABLES, Commands, MissingToolError
+from tests.bench.whole.jobs import JOBS, MAIN_JOBS, ROUTE_JOBS, ROUTE_TABLES, SIZE_JOBS, Commands, MissingToolError
 from tests.bench.whole.lab import Lab, Measurement
 from tests.support.servers import ROOT
 
 MIN_SECONDS = 8
 SHORT_JOB_ROUNDS = 5
 """A short job is repeated for that long, up to this many rounds. Its first round compiles and loads the libraries."""
+JOB_GROUPS = {"main": MAIN_JOBS, "sizes": SIZE_JOBS, "routes": ROUTE_JOBS}
 
 
 def measure_job(lab: Lab, commands: Commands, rounds: int) -> report.Result:
@@ -46,7 +47,7 @@ def _is_quiet() -> bool:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.whole", description=__doc__)
-    parser.add_argument("--jobs", default="", help=f"some of {','.join(JOBS)}; or main, for the first nine; or routes")
+    parser.add_argument("--jobs", default="", help=f"some of {','.join(JOBS)}, or of the groups {','.join(JOB_GROUPS)}")
     parser.add_argument("--tables", type=int, default=ROUTE_TABLES, help="of each route; needs --jobs")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument(
@@ -56,8 +57,8 @@ def main() -> int:
         help="a virtual environment with requirements.txt, for DuckDB and dlt",
     )
     flags = parser.parse_args()
-    chosen = flags.jobs.replace("main", ",".join(MAIN_JOBS)).replace("routes", ",".join(ROUTE_JOBS))
-    names = chosen.split(",") if chosen else [*JOBS]
+    chosen = flags.jobs.split(",") if flags.jobs else list(JOBS)
+    names = [name for choice in chosen for name in JOB_GROUPS.get(choice) or [choice]]
     if unknown := set(names) - set(JOBS):
         parser.error(f"unknown jobs: {', '.join(unknown)}")
     was_quiet = bool(flags.jobs) or _is_quiet()

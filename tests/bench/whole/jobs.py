@@ -5,7 +5,7 @@ import shlex
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -128,8 +128,14 @@ def copy_api_into_duckdb(lab: Lab) -> Commands:
 
 # ---- Databases
 
-SMALL_TABLE = """SELECT g id, md5(g::text) AS name, now() AS at, g * 1.5::numeric(9, 2) price
-    FROM generate_series(1, 100) g"""
+PRICED_TABLE = """SELECT g id, md5(g::text) AS name, now() AS at, g * 1.5::numeric(9, 2) price
+    FROM generate_series(1, {rows}) g"""
+VERSIONED_TABLE = "SELECT g id, md5(g::text) AS name, g AS version FROM generate_series(1, {rows}) g"
+SMALL_TABLE = PRICED_TABLE.format(rows=100)
+MEDIUM_TABLE = VERSIONED_TABLE.format(rows=30_000)
+MIXED_SIZES = {10: 14, 100: 14, 1000: 12, 8000: 8, 30_000: 7, 100_000: 3, 300_000: 1, 1_000_000: 1}
+"""The number of tables for each number of rows. As in an application, a few tables have most of the rows."""
+MIXED_TABLES = [PRICED_TABLE.format(rows=rows) for rows, count in MIXED_SIZES.items() for _ in range(count)]
 _WIDE_COLUMNS = ", ".join(f"g + {column} i{column}, 'v' || g % {column + 7} s{column}" for column in range(150))
 WIDE_TABLE = f"SELECT g id, {_WIDE_COLUMNS} FROM generate_series(1, 20000) g"
 APPLICATION_TABLE = """SELECT gen_random_uuid() id, now() - g * interval '1s' AS at,
@@ -139,18 +145,20 @@ BLOB_TABLE = """SELECT g id, (SELECT string_agg(sha512((g * 100000 + h)::text::b
     FROM generate_series(1, 8000) h) body FROM generate_series(1, 300) g"""
 
 
-def _create_tables(lab: Lab, count: int, rows: str) -> str:
-    """Create the tables t0, t1 and so on in a new database of PostgreSQL, and return its name."""
+def _create_tables(lab: Lab, queries: Sequence[str]) -> str:
+    """Store the results as the tables t0, t1 and so on in a new database of PostgreSQL, and return its name."""
     database = f"source{len(lab.query('postgres', 'SELECT 1 FROM pg_database'))}"
     lab.query("postgres", f"CREATE DATABASE {database}")
-    statements = [f"CREATE TABLE t{n} AS {rows}; ALTER TABLE t{n} ADD PRIMARY KEY (id)" for n in range(count)]
+    statements = [
+        f"CREATE TABLE t{n} AS {query}; ALTER TABLE t{n} ADD PRIMARY KEY (id)" for n, query in enumerate(queries)
+    ]
     lab.query(database, "SET synchronous_commit = off", *statements, "ANALYZE")
     return database
 
 
-def copy_tables(lab: Lab, *, count: int, rows: str, far: bool = False) -> Commands:
-    database = _create_tables(lab, count, rows)
-    digests = [f"SELECT md5(string_agg(md5(t::text), '' ORDER BY id)) FROM t{n} t" for n in range(count)]
+def copy_tables(lab: Lab, *, queries: Sequence[str], far: bool = False) -> Commands:
+    database = _create_tables(lab, queries)
+    digests = [f"SELECT md5(string_agg(md5(t::text), '' ORDER BY id)) FROM t{n} t" for n in range(len(queries))]
     expected = lab.query(database, *digests)
     server = lab.far_postgresql if far else lab.postgresql
     return Commands(
@@ -171,7 +179,7 @@ def _build_duckdb_command(lab: Lab, source: str, file: str, statements: str) -> 
 
 
 def copy_tables_into_duckdb(lab: Lab) -> Commands:
-    database = _create_tables(lab, 200, SMALL_TABLE)
+    database = _create_tables(lab, [SMALL_TABLE] * 200)
     rows = " UNION ALL ".join(f"SELECT {n} AS number, * FROM t{n}" for n in range(200))
     query = f"""SELECT number, id, name, (extract(epoch FROM "at") * 1000000)::bigint, price::decimal(20, 2)
         FROM ({rows}) AS tables ORDER BY 1, 2"""
@@ -209,7 +217,6 @@ def copy_mysql_tables(lab: Lab) -> Commands:
 # ---- The other routes for many small tables
 
 ROUTE_TABLES = 60
-VERSIONED_TABLE = "SELECT g id, md5(g::text) AS name, g AS version FROM generate_series(1, 100) g"
 DLT_PROGRAM = """
 import sys, dlt
 from dlt.sources.sql_database import sql_database
@@ -227,7 +234,7 @@ class Routes:
     def __init__(self, lab: Lab, *, far: bool) -> None:
         self._lab = lab
         self._names = [f"t{number}" for number in range(lab.route_tables)]
-        self._database = _create_tables(lab, lab.route_tables, VERSIONED_TABLE)
+        self._database = _create_tables(lab, [VERSIONED_TABLE.format(rows=100)] * lab.route_tables)
         self._server = lab.far_postgresql if far else lab.postgresql
         self._source = f"{self._server}/{self._database}"
         self._sink = f"{self._server}/copy"
@@ -285,7 +292,7 @@ def _define_route_jobs(name: str, title: str, tool: str, route: Callable[[Routes
 
 
 def _define_postgresql_job(title: str, count: int, rows: str, *, far: bool = False) -> Job:
-    return Job(title, "pg_dump", partial(copy_tables, count=count, rows=rows, far=far))
+    return Job(title, "pg_dump", partial(copy_tables, queries=[rows] * count, far=far))
 
 
 MAIN_JOBS = {
@@ -307,8 +314,17 @@ ROUTE_JOBS = {
     **_define_route_jobs("parquet", "to Parquet", "DuckDB", Routes.copy_to_parquet),
     **_define_route_jobs("migration", "verified migration", "pg_dump", Routes.migrate_into_prepared_tables),
 }
+SIZE_JOBS = {
+    "medium": _define_postgresql_job("20 tables of 30,000 rows", 20, MEDIUM_TABLE),
+    "mixed": Job("60 tables of 10 to 1,000,000 rows", "pg_dump", partial(copy_tables, queries=MIXED_TABLES)),
+    "mixed-far": Job(
+        "60 tables of 10 to 1,000,000 rows, 20 ms", "pg_dump", partial(copy_tables, queries=MIXED_TABLES, far=True)
+    ),
+}
+"""Databases with tables that are too large to be copied in a group."""
 JOBS = {
     **MAIN_JOBS,
+    **SIZE_JOBS,
     **ROUTE_JOBS,
     "mysql": Job("21 tables, MariaDB to PostgreSQL", "pgloader", copy_mysql_tables),
     "duckdb": Job("200 small tables, PostgreSQL to DuckDB", "DuckDB", copy_tables_into_duckdb),

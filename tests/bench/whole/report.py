@@ -5,13 +5,14 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from tests.bench.movers.report import Limit, replace_block
-from tests.bench.whole.jobs import JOBS, MAIN_JOBS, ROUTE_JOBS
+from tests.bench.whole.jobs import JOBS, MAIN_JOBS, ROUTE_JOBS, SIZE_JOBS
 from tests.bench.whole.lab import Measurement
 from tests.support.servers import ROOT
 
 MAX_MEAN_RATIO = 2.5
 MAX_RATIO = 4
 MAX_FAR_RATIO = 1.5
+MAX_MEDIUM_RATIO = 3.5
 MAX_GROWTH = 1.5
 MAX_NIGHTLY_RATIO = 0.6
 MAX_API_CPU_RATIO = 0.6
@@ -40,6 +41,8 @@ def list_limits(results: Mapping[str, Result]) -> Iterator[Limit]:
         yield Limit(f"the same, at worst ({worst})", ratios[worst], MAX_RATIO)
     if "far" in results:
         yield Limit("the same, over the slow link", results["far"].ratio, MAX_FAR_RATIO)
+    if "medium" in results:
+        yield Limit("time over pg_dump's (medium)", results["medium"].ratio, MAX_MEDIUM_RATIO)
     for name in sorted(results.keys() & {"nightly", "nightly-far"}):
         yield Limit(f"time over dlt's ({name})", results[name].ratio, MAX_NIGHTLY_RATIO)
     if api := results.get("api"):
@@ -51,7 +54,7 @@ def list_limits(results: Mapping[str, Result]) -> Iterator[Limit]:
 
 def write_pages(results: Mapping[str, Result], machine: str) -> None:
     """`results`: of all jobs."""
-    counted = [name for name in (*MAIN_JOBS, *ROUTE_JOBS) if JOBS[name].native_tool != "dlt"]
+    counted = [name for name in (*MAIN_JOBS, *SIZE_JOBS, *ROUTE_JOBS) if JOBS[name].native_tool != "dlt"]
     mean = statistics.geometric_mean(results[name].ratio for name in counted)
     summary = (
         f"The whole command takes {mean:.1f} times as long as the native tool "
