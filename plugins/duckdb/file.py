@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from collect_node.platform.files import path_exists
-from collect_node.platform.processes import is_suspended
+from collect_node.platform.processes import is_helper, is_suspended
 from collect_node.plugin import Permanent
 
 if TYPE_CHECKING:
@@ -48,6 +48,10 @@ class FileLocked(Exception):
     """Somebody else has the file. The text says who."""
 
 
+class FileInTurn(FileLocked):
+    """Another job of collect-node has the file, and lets go of it by itself."""
+
+
 class SharedFile:
     """Use `open_shared_file`. All methods block. `catalog`: the name that DuckDB gives the database of this file."""
 
@@ -67,7 +71,7 @@ class SharedFile:
     def acquire(self, *, writes: bool) -> "DuckDBPyConnection":
         """Begin a turn, and return the connection. Raises FileLocked after about `POLL_INTERVAL`."""
         if not self._turn.acquire(timeout=10 * POLL_INTERVAL):
-            raise FileLocked(f"another task of this process (PID {os.getpid()})")
+            raise FileInTurn(f"another task of this process (PID {os.getpid()})")
         try:
             if writes and self._writable is False:
                 self._detach_file()
@@ -131,7 +135,7 @@ class SharedFile:
             if not re.search("Could not set lock|Unique file handle conflict", str(error)):
                 raise
             time.sleep(POLL_INTERVAL)
-            raise FileLocked(_describe_holder(str(error))) from None
+            raise _build_lock_error(str(error)) from None
 
         self._writable = writes
         self._attached_at = time.monotonic()
@@ -203,10 +207,14 @@ def quote_text(text: str) -> str:
     return "'" + text.replace("'", "''") + "'"
 
 
-def _describe_holder(message: str) -> str:
+def _build_lock_error(message: str) -> FileLocked:
     match = _HOLDER.search(message)
     if match is None:
-        return "another program"
-    if is_suspended(int(match[2])):
-        return f"the suspended process {match[1]}"
-    return match[1]
+        return FileLocked("another program")
+
+    pid = int(match[2])
+    if is_suspended(pid):
+        return FileLocked(f"the suspended process {match[1]}")
+    if is_helper(pid):
+        return FileInTurn(f"another worker (PID {pid})")
+    return FileLocked(match[1])

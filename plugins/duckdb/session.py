@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.faults import WAITING, Fault
-from plugins.duckdb.file import FileLocked, open_shared_file
+from plugins.duckdb.file import FileInTurn, FileLocked, open_shared_file
 from plugins.sql.database import PLACEHOLDER, Row, build_lock_wait_error
 from plugins.sql.url import ConnectionSettings, strip_query_wrapper
 
@@ -151,12 +151,16 @@ class Session:
         return await self.run(execute_statements)
 
     async def run(self, operation: Callable[["DuckDBPyConnection"], T]) -> T:
-        """Call a function in a turn. If somebody else has the file, wait and raise an alert."""
+        """Call a function in a turn. Wait while the file is in use, with an alert if another program has it."""
         began = since = time.monotonic()
         holder = alerted = ""
         while True:
             try:
                 result = await self._run_in_thread(operation)
+            except FileInTurn as locked:
+                if time.monotonic() - began > BUSY_TIMEOUT:
+                    raise build_lock_wait_error(f"waiting for {self._label}: it is the turn of {locked}") from None
+                continue
             except FileLocked as locked:
                 if str(locked) != holder:
                     holder = str(locked)
