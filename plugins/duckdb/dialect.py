@@ -494,6 +494,10 @@ class DuckdbWriter(DatabaseWriter[Duckdb]):
         else:
             await self._db.fetch_rows(f"SELECT setval({sequence.name}, {used:d})")
 
+    async def prefers_plain_insert(self, schema: str | None, name: str) -> bool:  # noqa: ARG002 -- the contract's
+        """An upsert sorts out repeated keys, and joins the rows with the table."""
+        return True
+
     def can_store_special(self, target: Type, value: Any) -> bool:
         from plugins.duckdb import values as duckdb_values
 

@@ -23,6 +23,7 @@ from plugins.duckdb import types as duckdb_types
 from plugins.duckdb.file import open_shared_file
 from plugins.sql.reading.source import SqlSource
 from plugins.sql.writing.sink import SqlSink
+from plugins.sql.writing.writer import MIN_PLAIN_INSERT_ROWS
 from tests.plugins.databases import query_file
 from tests.plugins.diff.routes import Route, summarize
 from tests.plugins.generated_types import TYPES, generate_values
@@ -132,6 +133,16 @@ async def test_the_last_row_of_a_key_wins(db: Loader) -> None:
     assert db.run_sql("FROM t") == [(n, 4990 + n) for n in range(10)]
 
 
+@pytest.mark.parametrize("keys", [MIN_PLAIN_INSERT_ROWS, 100])
+@pytest.mark.parametrize("stored_key", [-1, 7])
+async def test_a_large_first_upsert_keeps_the_last_row_of_each_key(db: Loader, keys: int, stored_key: int) -> None:
+    db.run_sql(f"CREATE TABLE t (id bigint PRIMARY KEY, v bigint); INSERT INTO t VALUES ({stored_key}, -1)")
+    rows = [{"id": n % keys, "v": n} for n in range(MIN_PLAIN_INSERT_ROWS)]
+    assert not await db.load(Columns(pa.Table.from_pylist(rows)), build_schema(id="int64", v="int64"), "upsert")
+    expected = {stored_key: -1} | {row["id"]: row["v"] for row in rows}
+    assert sorted(db.run_sql("FROM t")) == sorted(expected.items())
+
+
 async def test_refused_rows_become_dead_letters(db: Loader) -> None:
     db.run_sql("CREATE TABLE t (id int PRIMARY KEY, v int CHECK (v % 7 <> 0))")
     for mode, ids in (("append", range(30)), ("upsert", range(30, 60))):
@@ -158,6 +169,61 @@ async def test_a_writer_waits_for_an_analyst(db: Loader, tmp_path: Path, monkeyp
     assert f"resolved: {db.told[0]}" in db.told
     await idle.shutdown()
     assert db.run_sql("FROM t") == [(2,)]
+
+
+async def test_a_writer_waits_quietly_for_another_task(
+    db: Loader, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(duckdb_session, "ALERT_AFTER", -1)
+    monkeypatch.setattr(duckdb_session, "BUSY_TIMEOUT", 0)
+    with contextlib.closing(open_shared_file(tmp_path / "a.db")) as file:
+        file.acquire(writes=True)
+        try:
+            with pytest.raises(Retryable, match="it is the turn of another task"):
+                await db.load([{"id": 1}], Schema(), "append")
+        finally:
+            file.release()
+    assert not db.told
+
+
+WORKER = """
+import os, sys
+
+def main():
+    import duckdb
+
+    with duckdb.connect("a.db"):
+        print(os.getpid(), flush=True)
+        sys.stdin.read()
+
+if __name__ == "__main__":
+    os.wait() if os.fork() else main()
+"""
+
+
+@pytest.mark.parametrize("is_fork", [False, True])
+async def test_nobody_is_told_to_close_a_worker(
+    db: Loader, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_fork: bool
+) -> None:
+    monkeypatch.setattr(duckdb_session, "ALERT_AFTER", -1)
+    monkeypatch.setattr(duckdb_session, "BUSY_TIMEOUT", 0)
+    (tmp_path / "worker.py").write_text(WORKER)
+    arguments = ["worker.py"] if is_fork else ["-m", "collect_node.launcher", "worker"]
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, *arguments, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    )
+    assert process.stdin is not None
+    assert process.stdout is not None
+    if is_fork:  # this process stands for another fork of the same command
+        monkeypatch.setattr(os, "getppid", lambda: process.pid)
+    try:
+        pid = int(await process.stdout.readline())
+        with pytest.raises(Retryable, match=rf"it is the turn of another worker \(PID {pid}\)"):
+            await db.load([{"id": 1}], Schema(), "append")
+    finally:
+        process.stdin.close()
+        await process.wait()
+    assert not db.told
 
 
 ESCAPES = [
