@@ -7,7 +7,7 @@
 import asyncio
 import contextlib
 import dataclasses
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -20,7 +20,7 @@ from plugins.changes.log import CatalogChange, Change, Commit, LogSource
 from plugins.concurrency import cancel_and_wait
 from plugins.migration.record import is_postgresql
 from plugins.mysql.position import BinlogPosition
-from plugins.sql.database import Database, TableName, group_rows
+from plugins.sql.database import Database, TableName, group_rows, split_tables
 from plugins.sql.reading.small_tables import describe_tables
 
 MAX_KEYS = 200_000
@@ -214,18 +214,21 @@ class ChecksumWatch:
 
     async def take_changed_tables(self) -> set[str]:
         """Return the labels of the tables that have changed since the last call."""
-        db = self._db
+        digests = dict[TableName, str]()
+        for schema, rows in group_rows(self._tables.values()).items():
+            for names in split_tables([name for (name,) in rows]):
+                group = await self._digest_tables(schema, names)
+                digests |= {(schema, name): digest for name, digest in group.items()}
+
         before = self.checksums
-        self.checksums = {}
-        known = {
-            (schema, name): table
-            for schema, names in group_rows(self._tables.values()).items()
-            for name, table in (await describe_tables(db, schema, [name for (name,) in names])).items()
-        }
-        for label, place in self._tables.items():
-            self.checksums[label] = ""
-            if described := known.get(place) or await db.catalog.describe_table(*place):
-                self.checksums[label] = await db.reader.digest_table(
-                    db.quote_table(*place), list(described.columns.values())
-                )
+        self.checksums = {label: digests.get(place, "") for label, place in self._tables.items()}
         return {label for label, checksum in self.checksums.items() if before.get(label) != checksum}
+
+    async def _digest_tables(self, schema: str | None, names: Sequence[str]) -> Mapping[str, str]:
+        """Compute the checksums of those tables that exist."""
+        known = await describe_tables(self._db, schema, names)  # it skips a table that is locked or causes an error
+        columns = {}
+        for name in names:
+            if table := known.get(name) or await self._db.catalog.describe_table(schema, name):
+                columns[name] = list(table.columns.values())
+        return await self._db.reader.digest_tables(schema, columns)

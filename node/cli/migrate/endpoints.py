@@ -14,11 +14,13 @@ from collect_node.plugin import CollectContext, CollectError, PluginContext, Ret
 from node.cli.copy.arguments import CopyArguments, build_task, resolve_address
 from node.cli.copy.files import detect_database_format
 from node.cli.copy.job import CopyJob, prepare_jobs
+from node.cli.copy.workers import start_workers
 from node.cli.failures import CommandError, UsageError, format_json
 from node.cli.passwords import MAX_PROMPTS, describe_password_sources, prompt_password
 from node.cli.tasks.trial import open_job
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.trial import build_trial_job
+from node.execution.workers.spawning import stop_spare_workers
 from node.spec import addresses
 from plugins.capabilities import CONVERSION_TRANSFORM
 from plugins.changes.log import LogSource
@@ -35,6 +37,7 @@ from plugins.traits import get_traits
 
 STATEMENT_SECONDS = 86_400
 """The longest timeout that a connection can have. Building one index of a large table may take hours."""
+_LOAD_NAME = "migration"
 _SYSTEMS = {"postgresql": "postgresql", "postgres": "postgresql", "mysql": "mysql", "mariadb": "mysql"}
 
 
@@ -100,6 +103,13 @@ class Endpoints:
         if arguments.follow and systems[0] == "sqlite":
             raise UsageError("SQLite has no log to follow; stop the application, and leave out --follow")
 
+    def start_load_workers(self) -> contextlib.AbstractContextManager[None]:
+        """Start the workers of the load ahead of it. Call this before the event loop runs, so that they can be forks.
+
+        They inherit the passwords from the environment, where a job puts them under its name.
+        """
+        return start_workers(self.build_job(self._format_arguments({"name": _LOAD_NAME})), self.registry)
+
     async def aclose(self) -> None:
         await self._stack.aclose()
 
@@ -130,6 +140,7 @@ class Endpoints:
                     raise CommandError(f"{role}: {error}; {describe_password_sources(spec.url)}") from None
                 self._connections[role] = completed
                 self._settings[f"{role}.password"] = completed.password
+                stop_spare_workers()  # they lack this password
         raise AssertionError
 
     async def is_disconnected(self) -> bool:
@@ -165,7 +176,7 @@ class Endpoints:
     ) -> CopyArguments:
         """Return the arguments that copy these tables of the source. All but `upserted` are replaced."""
         others = [glob.escape(name) for name in self.source_tables if name not in tables]
-        settings = {"name": "migration", "source.exclude": [f"{INTERNAL_PREFIX}*", *others]}
+        settings = {"name": _LOAD_NAME, "source.exclude": [f"{INTERNAL_PREFIX}*", *others]}
         return self._format_arguments(self._list_table_settings(record, tables, upserted) | settings)
 
     def format_comparison(self, record: MigrationRecord) -> CopyArguments:

@@ -40,6 +40,10 @@ POLL_SECONDS = 0.05
 _REFUSAL_REMEDY = "correct them in the source, or change the sink's table"
 
 
+class RowsRefused(CopyFailed):
+    """The sink has refused some rows of a copy."""
+
+
 class CopyEngine:
     """The copies of the migration with this id. Call `lock` first, and `close` at the end."""
 
@@ -112,9 +116,9 @@ async def _run_copy(copier: Copier) -> CopyFailed | None:
     reasons = [f"table {table.name}: {table.error}" for table in result.tables if table.error]
     if error and not reasons:
         reasons.append(str(error))
-    if result.dead_letters:
-        reasons.append(_explain_refusals(copier))
     code = error.reason if isinstance(error, CopyFailed) else ""
+    if result.dead_letters:
+        return RowsRefused("\n".join([*reasons, _explain_refusals(copier)]), code)
     return CopyFailed("\n".join(reasons), code) if reasons else None
 
 

@@ -24,7 +24,7 @@ from node.cli.failures import CommandError
 from node.cli.migrate.comparison import RELOAD_REMEDY, TableComparer
 from node.cli.migrate.cutover import CONFIRMING_ROUNDS, PendingRows, compare_changes
 from node.cli.migrate.endpoints import Endpoints
-from node.cli.migrate.engine import POLL_SECONDS, CopyEngine, MirrorProgress
+from node.cli.migrate.engine import POLL_SECONDS, CopyEngine, MirrorProgress, RowsRefused
 from node.cli.migrate.planning import choose_upserted_tables, require_same_structure
 from node.cli.migrate.report import StepDisplay, listen_for_enter
 from node.cli.status_line import print_event
@@ -41,6 +41,7 @@ from plugins.migration.record import (
 )
 from plugins.migration.suspension import locate_loaded_table, restore_rules, suspend_rules, validate_rules
 from plugins.migration.watching import ChangedRows, ChecksumWatch, LogWatch, read_update_times
+from plugins.sql.database import split_tables
 from plugins.structure.building import run_phase
 from plugins.structure.checking import check_structure
 from plugins.structure.inventory import choose_schema, quote_table
@@ -139,12 +140,7 @@ class Migrator:
         followed = record.followed_tables
         self._display.begin_step(f"Loading {format_count(len(followed) + len(record.unloaded), 'table')}")
         if record.unloaded:
-            arguments = self._endpoints.format_copy(record, record.unloaded, record.upserted)
-            job = self._endpoints.build_job(arguments)
-            await self._engine.copy_tables(job, f"load-{record.loads}", self._display.log_status)
-            record.unloaded = []
-            record.upserted = []
-            await self._records.write_record(record)
+            await self._copy_unloaded_tables()
         if followed:
             async with self._follow_log() as mirror:
                 pass  # building an index would hold up the changes, so they wait in the log
@@ -152,6 +148,23 @@ class Migrator:
                 record.loads += 1
                 await self._records.write_record(record)
                 raise CommandError(refusals)
+
+    async def _copy_unloaded_tables(self) -> None:
+        record = self._record
+        job = self._endpoints.build_job(self._endpoints.format_copy(record, record.unloaded, record.upserted))
+        try:
+            await self._engine.copy_tables(job, f"load-{record.loads}", self._display.log_status)
+        except RowsRefused:
+            # Of two rows that conflict, the user may delete the one that was stored. Another upsert would keep it.
+            if record.upserted:
+                record.upserted = []
+                record.loads += 1
+                await self._records.write_record(record)
+            raise
+
+        record.unloaded = []
+        record.upserted = []
+        await self._records.write_record(record)
 
     @contextlib.asynccontextmanager
     async def _follow_log(self) -> AsyncIterator[MirrorProgress]:
@@ -171,9 +184,11 @@ class Migrator:
     async def _build_indexes(self) -> None:
         self._display.begin_step("Building indexes")
         await self._run_phase("indexes")
-        for table in self._plan.tables:
-            quoted = self._sink.quote_table(*locate_loaded_table(self._sink, table))
-            await self._sink.execute(f"ANALYZE {quoted}" if is_postgresql(self._sink) else f"ANALYZE TABLE {quoted}")
+
+        analyze = "ANALYZE" if is_postgresql(self._sink) else "ANALYZE TABLE"
+        quoted = [self._sink.quote_table(*locate_loaded_table(self._sink, table)) for table in self._plan.tables]
+        for group in split_tables(quoted):
+            await self._sink.execute(f"{analyze} {', '.join(group)}")
 
     # ---- the comparison and the cut-over
 

@@ -1,5 +1,6 @@
 """Makes the plan of a new migration, and asks before it replaces rows of the sink."""
 
+import itertools
 import secrets
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -8,6 +9,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Permanent
 from collect_node.plugin.changes import CHANGE_FIELDS
+from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.schema.losses import Loss
 from node.cli.failures import CommandError
 from node.cli.migrate.endpoints import Endpoints, MigrationArguments
@@ -16,7 +18,8 @@ from plugins.migration.definitions import describe_structure
 from plugins.migration.record import MigrationRecord, is_postgresql
 from plugins.migration.suspension import find_foreign_triggers, locate_sink_table
 from plugins.postgresql.catalog import read_tables
-from plugins.sql.database import PLACEHOLDER, Database, split_tables
+from plugins.sql.database import PLACEHOLDER, Database, TableSchema, split_tables
+from plugins.sql.reading.small_tables import describe_tables
 from plugins.sql.server import ServerDatabase
 from plugins.sql.writing.sink import is_table_name
 from plugins.sql.writing.writer import is_column_name
@@ -26,11 +29,13 @@ from plugins.structure.planning import plan_structure
 from plugins.structure.sink_sequences import advance_sink_sequences
 from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
 
-MIN_UPSERTED_ROWS = 20_000
+MIN_UPSERTED_ROWS = 10_000
 """A smaller table is loaded faster together with others, although its rows are then written twice."""
-_UPSERT_KEY = f"""
-SELECT FROM pg_index JOIN pg_class ON pg_class.oid = indrelid
-WHERE indrelid = to_regclass({PLACEHOLDER}::text) AND indisprimary AND indimmediate AND relkind = 'r'
+_TAKE_UPSERTS = f"""
+SELECT name FROM unnest({PLACEHOLDER}::text[]) AS name
+JOIN pg_class ON pg_class.oid = to_regclass(name) JOIN pg_index ON indrelid = pg_class.oid
+WHERE indisprimary AND relkind = 'r' AND NOT (relhasrules OR relrowsecurity)
+  AND NOT EXISTS (SELECT FROM pg_index AS other WHERE other.indrelid = pg_class.oid AND NOT other.indimmediate)
   AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = indrelid AND attnum = ANY(indkey) AND attgenerated <> '')
 """  # noqa: S608 -- a constant
 
@@ -171,20 +176,47 @@ async def _find_partly_published_tables(source: Database, record: MigrationRecor
 
 
 async def choose_upserted_tables(source: Database, sink: Database, record: MigrationRecord) -> list[str]:
-    """List the large tables that the migration has just created with a primary key.
+    """List the large tables that are empty in the sink, and have the source's primary key there.
 
     A copy that replaces rows stages them first. An upsert writes them once, and can be repeated after a crash as well.
     """
-    if record.plan.route == "prepared" or not is_postgresql(sink):
+    if not is_postgresql(sink):
         return []
 
-    unloaded = set(record.unloaded)
-    names = []
-    for table in (table for table in record.plan.tables if table.source in unloaded):
-        late_row = f"SELECT 1 FROM {quote_table(source, table.source)} LIMIT 1 OFFSET {MIN_UPSERTED_ROWS}"  # noqa: S608
-        if await source.fetch_rows(late_row) and await sink.fetch_rows(_UPSERT_KEY, quote_table(sink, table.sink)):
-            names.append(table.source)
-    return names
+    large = await _find_larger_tables(source, record.unloaded, MIN_UPSERTED_ROWS)
+    tables = [table for table in record.plan.tables if table.source in large]
+    if record.plan.route == "prepared":
+        tables = await _select_prepared_tables(source, sink, tables)
+
+    names = {quote_table(sink, table.sink): table.source for table in tables}
+    return [names[quoted] for (quoted,) in await sink.fetch_rows(_TAKE_UPSERTS, list(names))]
+
+
+async def _find_larger_tables(db: Database, names: Sequence[str], rows: int) -> set[str]:
+    """Find the tables that have more than this number of rows."""
+    larger = set[str]()
+    for group in split_tables(names):
+        probes = (f"(SELECT 1 FROM {quote_table(db, name)} LIMIT 1 OFFSET {rows})" for name in group)  # noqa: S608 -- quoted
+        [answers] = await db.fetch_rows(f"SELECT {', '.join(probes)}")
+        larger.update(itertools.compress(group, answers))
+    return larger
+
+
+async def _select_prepared_tables(source: Database, sink: Database, tables: Sequence[TablePair]) -> list[TablePair]:
+    """Select the prepared tables that are empty, and have the same key as their source."""
+    given = await describe_tables(source, choose_schema(source), [table.source for table in tables])
+    prepared = await describe_tables(sink, choose_schema(sink), [table.sink for table in tables])
+    empty = prepared.keys() - await _find_larger_tables(sink, list(prepared), 0)
+    candidates = [table for table in tables if table.source in given and table.sink in empty]
+    return [table for table in candidates if _has_same_key(table, given[table.source], prepared[table.sink])]
+
+
+def _has_same_key(table: TablePair, given: TableSchema, prepared: TableSchema) -> bool:
+    """Check that two keys of the source cannot become one. A collation or a lower precision could merge them."""
+    if tuple(map(table.columns.get, given.key)) != prepared.key:
+        return False
+    columns = [side.columns[name] for side in (given, prepared) for name in side.key]
+    return all(column.value_type.kind in (*INTEGER_RANGES, "uuid") for column in columns)
 
 
 async def require_same_structure(db: Database, record: MigrationRecord) -> None:

@@ -52,7 +52,7 @@ def run_migration(arguments: MigrationArguments, output: str) -> int:
     session = MigrationSession(arguments, prints_text=output == "table")
     try:
         with keep_only_critical_logs():
-            run_standard_loop(run_until_signal(session.run()))
+            session.run()
         code = OK if session.report.has_passed or session.report.verdict in ("ready", "given up") else FAILED
     except (KeyboardInterrupt, asyncio.CancelledError):
         code = session.report_failure("interrupted", INTERRUPTED)
@@ -85,27 +85,32 @@ class MigrationSession:
         """The last wait before connecting again."""
         self.report = MigrationReport()
 
-    async def run(self) -> None:
-        """Do what the arguments ask for. With --follow, connect again after an outage.
+    def run(self) -> None:
+        """Do what the arguments ask for. Raises CommandError and CollectError."""
+        arguments = self._arguments
+        with tempfile.TemporaryDirectory() as scratch, contextlib.ExitStack() as stack:
+            self._endpoints = Endpoints(arguments, Path(scratch))
+            is_plain_load = not (arguments.follow or arguments.cut_over or arguments.dry_run or arguments.give_up)
+            if is_plain_load:
+                stack.enter_context(self._endpoints.start_load_workers())
+            run_standard_loop(run_until_signal(self._work_through_outages()))
 
-        Raises CommandError and CollectError.
-        """
-        with tempfile.TemporaryDirectory() as scratch:
-            self._endpoints = Endpoints(self._arguments, Path(scratch))
-            while True:
-                started = time.monotonic()
-                try:
-                    return await self._connect_and_work()
-                except Retryable as error:
-                    record = self._unfinished
-                    is_under_way = record is not None and not record.report
-                    if not (is_under_way and self._arguments.follow) or self._arguments.give_up:
-                        raise
-                    print_event(f"retrying: {format_message(str(error))}")
+    async def _work_through_outages(self) -> None:
+        """With --follow, connect again after an outage."""
+        while True:
+            started = time.monotonic()
+            try:
+                return await self._connect_and_work()
+            except Retryable as error:
+                record = self._unfinished
+                is_under_way = record is not None and not record.report
+                if not (is_under_way and self._arguments.follow) or self._arguments.give_up:
+                    raise
+                print_event(f"retrying: {format_message(str(error))}")
 
-                has_worked = time.monotonic() - started > MAX_RETRY_SECONDS
-                self._retry_seconds = 1 if has_worked else min(2 * self._retry_seconds or 1, MAX_RETRY_SECONDS)
-                await asyncio.sleep(self._retry_seconds)
+            has_worked = time.monotonic() - started > MAX_RETRY_SECONDS
+            self._retry_seconds = 1 if has_worked else min(2 * self._retry_seconds or 1, MAX_RETRY_SECONDS)
+            await asyncio.sleep(self._retry_seconds)
 
     async def _connect_and_work(self) -> None:
         """Make one attempt. It continues the migration as a new call would, since nobody has watched meanwhile."""

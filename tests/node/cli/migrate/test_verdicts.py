@@ -181,6 +181,52 @@ def test_a_large_table_is_loaded_without_staging_and_survives_a_kill(postgresql:
     assert dump_database(sink) == dump_database(source)
 
 
+def test_large_prepared_tables_are_staged_only_if_they_have_rows_or_another_key(postgresql: str) -> None:
+    same = "id int PRIMARY KEY, code int"
+    prepared = {
+        "plain": "id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, code int UNIQUE REFERENCES plain",
+        "filled": same,
+        "rekeyed": "id int, code int PRIMARY KEY",
+        "keyless": "id int, code int",
+        "deferred": f"{same}, UNIQUE (id) DEFERRABLE",
+    }
+    rows = f"SELECT n, {MIN_UPSERTED_ROWS} - n FROM generate_series(0, {MIN_UPSERTED_ROWS}) AS n"
+    tables = (f"CREATE TABLE {name} ({same}); INSERT INTO {name} {rows}" for name in prepared)
+    source = create_database(postgresql, ";".join(tables))
+    sink = create_sink(postgresql, ";".join(f"CREATE TABLE {name} ({columns})" for name, columns in prepared.items()))
+    run_psql(sink, "INSERT INTO filled VALUES (-1, -1)")
+    gate = Gate(sink)
+    gate.close_at(STEPS["compare"])
+
+    # The workers start before the plan, and need the password too.
+    with start_migration(source.replace("@", ":unused@"), sink, "--yes", "--accept", "sink-rows:filled") as migration:
+        migration.wait_for(gate.is_holding)
+        assert run_psql(sink, "SELECT name FROM _collect._collect_tables WHERE staging = ''") == ["plain"]
+        gate.open()
+        migration.wait_for_end(0)
+    for name in prepared:
+        assert run_psql(sink, f"TABLE {name} ORDER BY id") == run_psql(source, f"TABLE {name} ORDER BY id")
+
+
+def test_a_conflict_is_resolved_by_deleting_the_row_that_was_loaded(postgresql: str) -> None:
+    table = "CREATE TABLE t (id int PRIMARY KEY, code int)"
+    rows = f"INSERT INTO t SELECT n, n FROM generate_series(0, {MIN_UPSERTED_ROWS}) AS n"
+    source = create_database(postgresql, f"{table}; {rows}")
+    sink = create_sink(postgresql, f"{table}; CREATE UNIQUE INDEX ON t (code)")
+    gate = Gate(sink)
+    gate.close_at("CREATE TABLE .*_collect_(?!migration)")
+    with start_migration(source, sink) as migration:
+        migration.wait_for(gate.is_holding)
+    gate.open()
+    run_psql(source, "UPDATE t SET code = 1 WHERE id = 2")  # the plan would have found an earlier conflict
+    assert "the sink has refused 1 row" in run_migration(source, sink, code=1)
+
+    [stored] = run_psql(sink, "SELECT id FROM t WHERE code = 1")
+    run_psql(source, f"DELETE FROM t WHERE id = {stored}")
+    run_migration(source, sink)
+    assert run_psql(sink, "TABLE t ORDER BY id") == run_psql(source, "TABLE t ORDER BY id")
+
+
 @pytest.mark.campaign
 def test_without_a_log_checksums_show_a_late_write(postgresql: str) -> None:
     source = create_database(postgresql, SHOP)
