@@ -150,7 +150,7 @@ def encode_lines(rows: ExtendedLines) -> Iterator[CopyPart]:
     end = "".join(f"\t{escape_text(str(value))}" for value in rows.constants).encode() + b"\n"
     parts, rest = split_lines(rows.lines, len(rows.lines), COPY_BYTES)
     for lines in filter(None, [*parts, rest]):
-        yield CopyPart(end.join([*(line[:-1] for line in lines), b""]), {"format": "text"})
+        yield CopyPart(b"".join(lines).replace(b"\n", end), {"format": "text"})  # values have no bare line break
 
 
 def format_few_rows(columns: Mapping[str, Sequence[Any]]) -> str:

@@ -58,6 +58,9 @@ def split_lines(
 
     Returns these full parts, and the remaining lines.
     """
+    if len(lines) < max_lines and measure_lines(lines) < max_bytes:  # a sum costs far less than all offsets
+        return [], lines
+
     offsets = list(itertools.accumulate(map(len, lines), initial=0))
     parts: list[Sequence[bytes]] = []
     start = 0

@@ -12,6 +12,7 @@ A relation without a key is not cut; see `snapshot`.
 
 import functools
 import itertools
+import math
 import sys
 from collections import Counter
 from collections.abc import Callable
@@ -188,11 +189,13 @@ async def _find_split_points(db: Database, relation: Relation, request: CollectR
             return [None, None]
         low = _get_first_column(await scan.find_edge_position(last=False))
         top = _get_first_column(last_position)
-        shard_count = await choose_shard_count(db, relation, request)
+        are_integers = type(low) is int and type(top) is int
+        max_rows = top - low + 1 if are_integers and relation.unique and len(relation.key) == 1 else math.inf
+        shard_count = await choose_shard_count(db, relation, request, max_rows=max_rows)
 
     # An integer key is cut into equal ranges, which needs no further statement.
     # `arithmetic`: the column can be compared with integers that it does not hold, as the cuts may be.
-    if type(low) is int and type(top) is int and relation.order[0].arithmetic:
+    if are_integers and relation.order[0].arithmetic:
         cuts = sorted({low - 1 + (top - low + 1) * part // shard_count for part in range(1, shard_count)})
         return [low - 1 if low > MIN_INTEGER_KEY else None, *(cut for cut in cuts if low <= cut < top), last_position]
 

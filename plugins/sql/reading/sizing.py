@@ -4,6 +4,8 @@ It measures the rows themselves. The statistics of a server may be missing or st
 """
 # ruff: noqa: S608 -- identifiers are quoted
 
+import math
+
 from collect_node.plugin import CollectRequest
 from plugins.files.reading.source import MAX_SHARDS
 from plugins.sql.database import ALIAS, Database
@@ -21,8 +23,13 @@ SCALAR_BYTES = 8
 _SCALAR_KINDS = ("boolean", "integer", "decimal", "number", "date", "time")
 
 
-async def choose_shard_count(db: Database, relation: Relation, request: CollectRequest) -> int:
-    """Return the number of shards for a relation with a key. See `CollectRequest.hints`."""
+async def choose_shard_count(
+    db: Database, relation: Relation, request: CollectRequest, *, max_rows: float = math.inf
+) -> int:
+    """Return the number of shards for a relation with a key. See `CollectRequest.hints`.
+
+    `max_rows`: the relation is known to have no more rows, which may save counting them.
+    """
     offered = min(int(request.hints.get("shards") or 1), MAX_SHARDS)
     if offered <= 1:
         return 1
@@ -31,6 +38,8 @@ async def choose_shard_count(db: Database, relation: Relation, request: CollectR
         return 1 if await has_few_rows(db, relation) else offered
 
     shard_rows = max(1, shard_bytes // await estimate_row_bytes(db, relation))
+    if max_rows < 2 * shard_rows:
+        return 1
     limit = min(offered * shard_rows, MAX_COUNTED_ROWS)
     rows = await count_first_rows(db, relation, limit)
     return offered if rows == limit else max(1, rows // shard_rows)
