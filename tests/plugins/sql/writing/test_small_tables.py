@@ -31,6 +31,7 @@ from plugins.sql.writing.sink import SqlSink
 from plugins.transforms.fields import FieldsTransform
 from state.facts import StreamState
 from tests.node.execution.conftest import job
+from tests.node.execution.samples import PickyTransform
 from tests.plugins.databases import Session, open_session, query_file, shared
 
 __all__ = ["shared"]
@@ -340,3 +341,28 @@ async def test_an_edit_that_is_undone_after_a_cancelled_plan_is_named_as_the_cau
     states["t1"] = StreamState(stopped, "3-run", published="1-run")
     report = await plan_incremental_run(route, "4-run", {}, stream_states=states, stream_resets={"t1": 1})
     assert not any(stream.status for stream in report.stream_plans)
+
+
+@pytest.mark.parametrize("sink", ["sqlite"], indirect=True)
+@pytest.mark.parametrize(
+    ("tables", "width", "spec", "shards"),
+    [
+        pytest.param(1, 10, {}, 1, id="few bytes"),
+        pytest.param(1, 10, {"limits": {"shards": 3}}, 3, id="stated"),
+        pytest.param(1, 10, {"transform": [{"plugin": "picky"}]}, 3, id="code"),
+        pytest.param(1, 800, {}, 2, id="alone"),
+        pytest.param(3, 800, {}, 1, id="among others"),
+    ],
+)
+async def test_a_larger_table_is_cut_only_if_that_pays(
+    route: Route, tables: int, width: int, spec: dict[str, Any], shards: int
+) -> None:
+    route.host.registry.add("transform", "picky", PickyTransform)
+    for name in TABLES:
+        route.source.execute(f"DROP TABLE {name}")
+    for name in TABLES[:tables]:
+        route.fill_table(name, 11_000)
+    route.source.executescript(f"UPDATE t0 SET note = '{'x' * width}'")
+
+    report = await route.plan_run("1-run", spec=spec, hints={"shards": 3})
+    assert sum(1 for shard in report.plans if shard.weight and "t0" in shard.key) == shards
