@@ -14,8 +14,9 @@ import msgspec
 from collect_node.plugin import Permanent
 from plugins.http.advice import format_options, propose_body_options
 from plugins.http.conventions import asks_for_count, asks_for_one_page, list_conventions, looks_full
-from plugins.http.envelope import Envelope, Hint
+from plugins.http.envelope import Envelope, Hint, is_url
 from plugins.http.fetch import HttpResponse
+from plugins.http.graphql import is_graphql_request
 from plugins.http.lists import choose_records, find_columns, is_empty_envelope
 from plugins.http.options import Endpoint
 from plugins.http.paging import Paginator
@@ -26,6 +27,8 @@ from plugins.http.template import PAGING_PLACEHOLDERS, find_placeholders
 
 MAX_DOUBTFUL_CONVENTIONS = 3
 """The conventions to try if a page only looks full, or if an uncertain hint comes again for another parent."""
+MIN_SUSPECT_ROWS = 100
+"""A page of this size seldom looks full by chance, so all conventions are tried, and a failure is mentioned."""
 
 
 def add_options(endpoint: Endpoint, options: Mapping[str, Any]) -> Endpoint:
@@ -54,6 +57,7 @@ class Choices:
     Attributes:
         options: The chosen options.
         advice: The options that the task should set for further pages, if they cannot be chosen.
+        has_unusual_link: The link to the next page is relative or inside an object; version 3.1.0 overlooks it.
         endpoint, paging, path: The endpoint, its paginator and the path to its records, with the choices applied.
 
     """
@@ -68,6 +72,9 @@ class Choices:
         self._link = ""
         """Where the pages have the link to the next one, if they do. Following it needs no option."""
         self._link_option: str | None = None
+        self._suspect_rows = 0
+        """The size of a page that looks cut off, although no way to a second one was found."""
+        self.has_unusual_link = False
         self.advice = ""
         self.set_options({})
 
@@ -91,6 +98,8 @@ class Choices:
             pages = f"{pages} as {name}" if pages else f"{name}={placeholder}"
         if pages:
             labels.append(f"pages: {pages}")
+        elif self._suspect_rows:
+            labels.append(f"pages: found only one, but its {self._suspect_rows:,} rows may be a limit of the API")
         return labels
 
     def has_no_rows(self, response: HttpResponse) -> bool:
@@ -101,7 +110,7 @@ class Choices:
 
     def choose_rows(self, response: HttpResponse) -> None:
         """Choose the list in a first page, unless one is stated or was chosen before."""
-        if self.endpoint.records or not isinstance(response.document, dict):
+        if self.endpoint.records:
             return
         options = choose_records(response)
         if not options or _stays_one_row(response, Selector(options["records"])):
@@ -144,6 +153,7 @@ class Choices:
             if link := envelope.find_link():
                 self._link = link.path
                 self._link_option = link.find_selector(response)
+                self.has_unusual_link = not is_url(link.value) or "next" not in link.path.rpartition(".")[2].lower()
                 return None
 
             hint = envelope.find_promise() or envelope.find_token()
@@ -162,6 +172,8 @@ class Choices:
         conventions = list_conventions(*first, envelope, self.path)
         if options := propose_body_options(first.response, conventions, body=self._stated.body, records=self.path):
             self.advice = first.response.request.mask_credentials(format_options(self.options | options))
+            if not is_graphql_request(first.response.request):
+                self.advice += ". The API's documentation may give the parameter another name"
 
     async def _search(
         self, first: Sample, fetch: FetchSample, envelope: Envelope, hint: Hint | None
@@ -172,12 +184,17 @@ class Choices:
         conventions = [
             each for each in conventions if response.request.url.query.get(each.parameter, "0") in ("0", "1")
         ]
-        if hint is None or (self._has_searched and not hint.certain):
+        is_suspect = hint is None and content.count >= MIN_SUSPECT_ROWS
+        is_certain = hint is not None and hint.certain
+        is_first_doubt = (hint is not None or is_suspect) and not self._has_searched
+        if not is_certain and not is_first_doubt:
             conventions = conventions[:MAX_DOUBTFUL_CONVENTIONS]
         self._has_searched = True
 
         proof = await Prober(first, fetch).find_convention(conventions)
         if proof is None:
+            if is_suspect and not asks_for_count(response, content.count):
+                self._suspect_rows = content.count
             return None
 
         options = proof.convention.options
@@ -198,7 +215,7 @@ class Choices:
 
 def _stays_one_row(response: HttpResponse, path: Selector) -> bool:
     """Check for a document that version 3.1.0 has stored as one row, and that does not present itself as a page."""
-    if not is_single_record(response.document):
+    if not isinstance(response.document, dict) or not is_single_record(response.document):
         return False
     origin = path.find_origin(response.document)
     rows = origin.value or []

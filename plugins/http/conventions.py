@@ -167,6 +167,8 @@ def _list_usual_numbers(envelope: Envelope, last_id: str) -> list[Convention]:
         return [page, offset, *other_pages, *other_offsets]
     if envelope.find_flag(Kind.MORE):
         return [page, offset, *by_id[:2], *other_offsets[:3], *by_id[2:], *other_pages]
+    if not envelope.find_promise():
+        other_offsets.append(Convention("offset", "$offset"))
     return [page, offset, *other_offsets, *by_id[:1], *other_pages]
 
 

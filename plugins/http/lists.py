@@ -31,7 +31,7 @@ _USUAL_NAMES = RESULT_LISTS | {
     "items", "result", "values", "content", "docs", "documents", "elements", "objects", "list", "features", "resources",
     "collection", "hydramember",
 }  # fmt: skip
-_NEVER_ROWS = re.compile(r".*(errors?|warnings?)|links?|include[ds]|linked|extensions|schemas?|context")
+_NEVER_ROWS = re.compile(r".*(errors?|warnings?)(messages)?|links?|include[ds]|linked|extensions|schemas?|context")
 _RARELY_ROWS = re.compile(r"notices|sort|suggestions|columns|fields|headers?|bbox|pageable")
 """Lists that accompany the rows, unless the URL asks for them."""
 _IDENTITY_FIELD = re.compile(r"id|uuid|guid|key|slug|sku|name|title|email|login|username")
@@ -57,6 +57,8 @@ class _Candidate(NamedTuple):
 def choose_records(response: HttpResponse) -> dict[str, Any]:
     """Return the options `records` and `columns` for an envelope; nothing unless one list clearly holds its rows."""
     document = response.document
+    if _is_page_and_rows(document):
+        return {"records": "1"}
     # In XML, a list of one element looks like an object, so the choice would depend on the number of rows.
     if response.format != "json" or not isinstance(document, dict) or _has_failure_status(document):
         return {}
@@ -99,6 +101,14 @@ def find_columns(holder: dict[str, Any]) -> list[str]:
     return []
 
 
+def _is_page_and_rows(document: Any) -> bool:
+    """Check for an envelope in the form of a pair, as in `[{"page": 1, "total": 80}, [...]]`."""
+    match document:
+        case [dict() as page, list() | None]:
+            return has_field(page, PAGING_FIELD) and not has_field(page, _IDENTITY_FIELD)
+    return False
+
+
 def _has_failure_status(document: dict[str, Any]) -> bool:
     return str(document.get("status")).lower() in ("error", "fail", "failed", "failure")
 
@@ -125,10 +135,10 @@ def _is_thing(holder: dict[str, Any], list_name: str) -> bool:
         return False
 
     names = set(map(normalize_name, holder))
-    if names & {"paging", "pagination", "pageinfo", "pagesize", "perpage", "totalpages", "jsonrpc"}:
+    if names & {"paging", "pagination", "pageinfo", "pagesize", "perpage", "totalpages", "numberofelements", "jsonrpc"}:
         return False
-    # A thing may have a `next` and a `total` too: the next order, and the price of this one.
-    kinds = {kind for name in names - {"next"} for kind, certain in classify_name(name, "") if certain}
+    # A thing may have a `total` too, such as the price of an order.
+    kinds = _find_certain_kinds(holder)
     is_counted_result = Kind.TOTAL in kinds and list_name in RESULT_LISTS
     return not is_counted_result and kinds.isdisjoint({Kind.TOKEN, Kind.MORE})
 
@@ -159,9 +169,26 @@ def _has_envelope_fields(candidate: _Candidate) -> bool:
     ]
     if any(PAGING_FIELD.fullmatch(name) or classify_name(name, candidate.name) for name in set(names) - {"total"}):
         return True
+    if any(map(_has_paging_object, candidate.holders)):
+        return True
     if candidate.name == "messages":  # without pages, these are more likely remarks of the server than a chat
         return False
     return all(name == "total" or _is_about_response(name) for name in names)
+
+
+def _has_paging_object(holder: dict[str, Any]) -> bool:
+    """Check for an object such as `meta` with a field that announces further pages, even if it is empty now."""
+    for key, value in holder.items():
+        is_paging = isinstance(value, dict) and PAGING_OBJECT.fullmatch(normalize_name(key))
+        if is_paging and _find_certain_kinds(value) & {Kind.TOKEN, Kind.MORE}:
+            return True
+    return False
+
+
+def _find_certain_kinds(holder: dict[str, Any]) -> set[Kind]:
+    """Return what the names in an object say about pages. A bare `next` may name the next thing, such as an order."""
+    names = set(map(normalize_name, holder)) - {"next"}
+    return {kind for name in names for kind, certain in classify_name(name, "") if certain}
 
 
 def _build_options(chosen: _Candidate, document: dict[str, Any]) -> dict[str, Any]:

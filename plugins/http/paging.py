@@ -31,6 +31,7 @@ short pages are not read again. `"full"` is the largest number of records in one
 
 Sources that shrink. If the API gives a total, `"total"` keeps it, and `"read"` counts the entries so far. A
 total that falls between numbered pages, or that the pages do not reach, is a warning: totals may be estimates.
+A first page that has the whole total leaves only `"first_count"`, because its total may describe just that page.
 """
 
 import dataclasses
@@ -429,7 +430,12 @@ class Paginator:
         # Some APIs name a next page on the last page too. Their flag decides then, unless the task sets `has_more`.
         if self._more is None and envelope.is_last_page:
             return None
+        if not promised and _is_past_total(page):  # some APIs name a next page for ever
+            return None
 
+        is_whole_total = page.content.count and _read_certain_total(page) == page.content.count
+        if is_whole_total and not page.state:
+            following["first_count"] = page.content.count
         if "url" in following and not _looks_like_link(str(next_value)):
             following["bare"] = True
         if not page.content.entries:
@@ -516,6 +522,18 @@ class Paginator:
             return False
         is_missing = self._next.find_dead_end(page.response.document) is not None
         return is_missing and token.value != page.state.get("cursor")
+
+
+def _read_certain_total(page: _Page) -> int | None:
+    total = page.envelope.find_total(above=0)
+    return total.value if total is not None and total.certain else None
+
+
+def _is_past_total(page: _Page) -> bool:
+    """Check for an empty page whose total has been read. A total of 0 may count only the rows of that page."""
+    total = _read_certain_total(page)
+    read = page.state.get("read", page.state.get("first_count", 0))
+    return not page.content.entries and total is not None and read == total
 
 
 def _choose_hint(hints: list[Hint | None]) -> Hint | None:

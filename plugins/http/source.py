@@ -7,6 +7,9 @@ The position is `{"done": true}` at the end. Otherwise it names the next page, a
 the time to collect is cut into windows, `from` and `until` in it say which part is still missing. `from` alone is the
 start date in the API's spelling. `as` is the form of the times. `began` is the time at which an incremental run began.
 `chosen` has the options that the run has chosen for each level; see `plugins.http.choices`.
+
+A node of version 3.1.0 that takes over a run would ignore the choices, and end it early without an error. So such a
+position is the pair `[NEEDS_CHOICES, position]`, on which that version fails.
 """
 
 import contextlib
@@ -50,6 +53,7 @@ from plugins.reading.future import MAX_CLOCK_SKEW, MAX_UTC_OFFSET, has_zone, is_
 from plugins.reading.selection import slice_range
 
 DONE: PageState = {"done": True}
+NEEDS_CHOICES = "needs a version after 3.1.0"
 
 
 class TimeWindow(NamedTuple):
@@ -162,7 +166,8 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
 
     async def collect(self, context: CollectContext) -> AsyncGenerator[Batch, None]:
         position: Position = context.resume
-        rest = dict(position or {})
+        resumes_choices = isinstance(position, list)
+        rest = dict(position[1] if resumes_choices else position or {})
         if rest.get("done"):
             return
 
@@ -182,6 +187,8 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
 
                 if batch.end is not DONE:
                     batch.end = {**batch.end, **self._build_run_state(selection, began)}
+                    if resumes_choices or any(each.options or each.has_unusual_link for each in self._choices):
+                        batch.end = [NEEDS_CHOICES, batch.end]
                 batch.start = position
                 position = batch.end
                 yield batch

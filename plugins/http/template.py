@@ -96,6 +96,7 @@ def render_template(template: Any, values: TemplateValues) -> Any:
 
 def render_url(template: str, values: TemplateValues) -> str:
     """Render a URL. Values are escaped, except one at the very start, which is the URL of another resource."""
+    template = _omit_unset_params(template, values)
     start = _PLACEHOLDER.match(template)
     first = "" if start is None else to_text(_format_value(start, values))
     rest = _render_text(template[start.end() if start else 0 :], values, lambda text: quote(text, SAFE_IN_SEGMENT))
@@ -106,6 +107,20 @@ def render_url(template: str, values: TemplateValues) -> str:
         remedy = "set incremental.start" if lacking == "since" else "leave it out, or move it to params"
         raise Permanent(f"url: {{{lacking}}} has no value in this request; {remedy}", code="url")
     return first + rest
+
+
+def _omit_unset_params(url: str, values: TemplateValues) -> str:
+    """Leave out a parameter such as `since={since}` while it has no value. A longer text may hold other filters too."""
+
+    def is_unset(parameter: str) -> bool:
+        match = _PLACEHOLDER.fullmatch(parameter.partition("=")[2])
+        return match is not None and match[1] in ("since", "until", "cursor") and _format_value(match, values) is None
+
+    address, _, query = url.partition("?")
+    if not query:
+        return url
+    kept = [parameter for parameter in query.split("&") if not is_unset(parameter)]
+    return f"{address}?{'&'.join(kept)}" if kept else address
 
 
 def render_params(template: Mapping[str, Any], values: TemplateValues) -> list[tuple[str, str]]:

@@ -40,6 +40,8 @@ ENVELOPES: dict[str, Callable[[Rows, dict[str, Any]], Any]] = {
     "results": lambda rows, beside: {"results": rows, "warnings": [{"text": "old version"}], **beside},
     "meta": lambda rows, beside: {"data": rows, "included": [{"id": "x"}] * 40, "meta": beside},
     "own name": lambda rows, beside: {"ok": True, "members": rows, **beside},
+    "remarks": lambda rows, beside: {"issues": rows, "warningMessages": [], **beside},
+    "slice": lambda rows, beside: {"content": rows, "number": 7, "numberOfElements": len(rows), **beside},
     "nested": lambda rows, beside: {"response": {"docs": rows, **beside}, "errors": []},
     "embedded": lambda rows, beside: {"_embedded": {"orders": rows}, "pagination": beside},
     "table": lambda rows, beside: {"columns": ["id", "n"], "rows": [list(row.values()) for row in rows], **beside},
@@ -337,3 +339,71 @@ async def test_a_page_number_alone_leads_to_a_search(api: FakeApi) -> None:
     server = Server(Paging("pageNo", "page", lambda to, _: {"pageNo": to - 1 if to else 4}), size=7)
     api.handler = server.answer
     assert list_rows(await api.collect_batches()) == server.rows
+
+
+@pytest.mark.parametrize("count", [0, 3, 25])
+@pytest.mark.parametrize(
+    ("paging", "envelope"),
+    [
+        ("cursor", lambda rows, beside: {"members": rows, "cache_ts": 1, "response_metadata": beside}),
+        ("page, total", lambda rows, beside: [{"per_page": 10, **beside}, rows or None]),
+    ],
+)
+async def test_an_object_about_pages_marks_an_envelope(
+    api: FakeApi, monkeypatch: pytest.MonkeyPatch, paging: str, envelope: Any, count: int
+) -> None:
+    monkeypatch.setitem(ENVELOPES, "other", envelope)
+    server = Server(PAGINGS[paging], "other", count)
+    api.handler = server.answer
+    assert list_rows(await api.collect_batches()) == server.rows
+    assert not api.warnings
+
+
+@pytest.mark.parametrize(
+    ("pages", "total"), [([[1, 2]], 2), ([[1, 2], [3]], 3), ([[1, 2], [], [3]], 3), ([[1, 2], [], [3]], None)]
+)
+async def test_endless_links_end_after_the_total(api: FakeApi, pages: list[list[int]], total: int | None) -> None:
+    """Without `total`, each page counts only its own rows, and the last one has no link."""
+
+    async def answer(request: web.Request) -> web.Response:
+        number = int(request.query.get("p", 0))
+        rows = [{"id": each} for page in pages[number : number + 1] for each in page]
+        link = f"?p={number + 1}" if total or number < len(pages) else None
+        return web.json_response({"records": rows, "total": total or len(rows), "next": link})
+
+    api.handler = answer
+    assert await api.collect_ids() == list(itertools.chain(*pages))
+    assert len(api.requests) == len(pages) + 1
+
+
+@pytest.mark.parametrize("parameter", ["start", "$skip", "$offset", "ab"])
+async def test_a_large_round_page_is_continued_or_mentioned(api: FakeApi, parameter: str) -> None:
+    server = Server(Paging(parameter, "offset", lambda *_: {}), "bare", count=230, size=100)
+    api.handler = server.answer
+    if parameter == "ab":
+        source = await api.make_source()
+        await source.discover()
+        assert "100 rows may be a limit" in source.describe_choices()
+    else:
+        assert list_rows(await api.collect_batches()) == server.rows
+
+
+@pytest.mark.parametrize("paging", ["cursor", "page, total", "relative link", "link object", "link", "Link"])
+async def test_the_previous_version_cannot_resume_what_it_would_cut_off(api: FakeApi, paging: str) -> None:
+    api.handler = Server(PAGINGS[paging], count=45).answer
+    first, *_ = await api.collect_batches(records="results")
+    second, *_ = await api.collect_batches(records="results", resume=first.end)
+    for position in (first.end, second.end):
+        if paging.lower() == "link":
+            assert "url" in dict(position)
+        else:
+            with pytest.raises(ValueError, match="dictionary"):
+                dict(position)  # the first thing that version 3.1.0 does with it
+
+
+async def test_a_parameter_in_the_address_waits_for_its_value(api: FakeApi) -> None:
+    server = Server(PAGINGS["cursor"])
+    api.handler = server.answer
+    batches = await api.collect_batches(url=api.build_url() + "?a=1&cursor={cursor}&b", next="next_cursor")
+    assert list_rows(batches) == server.rows
+    assert api.requests[0].query_string == "a=1&b"
