@@ -12,7 +12,7 @@ from collect_node.plugin.faults import Fault
 from collect_node.schema.tasks import NO_NODE
 from gossip.identity import NodeId
 from node.core.protocol import messages
-from node.core.protocol.jobs import NO_SINK_NODE, Job, JobBundle, JobKey, Jobs
+from node.core.protocol.jobs import NO_SINK_NODE, PRIVATE_MESH_ID, Job, JobBundle, JobKey, Jobs
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.avoidance import HostAvoidance
 from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
@@ -573,6 +573,7 @@ class Leasing:
             token=self.scheduler.ensure_claim(group.slot),
             shards=("0",),
             replaces=True,  # only tasks with mode "full" are queued in bulk
+            is_command=self.scheduler.mesh_id == PRIVATE_MESH_ID,
             past=build_initial_past(ledger.batches[group.batch], self.scheduler.mesh_id),
             checkpoint_key=self._choose_checkpoint_key(ledger.batches[group.batch]) if may_hide_values(joined) else "",
         )

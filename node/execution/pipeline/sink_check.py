@@ -930,7 +930,7 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         log=log,
         keeps_marks=facts.get_sink_traits(index).has(TracksNewestRows) and bool(facts.choose_marked_field(index)),
         target_log=job.arguments if job.target and facts.follows_log else None,
-        is_command=job.is_command or bool(job.bookmarks),
+        is_command=job.is_command,
     )
     return identity if job.mode == "full" else msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)
 

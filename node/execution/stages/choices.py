@@ -45,8 +45,7 @@ class ChoicesStage(Stage):
         if batch.records and not self._has_seen_records:
             self._has_seen_records = True
             facts = self.plugins.facts
-            is_command = facts.job.is_command or bool(facts.job.bookmarks)  # one that is queued in bulk has only these
             # A task gets the proposal from `collect try`, and an append that needs a key gets a warning.
-            if is_command and not appends_for_lack_of_key(facts):
+            if facts.job.is_command and not appends_for_lack_of_key(facts):
                 self.plugins.notices.add_note(PROPOSED_KEY, propose_key(facts, batch.records))
         return batch
