@@ -10,9 +10,12 @@ lists in `Job.known`, and do not report them again.
 
 import json
 
+from msgspec.structs import replace
+
 from collect_node.grouping import group_pairs
 from collect_node.plugin.remedies import Phrase, SetOption
 from collect_node.plurals import abbreviate_names
+from node.core.protocol.jobs import JobReport
 from state.facts import Fields
 
 EMPTY = "\0empty"
@@ -30,13 +33,24 @@ def select_source_fields(fields: Fields) -> Fields:
     return {stream: names for stream, names in fields.items() if not stream.endswith(_SUFFIXES)}
 
 
+def remove_notes(report: JobReport) -> JobReport:
+    """Return a report without the parts of notes. Nodes of version 3.1.0 would report them as new fields."""
+    plans = list(report.stream_plans)
+    for index, plan in enumerate(plans):
+        if plan.copied is not None:
+            plans[index] = replace(plan, copied=replace(plan.copied, fields=select_source_fields(plan.copied.fields)))
+
+    counts = replace(report.counts, fields=select_source_fields(report.counts.fields))
+    return replace(report, counts=counts, stream_plans=tuple(plans))
+
+
 def list_notes(fields: Fields) -> list[str]:
     """Word the notes of a run. `fields`: those of all its shards."""
     return [*_describe_choices(fields), *_describe_proposed_keys(fields), *_describe_empty_fields(fields)]
 
 
 def _list_streams(fields: Fields, *suffixes: str) -> list[str]:
-    return list(dict.fromkeys(key.rpartition("\0")[0] for key in fields if key.endswith(suffixes) and fields[key]))
+    return sorted({key.rpartition("\0")[0] for key in fields if key.endswith(suffixes) and fields[key]})
 
 
 def _describe_choices(fields: Fields) -> list[str]:
