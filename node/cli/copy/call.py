@@ -12,9 +12,11 @@ from node.cli.copy.job import CopyJob, CopyOptions, configure_node, remove_state
 from node.cli.copy.messages import CopyFailed
 from node.cli.copy.private_node import PrivateNode
 from node.core.change_view import collect_mirror_counts, find_change_position
+from node.core.protocol.streams import list_proven_plans
 from node.core.scheduling.stream_state import collect_stream_states
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
 from node.execution.jobs.saved_logs import SavedLog
+from node.spec.stream_sources import has_endpoints
 from node.spec.streams import bind_transform, list_all_transforms, replaces_copy
 from plugins.capabilities import ReadsOffsets
 from plugins.registry import Registry
@@ -110,6 +112,8 @@ class CopyCall:
         states = collect_stream_states(reader.facts) if reader else {}
         replaced = [name for name, state in states.items() if replaces_copy(state.plan)]
         call = msgspec.structs.replace(call, has_begun=has_begun, replaced=replaced)
+        if reader and has_endpoints(self.job.task.spec) and not self.options.full_refresh:
+            call = msgspec.structs.replace(call, earlier_plans=list_proven_plans(states, reader.effective.generation))
 
         for attempt in range(1, INSPECT_ATTEMPTS + 1):
             report = await self.node.inspect_task(call)

@@ -51,3 +51,12 @@ def _narrow_past(past: TaskPast, stream: StreamPlan, state: StreamState) -> Task
         accept_sink=past.accept_sink or stream.refreshes,
         may_take_over=past.may_take_over and (past.accept_sink or stream.refreshes),
     )
+
+
+def list_proven_plans(states: dict[str, StreamState], generation: int) -> dict[str, StreamPlan]:
+    """Return the plans of the streams that have published records in this generation of the task."""
+    return {
+        name: state.plan
+        for name, state in states.items()
+        if state.published_with_records and state.plan.task_generation == generation
+    }

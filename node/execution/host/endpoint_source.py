@@ -16,6 +16,7 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
+from node.core.protocol.streams import list_proven_plans
 from node.execution.host.facts import JobFacts
 from node.execution.host.records import close_stream
 from node.spec.connections import list_requests
@@ -32,6 +33,8 @@ class EndpointSource(Source[PluginOptions]):
         self._create_endpoint = create_endpoint
         self._endpoints: dict[str, Source] = {}
         self._has_signed_in = False
+        self.earlier_plans = list_proven_plans(facts.job.stream_states, facts.job.generation)
+        """They tell which endpoints have the cursor field. An inspection has no states, and sets them itself."""
 
     @staticmethod
     def has_streams(options: PluginOptions) -> bool:  # noqa: ARG004 -- the contract's
@@ -49,12 +52,11 @@ class EndpointSource(Source[PluginOptions]):
         if facts.spec.streams[name].cursor or may_order_report:
             return True
 
-        state = facts.job.stream_states.get(name)
-        definition = (facts.job.generation, hash_stream_rules(facts.spec, name, facts.registry))
-        if state and state.published_with_records and (state.plan.task_generation, state.plan.rules_hash) == definition:
-            if state.plan.cursor_field == field:
+        plan = self.earlier_plans.get(name)
+        if plan and plan.rules_hash == hash_stream_rules(facts.spec, name, facts.registry):
+            if plan.cursor_field == field:
                 return True
-            if state.plan.missing_field == field:
+            if plan.missing_field == field:
                 return False
 
         endpoint = await self.open_endpoint(name)

@@ -25,6 +25,7 @@ from collect_node.plugin.data import SinkContent, list_batch_fields
 from node.core.protocol.jobs import BookmarkDraft
 from node.execution.checks.empty_input import refuse_empty_files
 from node.execution.host.change_rules import build_change_context, locate_change_sink
+from node.execution.host.endpoint_source import EndpointSource
 from node.execution.host.facts import JobFacts
 from node.execution.host.job_calls import JobCall
 from node.execution.host.loop import JobControl
@@ -162,6 +163,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
         bookmarks: Read them, if the sink keeps any. See `draft_bookmarks` for `is_named` and `is_piped`.
         request: See `read_saved_log`.
         replaced: See `RunPlanner.choose_streams`.
+        earlier_plans: See `EndpointSource.earlier_plans`.
         needs_rows: Fail if the input of one of these streams is empty.
         first_request: Only send the first request of a run without a cursor; see `ChecksFirstRequest`.
             `streams` then saves planning them again, which may cost a request for each.
@@ -184,6 +186,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
     is_piped: bool = False
     request: str = ""
     replaced: list[str] = []
+    earlier_plans: dict[str, StreamPlan] = {}
     needs_rows: list[str] = []
     first_request: bool = False
 
@@ -378,6 +381,8 @@ class TaskInspector:
         if not collects_several_streams(plugins.facts, source):
             return [await narrow_to_only_stream(plugins, source)]
 
+        if isinstance(source, EndpointSource):
+            source.earlier_plans = self._call.earlier_plans
         planner = RunPlanner(
             plugins, JobControl(), lambda error, _: {"error": str(error), "fault": getattr(error, "fault", None)}
         )
