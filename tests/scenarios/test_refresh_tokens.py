@@ -14,6 +14,7 @@ import pytest
 from collect_node.client.tokens import link_token
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.tasks import Task
+from tests.plugins.databases import query_sqlite
 from tests.plugins.http.rotating_api import PAGES, RotatingApi, serve_rotating_api
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_task, submit_task, wait_for_end
 from tests.scenarios.mesh import wait_until as wait_for_answer
@@ -183,6 +184,19 @@ async def test_commands_and_tasks_take_turns(tmp_path: Path, api: RotatingApi) -
     api.expire_access_token()
     assert "refresh" not in await copy_items("one.db")
     assert not api.reuses
+    assert not find_leaks(tmp_path, api)
+
+
+async def test_several_endpoints_spend_the_token_once(tmp_path: Path, api: RotatingApi) -> None:
+    token = api.authorize()
+    tables = ["issues", "labels", "users"]
+    arguments = ["copy", api.url + "/items?of={stream}", "o.db", "--set", f"source.auth={json.dumps(api.build_auth())}"]
+    for night in (1, 2):
+        api.expire_access_token()
+        await run_command(tmp_path, *arguments, *(f"--table={name}" for name in tables), state="state", REFRESH=token)
+        assert (api.reuses, len(api.issued)) == (0, 1 + night)
+        for name in tables:
+            assert query_sqlite(tmp_path / "o.db", f"SELECT count(*) FROM {name}") == [(PAGES,)]
     assert not find_leaks(tmp_path, api)
 
 

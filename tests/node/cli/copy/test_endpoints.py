@@ -4,6 +4,7 @@ import itertools
 import json
 import random
 import shutil
+import sqlite3
 import threading
 import tomllib
 from collections.abc import Iterator
@@ -163,6 +164,24 @@ def test_a_command_keeps_a_cursor_for_each_endpoint(api: Tracker) -> None:
     api.assert_copied(Path("o.db"), "issues", "labels")
 
 
+def test_a_later_call_requests_each_page_once(api: Tracker) -> None:
+    command = (api.url + "/a/{stream}?since={since}", "o.db", "-t", "issues", "-t", "labels", "--incremental=version")
+    read_result(*command)
+    api.change_rows()
+    read_result(*command)
+    assert sorted(path for path, query, _ in api.requests if "at" not in query) == ["/a/issues", "/a/labels"]
+
+
+def test_an_edited_copy_of_an_api_is_not_replaced_unasked(api: Tracker) -> None:
+    command = (f"{api.url}/a/labels", "o.db")
+    read_result(*command)
+    read_result(*command)
+    with closing(sqlite3.connect("o.db")) as database, database:
+        database.execute("UPDATE labels SET text = 'mine' WHERE id = 1")
+    assert run_copy(*command).returncode
+    assert query_sqlite(Path("o.db"), "SELECT id FROM labels WHERE text = 'mine'") == [(1,)]
+
+
 def test_an_endpoint_can_be_added_or_printed(api: Tracker) -> None:
     url = api.url + "/a/{stream}"
     read_result(url, "o.db", "-t", "issues")
@@ -242,6 +261,26 @@ async def test_a_node_signs_in_once_and_restarts_only_an_edited_table(api: Track
     assert api.has_got_cursor("issues")
     assert not api.has_got_cursor("comments")
     api.assert_copied(node.root / "o.db", *task["streams"])
+
+
+async def test_a_run_has_no_notes_that_an_older_node_would_misread(
+    api: Tracker, node: RunningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = {"plugin": "http", "url": f"{api.url}/a/labels"}
+    async with AsyncClient(node.url) as client:
+
+        async def read_notes(name: str) -> list[str]:
+            sink = {"plugin": "sql", "path": "o.db", "table": name}
+            await client.submit({"name": name, "source": source, "sink": sink})
+            task = await wait_for_task(client, name)
+            assert task.run is not None
+            assert task.state == "succeeded"
+            return list(task.run.notes)
+
+        assert await read_notes("upgraded") == ["pages: link:next"]
+        monkeypatch.setattr(node.app.health, "_list_outdated_nodes", lambda _: ["old"])
+        node.app.core.scheduler.outdated_nodes = ["old"]
+        assert await read_notes("mixed") == []
 
 
 async def test_a_saved_task_continues_the_command(
