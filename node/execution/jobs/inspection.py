@@ -386,7 +386,9 @@ class TaskInspector:
         planner = RunPlanner(
             plugins, JobControl(), lambda error, _: {"error": str(error), "fault": getattr(error, "fault", None)}
         )
-        chosen = await planner.choose_streams(source, set(self._call.replaced))
+        chosen = await planner.choose_streams(
+            source, set(self._call.replaced), has_bound_names=bool(self._call.earlier_plans)
+        )
         failed = next((stream for stream in chosen if stream.status == "failed"), None)
         if failed and all(stream.status for stream in chosen):
             raise Permanent(

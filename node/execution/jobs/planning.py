@@ -185,10 +185,13 @@ class RunPlanner:
                 spec = self._facts.spec
                 await source.describe_ahead([name for name in names if not streams.merge_stream_rules(spec, name).skip])
 
-    async def choose_streams(self, source: Source, replaced: Collection[str] = ()) -> list[StreamPlan]:
+    async def choose_streams(
+        self, source: Source, replaced: Collection[str] = (), *, has_bound_names: bool = False
+    ) -> list[StreamPlan]:
         """Decide the settings of each stream. Also lists those that are skipped or missing, or have failed.
 
         `replaced`: for a job without their states, the streams whose copies the earlier runs have replaced.
+        `has_bound_names`: for such a job, the earlier runs have matched the task's names, so it reads no sample.
         """
         job = self._facts.job
         chosen = []
@@ -200,7 +203,8 @@ class RunPlanner:
             return _plan_empty_inbox(job.stream_states)
 
         unmatched = find_unmatched_patterns(self._facts, names)
-        await bind_shared_names(self._plugins, names)
+        if not has_bound_names:
+            await bind_shared_names(self._plugins, names)
         labels = assign_stream_labels(self._plugins, names)
         await self._describe_ahead(source, names)
 

@@ -71,7 +71,7 @@ async def test_detail_pages_follow_the_limit_of_the_task(node: RunningNode, limi
             "source": {
                 "plugin": "http",
                 "url": api.build_url("/items/{parent.id}"),
-                "parent": {"url": api.build_url()},
+                "parent": {"url": api.build_url(), "next": ""},
             },
             "sink": {"plugin": "discard"},
             "limits": {"concurrency": limit} if limit else {},

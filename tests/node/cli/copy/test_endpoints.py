@@ -166,9 +166,9 @@ def test_a_command_keeps_a_cursor_for_each_endpoint(api: Tracker) -> None:
 
 def test_a_later_call_requests_each_page_once(api: Tracker) -> None:
     command = (api.url + "/a/{stream}?since={since}", "o.db", "-t", "issues", "-t", "labels", "--incremental=version")
-    read_result(*command)
+    read_result(*command, "--key=id")
     api.change_rows()
-    read_result(*command)
+    read_result(*command, "--key=id")
     assert sorted(path for path, query, _ in api.requests if "at" not in query) == ["/a/issues", "/a/labels"]
 
 
