@@ -36,7 +36,7 @@ help:
 	@echo "make test      run the quick tests, which need no server and no root"
 	@echo "make test-newest  run the quick tests with Python $(NEWEST_VERSION) from conda-forge (needs micromamba)"
 	@echo "make test-core  run the core of the slow tests, as CI does after the quick ones"
-	@echo "make test-all  run all tests; those that lack a server, root or ../shared are skipped with the reason"
+	@echo "make test-all  run all tests; those that lack a server, root or data are skipped with the reason"
 	@echo "               PART=plugins runs one of these parts: $(PARTS) rest"
 	@echo "make check     check style, types and the documentation site, and install the wheels in empty environments"
 	@echo "make fmt       format the code"

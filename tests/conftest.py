@@ -26,6 +26,7 @@ from node.tuning import freeze_loaded_objects
 from plugins.files.stores import uploads
 from tests.support.distribution import distribute_tests
 from tests.support.event_loops import patch_event_loops
+from tests.support.outside_data import PARQUET_CORPUS, install_flights
 from tests.support.ports import NO_METADATA_SERVICE
 from tests.support.repetitions import IS_CAMPAIGN, is_campaign_case
 
@@ -86,6 +87,11 @@ def _read_new_files_at_once() -> None:
     uploads.CLOSED_SECONDS = 0.0
 
 
+@pytest.fixture(scope="session")
+def installed_flights() -> None:
+    install_flights()
+
+
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """A run of the quick tests does not import modules that have none, since each of its processes would pay for it."""
     is_quick_run = config.getoption("markexpr") == "not slow"
@@ -102,6 +108,9 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_itemcollected(item: pytest.Item) -> None:
     if item.nodeid.startswith(SCENARIOS) or item.get_closest_marker("root"):
         item.add_marker("slow")
+
+    if item.get_closest_marker("parquet_corpus"):
+        item.add_marker(pytest.mark.skipif(not PARQUET_CORPUS.is_dir(), reason="needs data; see CONTRIBUTING.md"))
 
     # Cases of the same test that need a server stay in their own tier.
     if item.get_closest_marker("costly") and not item.get_closest_marker("slow"):
@@ -120,9 +129,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
-    _fail_if_skipped(report)
+    if not item.get_closest_marker("parquet_corpus"):  # no package has these files, so CI cannot install them
+        _fail_if_skipped(report)
     return report
 
 

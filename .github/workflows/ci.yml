@@ -84,7 +84,7 @@ jobs:
           init-shell: none
       - run: .ci/packages
       - run: make servers servers-npm
-      # Tests that read the large sample data beside the repository are skipped, and named with that reason.
+      # Tests that read the files of apache/parquet-testing are skipped, and named with that reason.
       - if: matrix.part == 'core'
         run: make test-core
       - if: matrix.part != 'core'

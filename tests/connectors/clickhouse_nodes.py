@@ -30,6 +30,7 @@ from tests.plugins.test_routes import pki as pki  # noqa: PLC0414 -- a fixture
 from tests.plugins.test_routes import read_files, read_records
 from tests.scenarios import flights
 from tests.scenarios.mesh import COMMAND, Mesh, list_executors, submit_task, wait_for_end, wait_for_records, wait_until
+from tests.support.outside_data import needs_flights
 from tests.support.servers import run_clickhouse
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -112,7 +113,7 @@ async def test_the_example_of_the_documentation_runs(db: Database, tmp_path: Pat
     await run_tasks(Mesh(tmp_path, "a"), WITH_CLICKHOUSE, {r'clickhouses://[^"]+': db.url.replace("//", "//collect@")})
 
 
-@flights.needs_flights
+@needs_flights
 async def test_the_flights_arrive_once_although_nodes_die_and_freeze(db: Database, tmp_path: Path) -> None:
     mesh = Mesh(tmp_path)
     mesh.config.write_text(f'{mesh.config.read_text()}[network]\nallow = ["127.0.0.1"]\n')

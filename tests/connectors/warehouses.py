@@ -28,8 +28,9 @@ from tests.scenarios.mesh import (
     wait_for_records,
     wait_until,
 )
+from tests.support.outside_data import needs_flights
 
-pytestmark = [pytest.mark.processes, pytest.mark.shared, flights.needs_flights]
+pytestmark = [pytest.mark.processes, needs_flights]
 
 KEY = [name for name, _ in flights.KEY]
 

@@ -10,15 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import pytest
 
 from collect_node.plugin import CollectContext, CollectRequest, Dropped, Record, Rejected, ShardPlan
 from collect_node.plugin.testing import FIRST_RUN, TASK_ID, FolderRoots, SinkTarget, make_context
 
-DATA = Path(__file__).parents[3] / "shared" / "data"
 EXAMPLES = Path(__file__).parents[2] / "examples" / "data"
-shared = pytest.mark.shared
-needs_data = pytest.mark.skipif(not DATA.is_dir(), reason="the shared data is not here")
 
 
 def make_request(**changes: Any) -> CollectRequest:

@@ -13,11 +13,12 @@ import pytest
 
 from sharding.ids import parse_task_id
 from sharding.slots import get_region
-from tests.scenarios import flights, ledgers
+from tests.scenarios import ledgers
 from tests.scenarios.load import Load
 from tests.scenarios.mesh import Node, submit_task, wait_for_end, wait_for_records, wait_until
 from tests.scenarios.rights import needs_networks
 from tests.scenarios.test_regions import ROWS, RegionMesh, make_slow_spec, make_unnamed_spec, write_source
+from tests.support.outside_data import needs_flights
 from tests.support.repetitions import choose_seed
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "60"))
@@ -33,7 +34,7 @@ way at the time of the cut is sent again."""
 SLACK = 1 << 20
 """bytes of everything else that crosses meanwhile"""
 
-pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.shared, flights.needs_flights, needs_networks]
+pytestmark = [pytest.mark.processes, pytest.mark.root, needs_flights, needs_networks]
 
 
 def make_seeded_rng() -> random.Random:

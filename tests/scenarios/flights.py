@@ -15,14 +15,14 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
-import pytest
 from pyarrow import csv as arrow_csv
 
 from plugins.files.writing.manifest import MANIFEST_FILE
 from tests.plugins.databases import ScratchDatabase
+from tests.support.outside_data import NYCFLIGHTS, install_flights
 from tests.support.repetitions import IS_CAMPAIGN
 
-SOURCE = Path(__file__).parents[3] / "shared" / "data" / "flights.csv.zip"
+SOURCE = NYCFLIGHTS / "flights.csv.zip"
 ALL_ROWS = 336_776
 STRIDE = 1 if IS_CAMPAIGN else 5
 ROWS = len(range(0, ALL_ROWS, STRIDE))
@@ -30,7 +30,6 @@ KEY = [(name, "ascending") for name in ("time_hour", "carrier", "flight")]
 """What tells one flight from another."""
 
 _canonical = msgspec.msgpack.Encoder(order="sorted").encode
-needs_flights = pytest.mark.skipif(not SOURCE.exists(), reason=f"{SOURCE} is missing")
 
 
 def make_spec(rate: float | None = ROWS / 8, sink: str = "out", source: str = "flights.csv.zip") -> dict[str, Any]:
@@ -47,6 +46,7 @@ def make_spec(rate: float | None = ROWS / 8, sink: str = "out", source: str = "f
 @functools.cache
 def read_csv(stride: int = STRIDE) -> bytes:
     """Return the header and every n-th flight."""
+    install_flights()
     with zipfile.ZipFile(SOURCE) as archive:
         header, *lines = archive.read("flights.csv").splitlines(keepends=True)
     return b"".join([header, *lines[::stride]])

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.scenarios import flights
 from tests.scenarios.faults import FAULTS, SMALL_DISK, FaultContext, mount_small_disk
 from tests.scenarios.load import Load
 from tests.scenarios.net import NetMesh
 from tests.scenarios.rights import needs_networks
 from tests.scenarios.versions import build_later_version
+from tests.support.outside_data import needs_flights
 from tests.support.repetitions import choose_seed
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "0"))
@@ -36,8 +36,7 @@ pytestmark = [
     pytest.mark.core,
     pytest.mark.processes,
     pytest.mark.root,
-    pytest.mark.shared,
-    flights.needs_flights,
+    needs_flights,
     needs_networks,
 ]
 

@@ -21,6 +21,7 @@ from tests.scenarios.mesh import (
     wait_for_records,
     wait_until,
 )
+from tests.support.outside_data import needs_flights
 
 pytestmark = pytest.mark.processes
 
@@ -38,8 +39,7 @@ async def fetch_member(by: Node, node: Node) -> Seen | None:
     return next((member for member in (await fetch_cluster(by)).nodes if member.id == node.id), None)
 
 
-@pytest.mark.shared
-@flights.needs_flights
+@needs_flights
 @pytest.mark.campaign
 async def test_a_drained_node_can_be_killed_without_loss(tmp_path: Path) -> None:
     flights.copy_source(tmp_path / "root")

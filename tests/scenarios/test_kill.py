@@ -25,6 +25,7 @@ from tests.scenarios.mesh import (
     wait_for_records,
     wait_until,
 )
+from tests.support.outside_data import needs_flights
 from tests.support.repetitions import choose_seed
 
 __all__ = ["postgres"]
@@ -40,8 +41,7 @@ TABLE = f"""CREATE TABLE events AS SELECT gen_random_uuid() AS id, jsonb_build_o
 pytestmark = [pytest.mark.core, pytest.mark.processes]
 
 
-@pytest.mark.shared
-@flights.needs_flights
+@needs_flights
 @pytest.mark.parametrize("turn", range(ROUNDS))
 async def test_rows_are_exact_with_one_node_killed_and_one_stopped(tmp_path: Path, turn: int) -> None:
     seed = choose_seed(turn)

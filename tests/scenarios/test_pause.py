@@ -12,8 +12,9 @@ from node.core.quorum.quorum import LeaseConfig
 from tests.scenarios import flights
 from tests.scenarios.mesh import Mesh, Node, fetch_task, submit_task, wait_for_end, wait_for_records, wait_until
 from tests.scenarios.test_locks import wait_until_voting
+from tests.support.outside_data import needs_flights
 
-pytestmark = [pytest.mark.processes, pytest.mark.shared, flights.needs_flights]
+pytestmark = [pytest.mark.processes, needs_flights]
 
 TTL = LeaseConfig.local().ttl
 

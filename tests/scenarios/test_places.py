@@ -10,12 +10,12 @@ from collect_node import AsyncClient
 from tests.scenarios import flights
 from tests.scenarios.mesh import Mesh, NodeSetup, fetch_shards, submit_task, wait_for_end
 from tests.scenarios.rights import needs_mounts
+from tests.support.outside_data import needs_flights
 
 pytestmark = [
     pytest.mark.processes,
     pytest.mark.root,
-    pytest.mark.shared,
-    flights.needs_flights,
+    needs_flights,
     needs_mounts,
 ]
 

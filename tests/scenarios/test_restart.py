@@ -11,8 +11,9 @@ import pytest
 from tests.scenarios import flights
 from tests.scenarios.mesh import Mesh, submit_task, wait_for_end, wait_for_records
 from tests.scenarios.test_disk import SEED
+from tests.support.outside_data import needs_flights
 
-pytestmark = [pytest.mark.core, pytest.mark.processes, pytest.mark.shared, flights.needs_flights]
+pytestmark = [pytest.mark.core, pytest.mark.processes, needs_flights]
 
 
 @pytest.mark.parametrize("names", ["abc", "a"])

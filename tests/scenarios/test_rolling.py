@@ -19,6 +19,7 @@ from tests.scenarios.mesh import (
     wait_for_records,
     wait_until,
 )
+from tests.support.outside_data import needs_flights
 from tests.support.repetitions import choose_seed
 
 pytestmark = pytest.mark.processes
@@ -30,8 +31,7 @@ async def _control_nodes(nodes: list[Node], action: str) -> None:
             await client.control_node(node.id, action)
 
 
-@pytest.mark.shared
-@flights.needs_flights
+@needs_flights
 @pytest.mark.core
 async def test_a_node_leaves_and_another_joins_in_mid_run(tmp_path: Path) -> None:
     flights.copy_source(tmp_path / "root")
@@ -59,8 +59,7 @@ async def test_a_node_leaves_and_another_joins_in_mid_run(tmp_path: Path) -> Non
         flights.check_published(mesh.root / "out", flights.count_expected_rows())
 
 
-@pytest.mark.shared
-@flights.needs_flights
+@needs_flights
 @pytest.mark.campaign
 async def test_all_are_restarted_one_after_another(tmp_path: Path) -> None:
     """Nothing is refused that a retry on the next node does not get, and nothing is lost."""

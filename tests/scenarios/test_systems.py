@@ -22,6 +22,7 @@ from tests.plugins.queues import ScratchQueue
 from tests.plugins.sample_data import read_sqlite_table
 from tests.scenarios import flights
 from tests.scenarios.mesh import Mesh, Node, fetch_shards, submit_task, wait_for_end, wait_for_records, wait_until
+from tests.support.outside_data import needs_flights
 
 __all__ = ["bucket", "mysql", "postgres"]
 
@@ -32,8 +33,7 @@ MESSAGES = 50_000
 ITEMS, PAGE = 10_000, 100
 
 
-@pytest.mark.shared
-@flights.needs_flights
+@needs_flights
 @pytest.mark.campaign
 async def test_mariadb_to_s3_and_mongodb_survives_a_kill(
     tmp_path: Path, mysql: ScratchDatabase, mongodb: str, bucket: Files, monkeypatch: pytest.MonkeyPatch

@@ -23,6 +23,7 @@ from tests.scenarios.mesh import (
     wait_until,
 )
 from tests.scenarios.test_disk import SEED
+from tests.support.outside_data import needs_flights
 from tests.support.waiting import HANG_TIMEOUT
 
 pytestmark = [pytest.mark.core, pytest.mark.processes]
@@ -86,7 +87,7 @@ async def test_a_healthy_mesh_has_no_findings(tmp_path: Path, region: str) -> No
         assert (summary["tasks"], summary["parts"] > 0) == (1, True)
 
 
-@flights.needs_flights
+@needs_flights
 @pytest.mark.campaign
 async def test_a_busy_mesh_gives_no_false_alarm(tmp_path: Path) -> None:
     flights.copy_source(tmp_path / "root")

@@ -23,8 +23,9 @@ from tests.scenarios.mesh import (
 from tests.scenarios.test_disk import SEED
 from tests.scenarios.test_verify import SCHEDULED_SPEC
 from tests.scenarios.versions import build_later_version, restart_as
+from tests.support.outside_data import needs_flights
 
-pytestmark = [pytest.mark.processes, pytest.mark.shared]
+pytestmark = [pytest.mark.processes]
 
 
 @pytest.fixture
@@ -36,7 +37,7 @@ async def has_warning(node: Node, text: str) -> bool:
     return text in "\n".join((await fetch_cluster(node)).warnings)
 
 
-@flights.needs_flights
+@needs_flights
 @pytest.mark.campaign
 async def test_a_rolling_upgrade_and_back_under_a_collection(tmp_path: Path, later: Path) -> None:
     print(f"SCENARIO_SEED={SEED}")
@@ -61,7 +62,7 @@ async def test_a_rolling_upgrade_and_back_under_a_collection(tmp_path: Path, lat
         flights.check_published(mesh.root / "out", flights.count_expected_rows())
 
 
-@flights.needs_flights
+@needs_flights
 @pytest.mark.campaign
 async def test_a_mesh_of_mixed_versions_survives_kills(tmp_path: Path, later: Path) -> None:
     print(f"SCENARIO_SEED={SEED}")

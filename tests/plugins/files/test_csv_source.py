@@ -15,7 +15,8 @@ from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.reading.shards import parse_segments
 from plugins.options.decoding import OptionErrors, decode_options
-from tests.plugins.sample_data import DATA, collect_run, make_request, needs_data, shared
+from tests.plugins.sample_data import collect_run, make_request
+from tests.support.outside_data import NYCFLIGHTS, needs_flights
 
 CELLS = st.text(alphabet='ab,;"\n\r é\u2028\x0b\x1c\x85', max_size=6)
 
@@ -308,16 +309,15 @@ async def test_limits_of_a_batch_are_kept(tmp_path: Path) -> None:
     assert max(sizes) < 2000
 
 
-@shared
-@needs_data
+@needs_flights
 @pytest.mark.slow
 @pytest.mark.campaign
 async def test_flights_by_month_are_all_flights() -> None:
     request = make_request(
         mode="range", range=Range(field="time_hour", from_="2013-01-01", to="2014-02-01", step="month")
     )
-    plans, records, rejected = await collect_run(CsvSource, make_options(path="flights.csv.zip"), DATA, request)
-    with zipfile.ZipFile(DATA / "flights.csv.zip") as archive:
+    plans, records, rejected = await collect_run(CsvSource, make_options(path="flights.csv.zip"), NYCFLIGHTS, request)
+    with zipfile.ZipFile(NYCFLIGHTS / "flights.csv.zip") as archive:
         source = list(csv.DictReader(io.TextIOWrapper(archive.open("flights.csv"), "utf-8", newline="")))
     assert len(plans) == 13
     assert not rejected
@@ -326,14 +326,13 @@ async def test_flights_by_month_are_all_flights() -> None:
 
 
 @pytest.mark.costly
-@shared
-@needs_data
+@needs_flights
 @pytest.mark.parametrize("name", ["airlines", "airports", "planes", "weather"])
 async def test_real_files_are_read_exactly_in_shards(name: str) -> None:
     plans, records, rejected = await collect_run(
-        CsvSource, make_options(path=f"{name}.csv"), DATA, make_request(hints={"shards": 5})
+        CsvSource, make_options(path=f"{name}.csv"), NYCFLIGHTS, make_request(hints={"shards": 5})
     )
-    with (DATA / f"{name}.csv").open(newline="") as file:
+    with (NYCFLIGHTS / f"{name}.csv").open(newline="") as file:
         source = list(csv.DictReader(file))
     assert len(plans) > 1
     assert (records, rejected) == (source, [])

@@ -21,9 +21,8 @@ from collect_node.plugin.types import build_schema
 from tests.plugins.files.parquet_runs import ParquetTask, make_batch, query_duckdb, read_batches
 from tests.plugins.generated_types import FLAT_TYPES, TYPES, generate_values
 from tests.plugins.lakes.all_types import ALL_TYPES, SAMPLES
-from tests.plugins.sample_data import DATA, needs_data, shared
+from tests.support.outside_data import PARQUET_CORPUS
 
-CORPUS = DATA / "parquet-testing" / "data"
 EXCEPTIONS = {
     "large_string_map.brotli.parquet": "it unpacks to more than 2 GB",
     "incorrect_map_schema.parquet": "its map keys are optional, which the format forbids and pyarrow refuses",
@@ -185,11 +184,10 @@ async def test_intervals_are_text_and_durations_are_counts(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-@shared
-@needs_data
+@pytest.mark.parquet_corpus
 @pytest.mark.parametrize(
     "file",
-    [file for file in sorted(CORPUS.rglob("*.parquet")) if file.name not in EXCEPTIONS],
+    [file for file in sorted(PARQUET_CORPUS.glob("data/**/*.parquet")) if file.name not in EXCEPTIONS],
     ids=lambda file: file.name,
 )
 async def test_a_file_that_duckdb_copies_exactly_is_copied_exactly(tmp_path: Path, file: Path) -> None:

@@ -15,13 +15,13 @@ import pytest
 from collect_node.plugin import Permanent
 from plugins.files.formats.parquet_source import ParquetSource
 from tests.plugins.files.parquet_runs import read_batches
-from tests.plugins.sample_data import DATA, collect_run, make_request, needs_data, shared
+from tests.plugins.sample_data import collect_run, make_request
+from tests.support.outside_data import PARQUET_CORPUS
 
 pa = pytest.importorskip("pyarrow")
 import duckdb  # noqa: E402 -- pyarrow may be missing
 import pyarrow.parquet as pq  # noqa: E402 -- the same
 
-CORPUS = DATA / "parquet-testing"
 TOO_LARGE = "large_string_map.brotli.parquet"
 """Unpacks to more than 2 GB."""
 SPARK = "int96_from_spark.parquet"
@@ -76,11 +76,10 @@ def expect_records(table: Any) -> list[Any]:
 
 
 @pytest.mark.costly
-@shared
-@needs_data
+@pytest.mark.parquet_corpus
 @pytest.mark.parametrize(
     "file",
-    [file for file in sorted(CORPUS.rglob("*.parquet")) if file.name not in (TOO_LARGE, SPARK)],
+    [file for file in sorted(PARQUET_CORPUS.rglob("*.parquet")) if file.name not in (TOO_LARGE, SPARK)],
     ids=lambda file: file.name,
 )
 async def test_files_of_other_writers_are_read_as_pyarrow_reads_them(file: Path) -> None:
@@ -94,15 +93,14 @@ async def test_files_of_other_writers_are_read_as_pyarrow_reads_them(file: Path)
         assert await read_parquet(file) == expect_records(table)
 
 
-@shared
-@needs_data
+@pytest.mark.parquet_corpus
 async def test_int96_from_spark_has_the_values_that_spark_wrote() -> None:
     """pyarrow and DuckDB cannot read the last value. The numbers are those in the description of the file."""
     written = [
         1704141296123456, 1704070800000000, 253402225200000000, 1735599600000000, None, 9089380393200000000,
     ]  # fmt: skip
     expected = [{"a": value and format_with_duckdb(value)} for value in written]
-    assert await read_parquet(CORPUS / "data" / SPARK) == expected
+    assert await read_parquet(PARQUET_CORPUS / "data" / SPARK) == expected
 
 
 def generate_column(chance: random.Random, depth: int) -> tuple[Any, Any]:

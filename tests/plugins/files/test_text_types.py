@@ -25,7 +25,8 @@ from plugins.files.reading.inference import NULL_TEXTS, infer_text_type
 from plugins.mongodb.types import DocumentEncoder
 from plugins.records.formats import STANDARD
 from tests.plugins.files.typed_copy import Copy, copy_to_parquet
-from tests.plugins.sample_data import DATA, make_request, needs_data
+from tests.plugins.sample_data import make_request
+from tests.support.outside_data import NYCFLIGHTS, needs_flights
 
 NA_WARNING = 'the text NA was stored as null; if it marks a missing value, set null = ["NA"] in the source'
 
@@ -70,13 +71,13 @@ async def test_inference_is_conservative(tmp_path: Path, texts: str, expected: s
 
 
 @pytest.mark.slow
-@needs_data
+@needs_flights
 @pytest.mark.parametrize("name", ["airports.csv", "planes.csv", "weather.csv"])
 async def test_real_files_arrive_as_duckdb_reads_them(tmp_path: Path, name: str) -> None:
-    shutil.copy(DATA / name, tmp_path)
+    shutil.copy(NYCFLIGHTS / name, tmp_path)
     copy = await copy_to_parquet(CsvSource, CsvSource.Options(path=name), tmp_path)
     source, stored = (
-        f"FROM read_csv('{DATA / name}', nullstr = 'NA', sample_size = -1)",
+        f"FROM read_csv('{NYCFLIGHTS / name}', nullstr = 'NA', sample_size = -1)",
         f"FROM '{copy.folder}/*.parquet'",
     )
     with duckdb.connect() as db:

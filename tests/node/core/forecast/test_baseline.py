@@ -17,6 +17,7 @@ from pyarrow import csv
 from node.core.forecast.past_runs import RUN_METRICS
 from node.core.forecast.prediction import MovingAverage
 from tests.scenarios import flights
+from tests.support.outside_data import needs_flights
 
 DAYS = [dt.date(2013, 1, 1) + dt.timedelta(day) for day in range(365)]
 HOLIDAYS = [(5, 24, 27), (7, 3, 7), (8, 30, 31), (9, 1, 3), (11, 27, 30), (12, 1, 1), (12, 20, 31)]
@@ -74,7 +75,7 @@ def score_detection(series: Iterable[Series], holidays: set[dt.date]) -> Detecti
 
 
 @pytest.mark.slow
-@flights.needs_flights
+@needs_flights
 def test_losses_and_doubles_are_found_in_real_volumes(table: Any) -> None:
     holidays = {dt.date(2013, month, day) for month, a, b in HOLIDAYS for day in range(a, b + 1)}
     print(score := score_detection(count_daily_flights(table), holidays))
@@ -84,7 +85,7 @@ def test_losses_and_doubles_are_found_in_real_volumes(table: Any) -> None:
 
 
 @pytest.mark.costly
-@flights.needs_flights
+@needs_flights
 def test_the_band_holds_four_of_five_real_durations(table: Any) -> None:
     """Each daily flight is a recurring job, and its air time is the duration."""
     ordered = table.drop_null().sort_by("time_hour")
