@@ -264,6 +264,7 @@ class Since(msgspec.Struct, frozen=True):
         inclusive: Also collect the records that equal `value`.
         keyed: Every sink recognises records by a key, so collecting a record again does no harm.
         lag: Set unless `keyed`: also collect the records up to this far below `value` that no run has collected yet.
+        has_lag: The task sets `incremental.lag`. If `keyed`, the node has already moved `value` back by it.
 
     """
 
@@ -272,6 +273,7 @@ class Since(msgspec.Struct, frozen=True):
     inclusive: bool = False
     keyed: bool = False
     lag: float = 0
+    has_lag: bool = False
 
 
 class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):

@@ -101,13 +101,16 @@ async def test_a_link_to_the_source_is_not_written(client: AsyncClient, node: Ru
 @pytest.mark.parametrize(
     ("server", "lag", "warns"), [("mariadb", {}, True), ("mariadb", {"lag": 5}, False), ("postgresql", {}, False)]
 )
+@pytest.mark.parametrize("keyed", [False, True])
 async def test_only_the_first_run_warns_of_late_commits(
-    client: AsyncClient, request: pytest.FixtureRequest, server: str, lag: dict[str, int], *, warns: bool
+    client: AsyncClient, request: pytest.FixtureRequest, server: str, lag: dict[str, int], *, warns: bool, keyed: bool
 ) -> None:
     database = ScratchDatabase(request.getfixturevalue(server))
     database.run(*PEOPLE)
     source = {"plugin": "sql", "url": database.url, "table": "t"}
-    sink = {"plugin": "jsonl", "path": uuid.uuid4().hex}
+    sink: dict[str, Any] = {"plugin": "jsonl", "path": uuid.uuid4().hex}
+    if keyed:
+        sink |= {"plugin": "sqlite", "table": "t", "key": ["id"]}
     task = await run_task(client, mode="incremental", incremental={"field": "id", **lag}, source=source, sink=sink)
     assert (task.state, "set incremental.lag" in str(task.warnings)) == ("succeeded", warns)
     database.run("INSERT INTO t VALUES (2, 'Bob')")

@@ -74,7 +74,7 @@ class CopyRunner:
             task=TASK_ID,
             run=f"{self._runs:04d}",
             mode="incremental" if field else "full",
-            since=Since(field, self.cursor, inclusive, self._keyed, self.lag) if field else None,
+            since=Since(field, self.cursor, inclusive, self._keyed, self.lag, bool(self.lag)) if field else None,
             hints={"shards": self._chance.choice([1, 2, 4])},
             source_state=self._notes,
         )

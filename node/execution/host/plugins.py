@@ -574,9 +574,9 @@ def _complete_since(facts: JobFacts, since: Since, sinks: Sequence[SinkTraits]) 
     section = facts.spec.incremental
     lag = float(section.lag or 0) if section else 0
     if not has_keys_in_all_sinks(facts.spec):
-        return msgspec.structs.replace(since, keyed=False, lag=lag)
+        return msgspec.structs.replace(since, keyed=False, lag=lag, has_lag=bool(lag))
     if lag or not any(sink.is_log for sink in sinks):
-        return msgspec.structs.replace(since, keyed=True, lag=0)
+        return msgspec.structs.replace(since, keyed=True, lag=0, has_lag=bool(lag))
     return Since(since.field, since.value, inclusive=since.inclusive and facts.job.cursor is None)
 
 

@@ -71,7 +71,7 @@ class IncrementalPlanner:
         if top is None:
             return UpperBound(since.value, max_time)
         # With `lag` no warning is needed: later runs look below the cursor for rows that were committed late.
-        if not since.lag and since.value is None:  # warn only in the first run
+        if not since.has_lag and since.value is None:  # warn only in the first run
             await self._warn_of_hidden_transactions(writers)
 
         pending = msgspec.convert(self.request.source_state.get(PENDING_BOUND_KEY), PendingBound | None)

@@ -49,7 +49,8 @@ class IncrementalTask:
 
     async def collect(self, *between: str) -> list[int]:
         """The ids that the next run collects. `between`: statements after its plan."""
-        since = Since("at", self.cursor, inclusive=self.keyed or self.cursor is None, keyed=self.keyed, lag=self.lag)
+        inclusive = self.keyed or self.cursor is None
+        since = Since("at", self.cursor, inclusive, keyed=self.keyed, lag=self.lag, has_lag=bool(self.lag))
         request = make_request(mode="incremental", since=since, source_state=self.notes)
         source = SqlSource()
         context = make_context(self.options, roots=FolderRoots(self._folder))
