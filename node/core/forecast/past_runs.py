@@ -48,7 +48,7 @@ class RunMetric(NamedTuple):
 RUN_METRICS = {
     "records": RunMetric(partial(format_count, noun="row"), 2, 0.18, two_sided=True),
     "bytes": RunMetric(partial(format_count, noun="byte"), 1024, 0.18, two_sided=True),
-    "duration": RunMetric(format_duration, 5, 0.5),
+    "duration": RunMetric(format_duration, 60, 0.5),  # a cold cache or a busy host adds seconds to any run
     "errors": RunMetric(partial(format_count, noun="failed attempt"), 3, 1.0),
     "dead_letters": RunMetric(partial(format_count, noun="dead letter"), 3, 0.5),
 }

@@ -46,7 +46,8 @@ class ScheduledTask:
     [
         (JobCounts(950, 950), 1, []),
         (JobCounts(400, 400), 2, ["rows below normal: 400 rows instead of about 1,000 rows"]),
-        (JobCounts(1000, 1000), 20, ["duration above normal: 20 s instead of about 2 s"]),
+        (JobCounts(1000, 1000), 20, []),
+        (JobCounts(1000, 1000), 70, ["duration above normal: 70 s instead of about 2 s"]),
         (JobCounts(1000, 1000, bytes=9000), 2, ["bytes above normal: 9,000 bytes instead of about 0 bytes"]),
         (JobCounts(1000, 1000, fields={"orders": ["tax"]}), 2, ["fields changed: orders has new fields: tax"]),
     ],

@@ -109,7 +109,7 @@ async def test_a_slow_run_just_after_a_restart_raises_no_alert(
         await scan.scan_symptoms(())
         for _ in range(calm_runs):
             feed.run(JobCounts(1000, 1000))
-        assert len(feed.run(JobCounts(400, 400), seconds=20)) == 2
+        assert len(feed.run(JobCounts(400, 400), seconds=70)) == 2
         await scan.scan_symptoms(())
     causes = [group.cause for group in scan.groups or () if group.rule == "anomaly"]
     assert (len(causes), "duration above normal" in causes) == (1 + alerts, alerts)
