@@ -9,6 +9,9 @@ from collect_node.plurals import format_count
 from collect_node.schema.tasks import AvoidedHost, ErrorEntry, Task, explain_reload
 
 VARIABLE_PARTS = re.compile(r"'[^']*'|\"[^\"]*\"|(?<![:/])/[^\s/][^\s:;,]*|\d+(?:[.,]\d+)*")
+ELISION = "…"
+OUTPUT_SEPARATOR = "; output: "
+"""Precedes the output of a step in its error. The web page shows what follows as a block."""
 
 
 def normalize_error(error: str) -> str:
@@ -16,7 +19,14 @@ def normalize_error(error: str) -> str:
 
     The result is only compared with other results, so errors are grouped in the same way however they are worded.
     """
-    return VARIABLE_PARTS.sub("…", error).partition(REMEDY_SEPARATOR)[0]
+    return VARIABLE_PARTS.sub(ELISION, error).partition(REMEDY_SEPARATOR)[0]
+
+
+def describe_similar_errors(errors: Iterable[str]) -> str:
+    """Describe errors with one cause by a real example, without its remedy. Their normalized form is unreadable."""
+    problems = {error.partition(REMEDY_SEPARATOR)[0] for error in errors}
+    example = min(problems)
+    return example if len(problems) == 1 else f"{example} (and similar)"
 
 
 def describe_dead_letters(count: int, ref: str, *, captures_changes: bool = False, has_targets: bool = False) -> str:
@@ -50,7 +60,8 @@ def summarize_errors(errors: Iterable[ErrorEntry]) -> list[str]:
 
 
 def _describe_errors(group: list[ErrorEntry]) -> str:
-    text = f"{_describe_error_location(group)}: {group[0].reason}{_describe_attempts(group)}"
+    reason, separator, output = group[0].reason.partition(OUTPUT_SEPARATOR)
+    text = f"{_describe_error_location(group)}: {reason}{_describe_attempts(group)}{separator}{output}"
     return name_hosts(text, (entry.fault.host for entry in group if entry.fault))
 
 

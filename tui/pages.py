@@ -66,7 +66,8 @@ async def _fetch_failures(client: AsyncClient, _: str) -> list[str]:
 
 def _format_failure_group(group: FailureGroup) -> str:
     hosts = f"on {', '.join(group.hosts)}: " if group.hosts else ""
-    return f"{len(group.tasks):>5,}  {hosts}{group.cause}  [{' '.join(list(group.tasks.values())[:3])}]"
+    names = " ".join(list(group.tasks.values())[:3])
+    return f"{len(group.tasks):>5,}  {hosts}{group.summary or group.cause}  [{names}]"
 
 
 async def _fetch_diagnoses(client: AsyncClient, _: str) -> list[str]:

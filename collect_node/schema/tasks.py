@@ -646,9 +646,13 @@ class EditPlan(msgspec.Struct, kw_only=True):
 
 
 class FailureGroup(msgspec.Struct, kw_only=True):
-    """The `tasks` (names by id) that failed on `hosts` for one `cause`. Where their errors differ, it has "…"."""
+    """The `tasks` (names by id) that failed on `hosts` for one `cause`.
+
+    If their errors differ, `cause` has "…" in place of names and numbers, and `summary` quotes one of them.
+    """
 
     cause: str
+    summary: str = ""
     first_at: str
     last_at: str
     tasks: dict[str, str]

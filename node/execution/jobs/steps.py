@@ -7,6 +7,7 @@ from collections.abc import Callable
 from collect_node.plugin import Permanent, Retryable
 from collect_node.schema.spec import StepSpec
 from node.core.protocol.jobs import JobReport
+from node.error_summary import OUTPUT_SEPARATOR
 from node.execution.host.environment import read_original_variables
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import VARIABLE_PREFIX, mask_secrets
@@ -97,12 +98,13 @@ class StepRunner:
     def _format_output(self, output: bytes) -> str:
         """Return the end of the output on one line. Mask secrets first, because the cut may go through one."""
         text = mask_secrets(_COLOUR.sub("", output.decode(errors="replace")), self._plugins.credentials.secret_values)
+        text = text.replace("|", "¦")  # a bar stands for a line break
         line = " | ".join(filter(None, (" ".join(part.split()) for part in text.splitlines())))
         if not line:
             return ""
         if len(line) > MAX_SHOWN_OUTPUT:
             line = f"…{line[-MAX_SHOWN_OUTPUT:]}"
-        return f"; output: {line}"
+        return OUTPUT_SEPARATOR + line
 
 
 def _describe_timeout(step: StepSpec) -> str:

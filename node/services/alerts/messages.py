@@ -8,6 +8,7 @@ from collect_node.schema.alerts import Alert, AlertGroup
 from collect_node.schema.cluster import Concern
 from collect_node.schema.tasks import QUARANTINED
 from node.core.task_view import format_timestamp
+from node.error_summary import ELISION, OUTPUT_SEPARATOR, describe_similar_errors
 from node.services.alerts.lifecycle import OTHER_CAUSES, REFRESH_INTERVAL
 from node.services.alerts.symptoms import hash_to_id
 
@@ -34,7 +35,12 @@ def summarize_alert(alert: AlertGroup) -> str:
     # The text of an example says more than the cause, but it stands for all only if they are alike.
     alike = alert.cause != OTHER_CAUSES and len({example.text for example in alert.examples}) == 1
     quotable = alert.rule in ("failed", "blocked", "stalled", "dead_letters", "health", "plugin")
-    what = split_remedy(first.text, first.fault)[0] if alike and quotable else alert.cause
+    what = alert.cause
+    if alike and quotable:
+        what = split_remedy(first.text, first.fault)[0].partition(OUTPUT_SEPARATOR)[0]
+    elif ELISION in alert.cause:
+        what = describe_similar_errors(example.text for example in alert.examples)
+
     if alert.rule != "plugin":  # that is mostly about the data, so only its examples name the host
         what = name_hosts(what, (example.fault.host for example in alert.examples if example.fault))
     if alert.rule != "failed":

@@ -26,7 +26,7 @@ from node.calls import ListSortedTasks, R, SortedTasks, TaskSearch, handles
 from node.clock import read_wall_ms
 from node.core.machine import Core
 from node.core.task_view import FAILING, TaskReader
-from node.error_summary import normalize_error
+from node.error_summary import describe_similar_errors, normalize_error
 from node.problems import Refused, build_parameter_error, build_refusal
 from node.runtime.calls import NoAnswer
 from node.runtime.compaction import Compactor
@@ -250,6 +250,7 @@ def _group_failures(common: str, tasks: list[Task]) -> FailureGroup:
     causes = {_get_failure_cause(task) for task in tasks}
     return FailureGroup(
         cause=common if len(causes) > 1 else _get_failure_cause(tasks[0]),
+        summary=describe_similar_errors(causes) if len(causes) > 1 else "",
         first_at=times[0],
         last_at=times[-1],
         tasks={task.id: task.name or task.id for task in tasks},

@@ -56,8 +56,8 @@ const renderTaskLinks = (tasks, total, moreAddress) => {
   ];
 };
 
-const renderFailure = ({ cause, last_at: lastAt, tasks, hosts }) => {
-  const text = nameHosts(cause, hosts);
+const renderFailure = ({ cause, summary, last_at: lastAt, tasks, hosts }) => {
+  const text = nameHosts(summary || cause, hosts);
   const ids = Object.keys(tasks);
   const links = renderTaskLinks(Object.entries(tasks), ids.length, `#/tasks?${new URLSearchParams({ cause })}`);
   const label = ids.length > 1 ? `Retry all ${number(ids.length)}` : 'Retry';
@@ -71,7 +71,9 @@ const renderProblem = ({ id, rule, cause, count: total, examples }, tone) => {
   const isAlike = examples.every(({ text }) => text === examples[0].text);
   const hasCommand = rule === 'dead_letters' || rule === 'diff'; // the page has a view for what that command does
   const detail = hasCommand ? examples[0].text.split('; ')[0] : examples[0].text;
-  const text = isAlike ? [rule === 'diff' && cause, detail].filter(Boolean).join(': ') : cause;
+  // A cause with elisions only serves to group errors.
+  const common = cause.includes('…') ? `${detail.split('; ')[0]} (and similar)` : cause;
+  const text = isAlike ? [rule === 'diff' && cause, detail].filter(Boolean).join(': ') : common;
   const links = renderTaskLinks(tasks, total - examples.length + tasks.length);
   const hosts = isAlike || rule !== 'host' ? examples.map(({ fault }) => fault?.host) : []; // that cause names its host
   const ofAllTasks = rule === 'dead_letters' && '#/dead-letters';

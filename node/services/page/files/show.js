@@ -91,8 +91,16 @@ export const bar = (share, label = 'progress') => {
   return h('span.bar', null, progress, h('span', null, percent(share)));
 };
 
-/** Show a text of the API, in which `commands` stand between backticks. */
-export const prose = (text) => text.split('`').map((part, index) => (index % 2 ? h('code', null, part) : part));
+/** Precedes the output of a step in its error. */
+export const OUTPUT_SEPARATOR = '; output: ';
+
+/** Show a text of the API, in which `commands` stand between backticks. The output of a step gets its lines back. */
+export const prose = (text) => {
+  const [message, ...output] = text.split(OUTPUT_SEPARATOR);
+  const parts = message.split('`').map((part, index) => (index % 2 ? h('code', null, part) : part));
+  if (output.length === 0) return parts;
+  return [...parts, h('samp', null, output.join(OUTPUT_SEPARATOR).replaceAll(' | ', '\n'))];
+};
 
 /** Show [name, value] pairs. Pairs without a value are left out. */
 export const facts = (pairs) => {

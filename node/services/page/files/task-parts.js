@@ -3,7 +3,7 @@
 import { confirmed, say } from './act.js';
 import { get, post, taskPath } from './api.js';
 import { h } from './dom.js';
-import { capitalize, localTime, prose } from './show.js';
+import { capitalize, localTime, OUTPUT_SEPARATOR, prose } from './show.js';
 
 const ENDED_STATES = ['succeeded', 'partial', 'failed', 'cancelled'];
 const INSTANT = /^\d{4}-\d\d-\d\dT[\d:.]+(Z|[+-]\d\d:\d\d)$/;
@@ -27,7 +27,10 @@ export const formatValue = (value) => (typeof value === 'string' ? value : JSON.
 export const renderBound = (value) => (isInstant(value) ? localTime(value) : formatValue(value));
 
 /** Show a text of the API as a sentence. */
-export const renderSentence = (text) => prose(capitalize(/[.?]$/.test(text) ? text : `${text}.`));
+export const renderSentence = (text) => {
+  const isComplete = /[.?]$/.test(text) || text.includes(OUTPUT_SEPARATOR);
+  return prose(capitalize(isComplete ? text : `${text}.`));
+};
 
 /** Show the heading of a card, with a sentence below it and buttons beside it. */
 export const renderCardTitle = (title, description, ...actions) =>

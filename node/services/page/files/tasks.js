@@ -107,7 +107,8 @@ const renderFilters = (mesh, filter, go) => {
 
 const renderCauses = (groups, chosen, go) => h('div.chips', null,
   renderChip('Any cause', !chosen, () => go({ cause: '' })),
-  groups.slice(0, MAX_CAUSES).map(({ cause }) => renderChip(cause, cause === chosen, () => go({ cause }), cause)));
+  groups.slice(0, MAX_CAUSES).map(({ cause, summary }) =>
+    renderChip(summary || cause, cause === chosen, () => go({ cause }), summary || cause)));
 
 const controlMatching = async (action, query, undo) => {
   const { told } = await post(`/v1/tasks:${action}?${new URLSearchParams(query)}`);

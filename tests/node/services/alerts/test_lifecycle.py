@@ -81,7 +81,7 @@ def test_one_cause_is_one_group_without_the_silenced_tasks() -> None:
     ]
     nodes.append([make_failure_symptom("d", "GET https://other.test/d: refused")])
     shop, _ = merge_symptom_groups(group for node in nodes for group in group_symptoms(node, silences)).values()
-    assert summarize_alert(shop) == "2 tasks failed: GET https://shop.test…: refused"
+    assert summarize_alert(shop) == "2 tasks failed: GET https://shop.test/a: refused (and similar)"
     assert [example.name for example in shop.examples] == ["a", "b"]
 
 
