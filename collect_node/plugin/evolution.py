@@ -284,6 +284,9 @@ class SchemaEvolution:
         self.schema = stored
         """The columns that the destination needs. It is the same object until they change."""
 
+        for name, named in self._overrides.items():
+            self._check_named_type(name, named)
+
     def get_column(self, name: str) -> Field:
         """Return the column for a field of an earlier batch."""
         return self._columns[self._fold_case(name)]
@@ -438,6 +441,27 @@ class SchemaEvolution:
         return [column.name for column in required if self._fold_case(column.name) not in present]
 
     # ---- the schema
+
+    def _check_named_type(self, name: str, named: Type) -> None:
+        """Warn if `types` comes too late for a column. One that has had no value so far still takes the type."""
+        column = self._columns.get(self._fold_case(name))
+        scope = self._context.scope
+        if column is None or column.name in self._fixed or column.type == named or (scope and scope.column == name):
+            return
+
+        wanted = self._choose_field(Field(column.name, named))
+        if column.type == types.NULL:
+            self._widen_column(column, wanted)
+            return
+
+        # A sink may drop the length of a text to keep its rows narrow. It would do so again after a refresh.
+        has_dropped_length = column.type == types.TEXT and wanted.type.kind == "text"
+        if str(wanted.type) != str(column.type) and not has_dropped_length:
+            remedy = "write to a new table" if scope else self._context.refresh
+            self._context.warn(
+                f"column {column.name} stays {column.type}, because `types` applies only to new columns; "
+                f"to make it {named}, {remedy}"
+            )
 
     def _infer_open_fields(self, declared: Schema, columns: Mapping[str, list[Any]]) -> Schema:
         """Infer the types of new fields that are declared only for their position, or whose texts may be times."""

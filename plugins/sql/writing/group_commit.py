@@ -507,12 +507,15 @@ class GroupCommit:
         try:
             if load.schemas.scope:
                 await load.admit_first_scope()
+            # Ask this first, because fitting the rows to the old types may warn of them.
+            elif replaces and await self._needs_new_types(load):
+                return False
             await load.prepare_writes()
-            return not (replaces and not load.schemas.scope and await self._needs_new_types(load))
         except (Permanent, RecordError, RecordsRefused) as error:
             if len(load.commits) > 1 and error.code != "column":
                 raise  # one of its runs may be at fault, which `store_runs` finds by cutting the group in halves
             return False
+        return True
 
     async def _needs_new_types(self, load: _Load) -> bool:
         """Check whether the task has created the table, and would create it in another way now."""
