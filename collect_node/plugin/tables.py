@@ -120,10 +120,17 @@ def build_shared_expiry_error(place: str) -> Permanent:
     )
 
 
-def build_taken_error(place: str, owner: str, task: str) -> Permanent:
+class OwnedByTask(Permanent):
+    """Another task fills a table or folder. A sink knows only the id of the `owner`; the node shows its name."""
+
+    def __init__(self, place: str, owner: str, *, remedy: str, code: str = "table-taken") -> None:
+        super().__init__(f"{place} belongs to task {owner}", remedy=remedy, code=code)
+        self.owner = owner
+
+
+def build_taken_error(place: str, owner: str, task: str = "") -> Permanent:  # noqa: ARG001 -- plugins of 3.1.0 pass it
     """Build the error for a task that needs a table for itself. `place`: such as "table 'orders'"."""
-    problem = f"{place} belongs to task {owner}, so task {task} cannot write there"
-    return Permanent(f"{problem}; choose another one, or the write mode append or upsert", code="table-taken")
+    return OwnedByTask(place, owner, remedy="choose another one, or the write mode append or upsert")
 
 
 def check_added_values(

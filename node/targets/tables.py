@@ -129,7 +129,7 @@ class TablePlanner(planning.RunPlanner):
                 try:
                     await self._plan_table(source, stream)
                 except Exception as error:  # noqa: BLE001 -- the other tables continue
-                    self.failed.append(self._mark_stream_failed(stream, error))
+                    self.failed.append(await self._mark_stream_failed(stream, error))
 
     async def plan_again(self, table: PlannedTable) -> None:
         """Replace the plan of a table whose job now begins at another value."""

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Field, Permanent, PluginContext, Retryable, types
 from collect_node.plugin.evolution import build_twin_error
 from collect_node.plugin.tables import (
+    OwnedByTask,
     build_foreign_rows_error,
     check_added_values,
     explain_kept_rows,
@@ -200,7 +201,7 @@ class TablePreparer:
     def _spare_foreign_rows(self, write: StagedWrite, stored: Table, owner: str) -> None:
         """Make a write keep the rows of other writers. Raises Permanent if it cannot do without replacing them."""
         if is_shared_owner(owner):
-            raise Permanent(f"table {write.name!r} belongs to task {owner}; choose another table", code="table-taken")
+            raise OwnedByTask(f"table {write.name!r}", owner, remedy="choose another table")
         if write.replaces and not write.may_merge:
             raise build_foreign_rows_error(f"table {write.name!r}")
         if write.replaces and self.context.options.on_delete == "delete":

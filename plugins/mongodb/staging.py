@@ -64,7 +64,7 @@ class StagingCollection:
         if context.mode == "replace" and not is_shared:
             other = await _find_other_task(self._target, context.task)
             if other:
-                raise build_taken_error(f"the collection {self._target.name!r}", other, context.task)
+                raise build_taken_error(f"the collection {self._target.name!r}", other)
 
         run = match_run(self._target, context.task, context.run)
         stored: Any = await runs.find_one_and_update(

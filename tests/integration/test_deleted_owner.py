@@ -135,3 +135,15 @@ async def test_a_collection_is_taken_over(shop: Shop, request: pytest.FixtureReq
     assert "task old, which was deleted" in await shop.submit("new", sink)
     assert await shop.run("new", full_refresh=True, yes=True) == ""
     assert [row["id"] for row in target.read_table("t")] == [2]
+
+
+async def test_the_refusal_of_a_sink_has_the_name_that_the_mesh_knows(shop: Shop) -> None:
+    assert await shop.submit("old", TABLE | {"mode": "append"}) == ""
+    assert await shop.submit("new", TABLE | {"mode": "append"}) == ""
+    as_in_3_1 = "UPDATE _collect_identities SET identity = json_remove(identity, '$.name')"
+    query_sqlite(shop.mesh.root / "out.db", as_in_3_1)
+
+    task = await shop.client.get_task("new")
+    await shop.client.replace_task("new", task.spec | {"sink": TABLE | {"mode": "replace"}}, yes=True)
+    await wait_for_end(shop.mesh.nodes[0], task.id)
+    assert "belongs to task old;" in await shop.run("new", yes=True)

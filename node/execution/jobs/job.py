@@ -67,6 +67,7 @@ from node.execution.jobs.trial import read_short_sample
 from node.execution.jobs.weekly_runs import warn_of_separate_twin
 from node.execution.pipeline.bookmarks import build_bookmark
 from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
+from node.execution.pipeline.owner_names import insert_owner_name
 from node.execution.pipeline.pipeline import Pipeline
 from node.execution.pipeline.sink_check import (
     ShardsLost,
@@ -135,6 +136,9 @@ class JobRun:
                 fields = await self._dispatch_job()
             except SinkConflict as conflict:
                 await self._take_over_copy([conflict.code])
+                raise
+            except Permanent as refusal:
+                await insert_owner_name(self.plugins, refusal)
                 raise
         except asyncio.CancelledError:
             if not self.control.absorb_cancellation():

@@ -48,6 +48,7 @@ from node.execution.jobs.stream_starts import continue_only_stream, plan_stream_
 from node.execution.jobs.weekly_runs import compare_with_nightly_cursor
 from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
 from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
+from node.execution.pipeline.owner_names import insert_owner_name
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
@@ -224,7 +225,7 @@ class RunPlanner:
                     )
                     self._temporary.clear()
             except Exception as error:  # noqa: BLE001 -- the other streams continue
-                stream = self._mark_stream_failed(stream, error)
+                stream = await self._mark_stream_failed(stream, error)
             chosen.append(stream)
 
         await check_cursor_field(self._facts, source, chosen)
@@ -286,14 +287,15 @@ class RunPlanner:
         try:
             plan = await self._plan_shards(source, narrow_to_stream(self._plugins, stream))
         except Exception as error:  # noqa: BLE001 -- the other streams continue
-            return FixedPlan((), streams=(self._mark_stream_failed(stream, error),))
+            return FixedPlan((), streams=(await self._mark_stream_failed(stream, error),))
         self._temporary.clear()
         (agreed,) = plan.streams
         schema = "" if plan.schema is None else msgspec.json.encode(plan.schema).decode()
         return replace(plan, streams=(replace(agreed, source_state=plan.notes, schema=schema),))
 
-    def _mark_stream_failed(self, stream: StreamPlan, error: Exception) -> StreamPlan:
+    async def _mark_stream_failed(self, stream: StreamPlan, error: Exception) -> StreamPlan:
         """Return the plan of a stream that cannot run. Raises the error if the whole plan should be tried again."""
+        await insert_owner_name(self._plugins, error)
         failure = self._describe_error(error, self.step)
         if failure.get("retryable"):
             self._temporary.append(error)

@@ -29,6 +29,7 @@ from node.core.protocol.jobs import JobCounts
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
+from node.execution.pipeline.owner_names import insert_owner_name
 from node.remote import sink_calls
 from node.remote.sink_calls import (
     RefusedRecord,
@@ -91,6 +92,7 @@ class SinkServer:
             errors = [refusal] if isinstance(refusal, RecordError) else refusal.errors
             reply = SinkReply(refused=self._locate_records(errors, request.number, batch.records if batch else ()))
         except Exception as error:  # noqa: BLE001 -- the caller reports it
+            await insert_owner_name(self._plugins, error)
             table = error.table if isinstance(error, TableError) else ""
             reply = SinkReply(
                 failure=msgspec.convert(

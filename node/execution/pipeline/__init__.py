@@ -11,6 +11,7 @@
     lost_rows          goes on after rows of the sink were erased, or its table was restored
     highest_value      finds the highest cursor value in a sink
     other_writers      keeps a job out of another task's table, or lets it take that of a deleted task
+    owner_names        names the other task in the refusal of a sink
     bookmarks          the state that a command leaves in its sink for its next call
     log_identity       what a command that follows a log leaves there instead
     provenance         where the rows of an upsert have come from, and whether `on_delete` may remove them

@@ -11,6 +11,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.errors import SHARED_CODES
 from node.execution.checks.shared_names import bind_shared_names
+from node.execution.pipeline.owner_names import insert_owner_name
 from node.execution.pipeline.stage import Stage
 from node.execution.stages.mirror_alterations import MirrorAlterations
 from node.execution.stages.mirror_counts import MirrorCounts
@@ -83,6 +84,7 @@ class TableStopsStage(Stage):
 
         if not stops.may_stop(error.table):
             return False
+        await insert_owner_name(self.plugins, error)
         stops.add_fault(error, mask=self.plugins.notices.mask_text)
         return True
 

@@ -59,7 +59,13 @@ from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsag
 from collect_node.plugin.remedies import Phrase, SetOption
 from collect_node.plugin.runs import is_same_position
 from collect_node.plugin.state_format import require_state_format
-from collect_node.plugin.tables import MAX_LISTED_WRITERS, STREAM_PLACEHOLDER, ReplaceBy, build_shared_expiry_error
+from collect_node.plugin.tables import (
+    MAX_LISTED_WRITERS,
+    STREAM_PLACEHOLDER,
+    OwnedByTask,
+    ReplaceBy,
+    build_shared_expiry_error,
+)
 from plugins.capabilities import KeepsScopes, ScopePart
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_store
 from plugins.files.stores.bucket import S3
@@ -809,11 +815,8 @@ def _build_history(log: PublishLog, owner: FolderOwner, task: str) -> SinkHistor
 
 def _require_owner(owner: FolderOwner, path: str, task: str) -> None:
     if owner.task != task:
-        raise Permanent(
-            f"folder {path!r} belongs to task {owner.task}, so task {task} cannot write there; "
-            "choose another path, or move the folder away if its task no longer exists",
-            code="folder-taken",
-        )
+        remedy = "choose another path, or move the folder away if its task no longer exists"
+        raise OwnedByTask(f"folder {path!r}", owner.task, remedy=remedy, code="folder-taken")
 
 
 def split_sink_path(path: str, plugin: str) -> tuple[str, str]:

@@ -275,7 +275,7 @@ class ShardWriter(SinkPart):
         if is_plain_append or self._key:
             return
         if other := await self.state.find_other_writer(name):
-            raise build_taken_error(f"table {name!r} of {self.db.label}", other, self.context.task)
+            raise build_taken_error(f"table {name!r} of {self.db.label}", other)
 
     async def _claim_table(self, name: str) -> None:
         """Record that the task writes into a table, and in which way. Needs a transaction."""

@@ -454,7 +454,7 @@ async def test_documents_from_elsewhere_are_kept(collection: SinkCollection) -> 
     await collection.commit_rows(R1, ROWS)
     with pytest.raises(Permanent, match="has rows from elsewhere"):
         await collection.publish(R1, replaces=True)
-    with pytest.raises(Permanent, match="belongs to task t, so task other cannot write there"):
+    with pytest.raises(Permanent, match="belongs to task t; choose another one"):
         await collection.commit_rows(R1, ROWS, task="other", mode="replace")
     assert collection.read_stored() == [{"id": 99}]
 

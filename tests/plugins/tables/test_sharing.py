@@ -74,7 +74,7 @@ class Place:
             generation=generation,
             is_command=task == "command",
         )
-        spec = msgspec.json.encode(msgspec.json.decode(solo.spec) | {"tenant": tenant})
+        spec = msgspec.json.encode(msgspec.json.decode(solo.spec) | {"tenant": tenant, "name": f"name-of-{task}"})
         reports: list[JobReport] = []
         for _ in range(10):
             plugins = JobPlugins(msgspec.structs.replace(solo, spec=spec), self._host)
@@ -239,3 +239,49 @@ async def test_a_removal_warns_only_if_its_row_may_be_stored(system: str, reques
         await driver.publish_run(run)
         assert bool(driver.warnings) == warns, (key, is_only_version)
     driver.expect_rows({1: 1, 9: 9}, "a shared table keeps its rows")
+
+
+@run_on("folder", *SQL, "mongodb")
+async def test_the_refusal_of_a_sink_names_the_owner(place: Place) -> None:
+    await place.load("first", make_rows("a", 1))
+    assert "belongs to task name-of-first;" in (await place.run("command", make_rows("a", 2), mode="replace")).error
+
+
+@run_on("folder", "sqlite")
+async def test_the_refusal_of_a_sink_names_no_task_of_another_tenant(place: Place) -> None:
+    await place.load("first", make_rows("a", 1), tenant="acme")
+    error = (await place.run("command", make_rows("a", 2), mode="replace")).error
+    assert "belongs to" in error
+    assert "name-of-first" not in error
+
+
+@run_on("folder", *(name for name in TARGETS if name != "mongodb"))  # documents have no columns
+async def test_a_new_type_for_an_old_column_warns_until_a_refresh(place: Place) -> None:
+    words = [
+        "text(9)",
+        "decimal(9,2)",
+        "int8",
+        "uint64",
+        "float32",
+        "boolean",
+        "json",
+        "uuid",
+        "timestamp",
+        "list<text>",
+    ]
+    unchanged = {f"c{index}": word for index, word in enumerate(words)}
+
+    async def list_warnings(key: int, generation: int = 0, **types: str) -> list[str]:
+        row = {"id": key, "day": "a", "price": "7", **dict.fromkeys(unchanged)}
+        report = await place.run("task", [row], types=unchanged | types, generation=generation)
+        assert report.state == "done", report.error
+        return [warning for warning in report.counts.warnings if "`types`" in warning]
+
+    assert await list_warnings(1) == []
+    (warning,) = await list_warnings(2, price="integer")
+    assert "column price stays text" in warning
+    assert "--full-refresh" in warning
+
+    for key in (3, 4):
+        assert await list_warnings(key, generation=1, price="integer") == []
+    assert place.read("price") == [(3, 7), (4, 7)]

@@ -1,0 +1,39 @@
+"""Names the other task in the refusal of a sink, which knows only its id. A task of another tenant stays unnamed."""
+
+from collect_node.plugin import CollectError, Verifiable
+from collect_node.plugin.tables import OwnedByTask
+from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.other_writers import read_all_writers
+from node.execution.pipeline.sink_check import decode_identity
+from plugins.tables.scopes import name_main_task, name_shared_owner
+
+
+async def insert_owner_name(plugins: JobPlugins, error: Exception) -> None:
+    """Replace the id in the text of an `OwnedByTask`, or of the `TableError` that was made from one."""
+    refusal = error if isinstance(error, OwnedByTask) else error.__cause__
+    if not (isinstance(error, CollectError) and isinstance(refusal, OwnedByTask)):
+        return
+
+    task = name_main_task(refusal.owner.removesuffix(name_shared_owner("")))
+    known = await plugins.find_sink_owner(task)
+    name = known.name if known else await _read_stored_name(plugins, refusal.owner)
+    if name:
+        error.message = error.message.replace(f"task {refusal.owner}", f"task {name}")
+        error.args = (str(error).replace(f"task {refusal.owner}", f"task {name}"),)
+
+
+async def _read_stored_name(plugins: JobPlugins, owner: str) -> str:
+    """Return the name that a command, or a task of another mesh, has left in a sink; "" if there is none."""
+    facts = plugins.facts
+    for index in range(len(facts.spec.sink)):
+        if not facts.get_sink_traits(index).has(Verifiable):
+            continue
+        try:
+            writers = await read_all_writers(plugins, index)
+        except (CollectError, OSError):  # it must not hide the refusal
+            continue
+
+        identity = decode_identity(writers.get(owner, ""))
+        if identity and identity.tenant == facts.spec.tenant:
+            return identity.name
+    return ""
