@@ -435,9 +435,13 @@ async def run_until_signal(copy: Awaitable[None]) -> None:
     assert task is not None
     task.get_loop().set_exception_handler(report_loop_error)
 
+    is_stopping = False  # `task.cancelling()` would also be true while any `asyncio.timeout` expires
+
     def stop_copy() -> None:
-        if task.cancelling():
+        nonlocal is_stopping
+        if is_stopping:
             os._exit(INTERRUPTED)
+        is_stopping = True
         task.cancel()
 
     for number in list_stop_signals():
