@@ -115,7 +115,7 @@ async def test_failed_tasks_are_grouped_by_cause_and_retried(node: RunningNode, 
     await tab.page.get_by_role("button", name="last run failed", pressed=False).wait_for()
     await tab.wait_for_text("All 2:")
     await tab.visit("#/")
-    await tab.wait_for_text(f"{HOSTILE_FILE_NAME}': no such file (and similar)")
+    await tab.wait_for_text(f"path {HOSTILE_FILE_NAME!r}: no such file (and similar)")
     for file in (HOSTILE_FILE_NAME, "planes-of-2013.csv"):
         (node.root / file).write_text("id,word\n1,a\n2,b\n")
     await tab.click("Retry all 2")
