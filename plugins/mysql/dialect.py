@@ -94,8 +94,8 @@ SERVER_ERRORS = (range(2000), range(3000, 5000))
 """Other error numbers come from the driver or from a proxy: the connection broke."""
 DATE_LENGTH = 10
 """Characters of a date without a time."""
-MAX_INSERT_ROWS = 5000
-"""The most rows of one INSERT."""
+MAX_INSERT_VALUES = 200_000
+"""The most values of one INSERT. The server holds all of them in memory while it parses the statement."""
 PACKET_HEADER = 16
 """Bytes of max_allowed_packet that are left for the protocol."""
 OVERFLOW_MARKER = 7_140_921
@@ -304,6 +304,7 @@ class Mysql(ServerDatabase):
     null_test = "<=> NULL"  # IS NULL is also true of a zero date
     row_comparisons = False
     transactional_ddl = False
+    column_commit_bytes = 4 << 20  # the driver needs Python objects, which take several times as much memory
 
     def __init__(self, settings: ConnectionSettings) -> None:
         from asyncmy.errors import MySQLError
@@ -316,6 +317,8 @@ class Mysql(ServerDatabase):
         self.max_packet = 0
         self._read_connection: Any = None
         """The driver's connection that has the settings `_READ_SETTINGS`."""
+        self._kept_limits = ""
+        """The statement of `_limit_waits`, if it stays in force between transactions."""
         self._has_snapshot = False
         self.catalog: MysqlCatalog = MysqlCatalog(self)
         self.reader = MysqlReader(self)
@@ -328,6 +331,7 @@ class Mysql(ServerDatabase):
             self.connection = await _open_connection(arguments, self._settings)
         self._transport = self.connection._transport  # noqa: SLF001 -- the driver has no options for keepalive
         detect_dead_peer(self._transport)
+        self._kept_limits = ""
 
         self.is_mariadb = "MariaDB" in self.connection.server_version
         self.is_mysql_5 = self.connection.server_version.startswith("5.")
@@ -458,6 +462,7 @@ class Mysql(ServerDatabase):
         limit = "max_statement_time" if self.is_mariadb else "max_execution_time"
         wait = int(self._settings.timeout) + 1
         [[previous]] = await self.fetch_rows(f"SELECT @@{limit}")
+        self._kept_limits = ""
         await self.execute(f"SET {limit} = 0, net_write_timeout = {wait}, wait_timeout = {wait}")
         async with self.guard_call():
             cursor = self.connection.cursor(SSCursor)
@@ -479,9 +484,8 @@ class Mysql(ServerDatabase):
         if read_only and self._read_connection is not self.connection:
             await self.execute(_READ_SETTINGS)
             self._read_connection = self.connection
-        # This setting also ends connections that are idle between transactions, so `end_transaction` restores it.
         self._in_transaction = True
-        await self.execute(f"SET wait_timeout = {STALL_TIMEOUT}{self._format_lock_wait(self._lock_wait)}")
+        await self._limit_waits()
         self._began_read_only = read_only
         await self.execute("START TRANSACTION READ ONLY" if read_only else "START TRANSACTION")
 
@@ -489,7 +493,25 @@ class Mysql(ServerDatabase):
         if commit or not self._interrupted:  # otherwise the connection is closed, and `close` does the rest
             await self.execute("COMMIT" if commit else "ROLLBACK")
             self._in_transaction = False
-            await self.execute(f"SET wait_timeout = DEFAULT{self._format_lock_wait(self._usual_lock_wait)}")
+            if self._kept_limits:
+                self._return_between_transactions()
+            else:
+                await self.execute(f"SET wait_timeout = DEFAULT{self._format_lock_wait(self._usual_lock_wait)}")
+
+    async def _limit_waits(self) -> None:
+        """Let the server end the transaction if it stalls.
+
+        That setting also ends a connection that is idle between transactions, so `end_transaction` restores it. A sink
+        with a pool can keep it, because the pool closes its idle connections sooner.
+        """
+        await self._borrow_connection()
+        short_lock_wait = self._format_lock_wait(self._lock_wait)
+        statement = f"SET wait_timeout = {STALL_TIMEOUT}{short_lock_wait}"
+        if statement != self._kept_limits:
+            await self.execute(statement)
+
+        is_pooled_sink = self._pool is not None and bool(self._settings.target)
+        self._kept_limits = statement if is_pooled_sink and not short_lock_wait else ""
 
     def _format_lock_wait(self, seconds: float) -> str:
         """Return the end of a SET that changes the wait for a table's lock, but only within `avoid_lock_waits`."""
@@ -523,6 +545,7 @@ class Mysql(ServerDatabase):
         self.max_packet = other.max_packet
         self.types = other.types
         self._read_connection = other._read_connection
+        self._kept_limits = other._kept_limits
         self.is_mysql_5 = other.is_mysql_5
 
     def _is_open(self) -> bool:
@@ -1129,8 +1152,9 @@ class MysqlWriter(DatabaseWriter[Mysql]):
     ) -> None:
         target = self._db.quote_table(schema, table)
         listed = self._db.quote_columns(columns)
-        for start in range(0, len(next(iter(columns.values()))), MAX_INSERT_ROWS):
-            chunk = [column[start : start + MAX_INSERT_ROWS] for column in columns.values()]
+        max_rows = MAX_INSERT_VALUES // len(columns)
+        for start in range(0, len(next(iter(columns.values()))), max_rows):
+            chunk = [column[start : start + max_rows] for column in columns.values()]
             await self._insert_in_packets(f"{self.build_insert_prefix(target, listed)} VALUES", chunk, on_conflict)
 
     async def _insert_in_packets(self, prefix: str, columns: Sequence[Sequence[Any]], suffix: str) -> None:

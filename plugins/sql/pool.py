@@ -21,8 +21,11 @@ from plugins.sql.database import Database, build_lock_wait_error
 
 MAX_CONNECTIONS = 8
 """Connections that the sinks of one worker use at once for one database. Also the most that a pool keeps idle."""
-IDLE_TIMEOUT = 30.0
-"""Seconds after which an unused connection is closed, even though a sink is still open."""
+IDLE_TIMEOUT = 20.0
+"""Seconds after which an unused connection is closed, even though a sink is still open.
+
+It must stay well below `STALL_TIMEOUT`, after which MySQL closes the connection of a sink.
+"""
 LINGER = 0.75
 """Seconds for which the connections stay after the last task. Servers allow few, and opening one takes milliseconds."""
 SCOPE_LINGER = 0.05

@@ -107,6 +107,8 @@ class KeysetScan:
         self.single_page = False
         self.expects_many_rows = False
         self._statement_seconds = 0.0
+        self._fitting_rows = 0
+        """The last estimate of `_read_sized_page`; 0 if it has proved too high."""
         self.is_dense = not where
         self._has_index = relation.is_ordered_by_primary_key and order == relation.order
 
@@ -257,16 +259,24 @@ class KeysetScan:
     async def _read_sized_page(
         self, low: Position, end: Position, count: int, max_bytes: int
     ) -> tuple[RowPage, Position]:
-        """Read a page of about `max_bytes`. Its first rows are read on their own, to estimate how many fit."""
-        first, following = await self._read_page(low, end, min(count, FIRST_ROWS))
-        if following is None or not first.rows:
-            return first, following
+        """Read a page of about `max_bytes`. Its first rows are read on their own, to estimate how many fit.
 
-        size = sum(len(value) if isinstance(value, str | bytes) else 8 for row in first.rows for value in row)
-        fitting = max_bytes * len(first.rows) // (size + len(first.rows))
-        if fitting < 2 * len(first.rows):
-            return first, following
-        return await self._read_page(low, end, min(count, fitting), bulk=True)
+        That is not repeated for rows so narrow that `count` of them fit, until a page has to be cut short.
+        """
+        if self._fitting_rows < count:
+            first, following = await self._read_page(low, end, min(count, FIRST_ROWS))
+            if following is None or not first.rows:
+                return first, following
+
+            size = sum(len(value) if isinstance(value, str | bytes) else 8 for row in first.rows for value in row)
+            self._fitting_rows = max_bytes * len(first.rows) // (size + len(first.rows))
+            if self._fitting_rows < 2 * len(first.rows):
+                return first, following
+
+        page, following = await self._read_page(low, end, min(count, self._fitting_rows), bulk=True)
+        if len(page.rows) < count:
+            self._fitting_rows = 0
+        return page, following
 
     async def _read_page(
         self, low: Position, end: Position, count: int, *, bulk: bool = False

@@ -23,6 +23,7 @@ from plugins.sql import pool
 from plugins.sql.connection import connect_database
 from plugins.sql.database import Database
 from plugins.sql.reading.source import SqlSource
+from plugins.sql.server import STALL_TIMEOUT
 from plugins.sql.writing.sink import SqlSink
 from tests.plugins.databases import ScratchDatabase, base, shared
 from tests.plugins.sample_data import make_request
@@ -163,3 +164,22 @@ async def test_a_query_of_the_user_leaves_no_session_behind(base: ScratchDatabas
     await source.shutdown()
     assert not shared
     await wait_until_closed(base)
+
+
+async def test_mysql_limits_the_stalls_of_each_transaction_on_a_shared_connection(
+    mariadb: str, shared: dict[Any, Any]
+) -> None:
+    """A sink keeps the limit between transactions. A source must not, because it may pause for any time."""
+    assert pool.IDLE_TIMEOUT < STALL_TIMEOUT
+    context = build_context(ScratchDatabase(mariadb), shared, table="t")
+    for target in ("t", "t", ""):
+        async with await connect_database(context, target=target) as db:
+            for opens_cursor in (False, True, False):  # a cursor has a limit of its own
+                async with db.transaction():
+                    assert list(await db.fetch_rows("SELECT @@wait_timeout")) == [(STALL_TIMEOUT,)]
+                    if opens_cursor:
+                        async with db.open_cursor("SELECT 1", ()) as fetch:
+                            await fetch(2)
+
+            [[between_transactions]] = await db.fetch_rows("SELECT @@wait_timeout")
+            assert (between_transactions == STALL_TIMEOUT) == bool(target)
