@@ -72,7 +72,8 @@ class RowMover:
     async def move_rows(self, moves: Sequence[TableMove], triggered: Mapping[str, Collection[str]] = {}) -> None:
         """Raise Permanent if the database refuses. `triggered`: table -> the tables whose triggers write into it."""
         # With several tables, the triggers of one may fill another that was empty.
-        if len(moves) == 1 and moves[0].is_empty and not moves[0].redefine:
+        is_alone = len(moves) == 1 and not triggered
+        if is_alone and moves[0].is_empty and not moves[0].redefine:
             await self._insert_staged_rows([move for move in moves if move.staging])
             return
 
