@@ -3,8 +3,10 @@
 These classes are no part of the contract in `collect_node.plugin`.
 """
 
+import contextlib
+import dataclasses
 from abc import abstractmethod
-from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, TypeVar, cast
 
@@ -485,9 +487,30 @@ class HandlesFutureTimes(Capability):
     """The source itself keeps a cursor value in the future from hiding later rows. See `plugins.reading.future`."""
 
 
+@dataclass
+class DisposableState:
+    """What transforms keep during one attempt whose results may be discarded. `cleanup` is closed when it ends."""
+
+    objects: dict[Hashable, Any] = dataclasses.field(default_factory=dict)
+    cleanup: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
+
+
+class DisposesState(Capability):
+    """The transform runs the user's code in a thread, and can do so without a trace that a later job could notice."""
+
+    @staticmethod
+    @abstractmethod
+    def can_dispose_state(context: PluginContext) -> bool:
+        """Check whether that holds for the code of these options. It runs none of the code."""
+
+    @abstractmethod
+    def confine_state(self, state: DisposableState) -> None:
+        """Keep all that the code remembers in `state`. Called before `initialize`."""
+
+
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsGroups, OpensAtPosition, AcceptsStructs, AcceptsEncodedRows,
     ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents, IdentifiesServer, KeepsScopes,
     HandlesFutureTimes, ReopensGenerations, TracksNewestRows, ListsKeys, DeletesByKey, ChecksFirstRequest,
-    ChoosesOptions,
+    ChoosesOptions, DisposesState,
 )  # fmt: skip

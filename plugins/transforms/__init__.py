@@ -12,6 +12,7 @@
     python            calls a function of the user
     sent_code         checks and imports the code that was sent with a task
     function_code     finds, fingerprints and loads that function
+    disposable_code   gives it a private copy of its modules, for work that may be discarded
     function_threads  runs it outside the event loop
     function_output   sends what it prints or logs to the log of its run
     exact_values      the rows for that function and for transform plugins, and the types of their results

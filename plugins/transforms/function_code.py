@@ -24,6 +24,7 @@ from collect_node.platform.installation import INTERNAL_ROOT
 from collect_node.plugin import Retryable
 from collect_node.plugin.functions import LIBRARY_FOLDERS, InvalidFunction, MissingCode, describe_exception
 from collect_node.plugin.remedies import Phrase
+from collect_node.schema.code import CodeBundle
 from plugins.options.decoding import find_nearest_name
 
 CALLER = "<caller>"
@@ -132,6 +133,14 @@ class FunctionCode:
             except (SyntaxError, UnicodeDecodeError):
                 raise InvalidFunction(f"{file} is not valid text; save it as UTF-8") from None
         return files
+
+    def to_bundle(self) -> CodeBundle:
+        """Return the same code as a bundle. Raises InvalidFunction if that would import other files."""
+        for package in {name.partition(".")[0] for name in self._sources if name}:
+            if _find_root(package, self._root) != self._root:
+                raise InvalidFunction(f"an installed library hides the module {package!r}")
+        files = self.export_files([file for file, _ in self._sources.values()])
+        return CodeBundle(function=f"{self._module}:{self._name}", tenant="", digest=self.digest, files=files)
 
     def _run_module(self) -> ModuleType:
         """Import the module. A worker outlives edits of the code, so it first forgets those of earlier versions."""

@@ -40,6 +40,8 @@ from collect_node.plugin.functions import (
 )
 from collect_node.plugin.options import InvalidOption, about
 from collect_node.plugin.remedies import SET_KEY
+from plugins.capabilities import DisposableState, DisposesState
+from plugins.transforms.disposable_code import is_self_contained, prepare_private_copy
 from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, get_allowed_folder
 from plugins.transforms.function_output import FunctionOutput
 from plugins.transforms.function_threads import submit_call, take_turn
@@ -104,13 +106,14 @@ class CallerFunction:
             raise Retryable("the Python process with the function does not answer", code="connection") from None
 
 
-class PythonTransform(Transform[PythonOptions]):
+class PythonTransform(Transform[PythonOptions], DisposesState):
     """Changes, drops or splits rows with a Python function."""
 
     defining_options = frozenset({"function", "digest"})
     operational_options = frozenset({"code", "masks"})
     tracks_origins = True
     runs_in_thread = True
+    _disposable: DisposableState | None = None
 
     @staticmethod
     def trace_key(_options: PythonOptions, _stream: str, field: str, _: Type, /) -> str:
@@ -119,6 +122,19 @@ class PythonTransform(Transform[PythonOptions]):
     @staticmethod
     def describe_names(options: PythonOptions, /) -> TransformNames:
         return TransformNames(hides=options.masks)
+
+    @staticmethod
+    def can_dispose_state(context: PluginContext) -> bool:
+        options = context.options
+        if options.function.startswith(CALLER):  # its variables are those of the calling program
+            return False
+        try:
+            return is_self_contained(find_code(options.function, options.digest, context).to_bundle())
+        except (InvalidFunction, Retryable):  # a shard loads it as usual, and reports any error
+            return False
+
+    def confine_state(self, state: DisposableState) -> None:
+        self._disposable = state
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
@@ -141,7 +157,8 @@ class PythonTransform(Transform[PythonOptions]):
             folder = get_allowed_folder(reference, self.context.functions)
             return CALLER, lambda: CallerFunction(f"{folder}/{reference.partition(':')[2]}{SOCKET_SUFFIX}")
         code = find_code(reference, self.options.digest, self.context)
-        return code.choose_thread(self.context.functions), lambda: LocalFunction(code.load_function())
+        load = prepare_private_copy(code.to_bundle(), self._disposable) if self._disposable else code.load_function
+        return code.choose_thread(self.context.functions), lambda: LocalFunction(load())
 
     def _call_in_thread(self, call: Callable[[], T]) -> T:
         def call_unless_cancelled() -> T:

@@ -40,9 +40,10 @@ _RESERVED_NAMES = INTERNAL_PACKAGES | sys.stdlib_module_names | {"collect_node",
 _UNNAMED = "<function>"
 """The module of a function's file that no `import` can name, such as `my-feed.py` or `code.py`."""
 
-_importers: dict[Hashable, "_BundleImporter"] = {}
+_importers: dict[Hashable, "BundleImporter"] = {}
 """By code and thread."""
 _package_numbers = itertools.count()
+_meta_path_lock = threading.Lock()
 
 
 def check_bundle(bundle: CodeBundle) -> None:
@@ -90,8 +91,18 @@ def _name_main_module(bundle: CodeBundle) -> str:
     return _name_module(file) if file else bundle.function.rpartition(":")[0]
 
 
-class _BundleImporter(importlib.abc.MetaPathFinder, importlib.abc.Loader):
-    """Provides one copy of the modules of a bundle."""
+def identify_modules(bundle: CodeBundle) -> Hashable:
+    """Return a key that is equal for the bundles of all functions in one module."""
+    return bundle.tenant, bundle.function.rpartition(":")[0], frozenset(bundle.files.items())
+
+
+def list_own_packages(bundle: CodeBundle) -> set[str]:
+    """List the top-level names whose import always leads into the bundle. The function's file may name a library."""
+    return {_name_module(file).partition(".")[0] for file in bundle.files} - {_name_main_module(bundle), _UNNAMED}
+
+
+class BundleImporter(importlib.abc.MetaPathFinder, importlib.abc.Loader):
+    """Provides one copy of the modules of a bundle, from its creation until `unload_modules`."""
 
     def __init__(self, bundle: CodeBundle) -> None:
         self._bundle = bundle
@@ -107,6 +118,25 @@ class _BundleImporter(importlib.abc.MetaPathFinder, importlib.abc.Loader):
                 self.main_module = f"{self._root}.{_UNNAMED}"
                 self._files = {name: other for name, other in self._files.items() if other != file}
             self._files[self.main_module] = file
+
+        with _meta_path_lock:
+            sys.meta_path.append(self)
+
+    def load_function(self, reference: str) -> Any:
+        """Run the main module, unless it has run before. Raises InvalidFunction."""
+        label, _, name = reference.rpartition(":")
+        try:
+            module = importlib.import_module(self.main_module)
+        except (Exception, SystemExit) as error:  # noqa: BLE001 -- the user's code may raise anything
+            raise build_import_error(error, label) from None
+        return get_member(module, name, label)
+
+    def unload_modules(self) -> None:
+        # Another thread may be in an import, and would skip a finder if its list became shorter.
+        with _meta_path_lock:
+            sys.meta_path = [finder for finder in sys.meta_path if finder is not self]
+        for name in (*self._files, *self._packages):
+            sys.modules.pop(name, None)
 
     def find_spec(self, fullname: str, _path: object = None, _target: object = None) -> ModuleSpec | None:
         if fullname in self._files or fullname in self._packages:
@@ -143,8 +173,11 @@ class SentCode:
 
     def __init__(self, bundle: CodeBundle) -> None:
         self._bundle = bundle
-        self._module, _, self._name = bundle.function.rpartition(":")
-        self._key = (bundle.tenant, self._module, frozenset(bundle.files.items()))
+        self._module = bundle.function.rpartition(":")[0]
+        self._key = identify_modules(bundle)
+
+    def to_bundle(self) -> CodeBundle:
+        return self._bundle
 
     def choose_thread(self, references: Iterable[str]) -> Hashable:
         """Return the key of the function's thread, which the task's other functions of the same module share."""
@@ -154,13 +187,8 @@ class SentCode:
         """Run the module, unless this thread has run the same code before. Raises InvalidFunction."""
         key = (self._key, threading.get_ident())
         if key not in _importers:
-            _importers[key] = _BundleImporter(self._bundle)
-            sys.meta_path.append(_importers[key])
-        try:
-            module = importlib.import_module(_importers[key].main_module)
-        except (Exception, SystemExit) as error:  # noqa: BLE001 -- the user's code may raise anything
-            raise build_import_error(error, self._module) from None
-        return get_member(module, self._name, self._module)
+            _importers[key] = BundleImporter(self._bundle)
+        return _importers[key].load_function(self._bundle.function)
 
 
 def find_code(reference: str, digest: str, context: PluginContext) -> FunctionCode | SentCode:

@@ -60,6 +60,7 @@ from node.spec.own_tables import OWN_TABLES, explain_own_tables, list_namesakes,
 from node.spec.stream_sources import has_endpoints
 from node.spec.streams import bind_transform, fill_stream_name, has_placeholder, merge_stream_rules, narrow_to_endpoint
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program
+from plugins.capabilities import DisposableState, DisposesState
 from plugins.http.session import CONNECTIONS_PER_HOST, MAX_CONNECTIONS
 from plugins.options.decoding import decode_options
 from plugins.tables.names import ALL_SCHEMAS
@@ -133,6 +134,8 @@ class JobPlugins:
     is_run_reading: Callable[[], Awaitable[bool]] | None = None
     build_bookmark: Callable[[Checkpoint], Bookmark] | None = None
     """Both are set only for a job that another job runs, in the place of a steward."""
+    disposable_state: DisposableState | None = None
+    """Set for a shard whose results may be discarded although nothing has failed."""
 
     def derive_plugins(self, job: Job) -> "JobPlugins":
         """Return the plugins of this job after it was narrowed. Both mask the same secrets."""
@@ -377,8 +380,21 @@ class JobPlugins:
             task_key=task_key,
             needs_source_key=needs_source_key,
         )
+        if self.disposable_state and isinstance(transform, DisposesState):
+            transform.confine_state(self.disposable_state)
         await transform.initialize(context)
         return transform
+
+    def can_discard_transforms(self) -> bool:
+        """Check whether the user's code, if there is any, forgets its rows together with a `disposable_state`."""
+        for table in self.facts.spec.transform:
+            plugin_class = self.facts.registry.get_transform(str(table["plugin"]))
+            if plugin_class.typed:
+                continue
+            context = self._build_context(plugin_class, table, _RESERVED_KEYS, _UNLIMITED)
+            if not (issubclass(plugin_class, DisposesState) and plugin_class.can_dispose_state(context)):
+                return False
+        return True
 
     async def initialize_plugin(self, plugin: Plugin, table: Mapping[str, Any]) -> None:
         """Initialize a plugin that is not in the registry."""

@@ -137,13 +137,13 @@ def may_commit_at_once(facts: JobFacts) -> bool:
 def may_run_in_plan(facts: JobFacts) -> bool:
     """Check whether the job that plans a small run may also read and commit it.
 
-    Only a shard's job has a share of the rate. The user's code may be slow, so it runs here only within the
-    `CodeBudget` of several streams, which needs it to be in a thread. It may also have crashed an earlier attempt.
+    Only a shard's job has a share of the rate. The user's code runs here only with the precautions that
+    `small_streams` takes, and not if it may have crashed an earlier attempt.
     """
     limits = facts.spec.limits
     has_limits = limits.rate or limits.rate_key or limits.timeout
     may_run_code = facts.stream_name and facts.job.attempt <= 1
-    allows_transforms = all(may_run_code and transform.runs_in_thread for transform in list_code_transforms(facts))
+    allows_transforms = bool(may_run_code) or not list_code_transforms(facts)
     return allows_transforms and not has_limits and may_commit_at_once(facts)
 
 

@@ -6,6 +6,9 @@ may leave out any stream, which is then planned as usual, and so are the streams
 
 The plan of such a stream says that it is `copied`, and the steward leases none of its shards. The sink stores that plan
 with the rows. If the job is repeated, or runs on both sides of a partition, it finds the plan there.
+
+The rows of a stream that is left out are transformed again. So the user's code runs here only with a `DisposableState`:
+a function that drops duplicates would otherwise drop all those rows.
 """
 
 import asyncio
@@ -43,6 +46,7 @@ from node.execution.pipeline.progress import ShardProgress
 from plugins.capabilities import (
     AcceptsEncodedRows,
     CommitsGroups,
+    DisposableState,
     ListsColumns,
     ReadsSmallStreams,
     References,
@@ -190,6 +194,7 @@ class SmallStreamCopier:
         self._parents: dict[str, Sequence[str]] = {}
         self._rows = 0
         self._budget = CodeBudget()
+        self._code_state = DisposableState()
         self.plans: dict[str, FixedPlan] = {}
         self.profiles: dict[str, StreamProfile] = {}
         self.references: dict[tuple[int, str], References] = {}
@@ -203,7 +208,11 @@ class SmallStreamCopier:
 
         first = next(iter(chosen.values()))
         log = first.notices.log_event
-        with fall_back_on_error(first):
+        with fall_back_on_error(first), self._code_state.cleanup:
+            chosen = {name: stream for name, stream in chosen.items() if stream.can_discard_transforms()}
+            if not chosen:
+                return
+
             async with contextlib.AsyncExitStack() as stack:
                 sink = await _create_any_sink(list(chosen.values()))
                 stack.push_async_callback(sink.shutdown)
@@ -285,6 +294,7 @@ class SmallStreamCopier:
         plan = self._fix_plan(source, plugins, [read.shard])
         schema = msgspec.to_builtins(read.batch.schema) if plugins.facts.spec.transform else None
         shard = derive_shard(plugins, replace(plan, schema=schema))
+        shard.disposable_state = self._code_state
         changed = {**read.changed}
         progress = None
         async with self._budget.limit_stream() if list_code_transforms(plugins.facts) else contextlib.nullcontext():

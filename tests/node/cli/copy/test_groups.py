@@ -4,6 +4,7 @@ import os
 import shutil
 import signal
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 
 import duckdb
@@ -108,6 +109,7 @@ def test_a_group_appends_the_files_that_shards_append(postgresql: str, kind: str
         assert [str(len(rows))] == run_psql(shop, f"SELECT count(*) FROM {name}")
 
 
+ONE_AT_A_TIME = ("--set", "limits.concurrency=1")
 FUNCTION = """
 import os, time
 
@@ -124,13 +126,13 @@ def note(row):
     ("action", "repeated", "rejected"),
     [
         ("pass", [], []),
-        (f"if is_first_call: time.sleep({3 * CODE_SECONDS})", [0], []),
+        (f"if is_first_call: time.sleep({3 * CODE_SECONDS})", [], []),
         ("if is_first_call: os._exit(1)", [0], []),
-        ("assert row['id'] != 3", [2, 3], [3]),
+        ("assert row['id'] != 3", [], [3]),
     ],
     ids=["quick", "slow", "crashes", "rejects"],
 )
-def test_a_function_is_called_again_only_for_a_table_that_leaves_its_group(
+def test_a_function_with_side_effects_is_called_again_only_after_a_crash(
     action: str, repeated: list[int], rejected: list[int]
 ) -> None:
     calls = Path("calls").resolve()
@@ -138,7 +140,47 @@ def test_a_function_is_called_again_only_for_a_table_that_leaves_its_group(
     for first in (0, 2, 4):
         query_sqlite(Path("shop.db"), f"CREATE TABLE t{first} AS SELECT {first} AS id UNION SELECT {first + 1}")
 
-    read_result("shop.db", "copy.db", "--transform", "notes.py:note", code=3 if rejected else 0)
+    read_result("shop.db", "copy.db", "--transform", "notes.py:note", *ONE_AT_A_TIME, code=3 if rejected else 0)
     assert sorted(map(int, calls.read_text().split())) == sorted([*range(6), *repeated])
     rows = query_sqlite(Path("copy.db"), "SELECT id FROM t0 UNION ALL SELECT id FROM t2 UNION ALL SELECT id FROM t4")
     assert sorted(rows) == [(number,) for number in range(6) if number not in rejected]
+
+
+DEDUPLICATOR = """
+import time
+
+seen = set()
+
+def keep_new(row):
+    {action}
+    if row["id"] not in seen:
+        seen.add(row["id"])
+        return row
+"""
+
+
+@pytest.mark.core
+@pytest.mark.parametrize(
+    ("action", "check", "rejected"),
+    [
+        (f"if row['id'] == 1: time.sleep({2 * CODE_SECONDS})", "1", []),
+        ("assert row['id'] % 2 == 0", "1", range(1, 12, 2)),
+        ("pass", "id % 2 = 0", range(1, 12, 2)),
+        ("from memory import seen", "id % 2 = 0", range(1, 12, 2)),
+    ],
+    ids=["slow", "rejects", "declined", "late import"],
+)
+def test_a_function_forgets_the_rows_of_a_table_that_leaves_its_group(
+    action: str, check: str, rejected: Sequence[int]
+) -> None:
+    Path("unique.py").write_text(DEDUPLICATOR.format(action=action))
+    Path("memory.py").write_text("seen = set()")
+    firsts = range(0, 12, 2)
+    for first in firsts:
+        query_sqlite(Path("shop.db"), f"CREATE TABLE t{first} (id integer)")
+        query_sqlite(Path("shop.db"), f"INSERT INTO t{first} VALUES ({first}), ({first}), ({first + 1})")
+        query_sqlite(Path("copy.db"), f"CREATE TABLE t{first} (id integer CHECK ({check}))")
+
+    read_result("shop.db", "copy.db", "--transform", "unique.py:keep_new", code=3 if rejected else 0)
+    rows = query_sqlite(Path("copy.db"), " UNION ALL ".join(f"SELECT id FROM t{first}" for first in firsts))
+    assert sorted(rows) == [(number,) for number in range(12) if number not in rejected]
