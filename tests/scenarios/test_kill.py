@@ -78,6 +78,27 @@ async def test_rows_are_exact_with_copy_passed_through(tmp_path: Path, postgres:
     assert postgres.fetch_rows(digests.format("copy")) == postgres.fetch_rows(digests.format("events"))
 
 
+@pytest.mark.slow
+@pytest.mark.campaign
+async def test_a_large_table_spreads_by_its_size_and_survives_a_kill(tmp_path: Path, postgres: ScratchDatabase) -> None:
+    postgres.run(TABLE, "ALTER TABLE events ADD PRIMARY KEY (id)")
+    table = {"plugin": "sql", "url": postgres.url, "table": "events"}
+    mesh = Mesh(tmp_path)
+    mesh.config.write_text(mesh.config.read_text() + '[network]\nallow = ["127.0.0.1"]\n')
+    async with mesh:
+        spec = {"source": table, "sink": {**table, "table": "copy"}, "limits": {"rate": 3000}}
+        task = (await submit_task(mesh.nodes[0], spec)).id
+
+        async def has_spread() -> bool:
+            return len(set(await list_executors(mesh.nodes[0], task))) > 1
+
+        await wait_until(has_spread, "several nodes read the table")
+        await wait_for_records(mesh.nodes[0], task, 1)
+        await _kill_one_and_stop_one(mesh, task, random.Random(choose_seed(0)), 0)
+    digests = "SELECT md5(rows::text) FROM {} rows ORDER BY id"
+    assert postgres.fetch_rows(digests.format("copy")) == postgres.fetch_rows(digests.format("events"))
+
+
 async def _kill_one_and_stop_one(mesh: Mesh, task: str, rng: random.Random, seconds: float) -> None:
     """Stop the node for at least these seconds, and until it is declared dead. Then the task must succeed."""
     victim = await _pick_victim(mesh, task, rng)
