@@ -17,30 +17,35 @@ async def copy_page(
     connection: Any, statement: str, values: Sequence[Any], kinds: Sequence[str], max_bytes: int
 ) -> RowPage:
     """Fetch rows until they reach `max_bytes`. That ends the transaction, which must then be rolled back."""
+    import asyncpg
+
     lines = list[bytes]()
     size = 0
+    cancel_sent = asyncio.Future[None]()
 
     async def append_rows(rows: bytearray) -> None:
         nonlocal size
+        if size >= max_bytes:  # the server has not stopped yet
+            return
+
         lines.extend(io.BytesIO(rows))  # the driver passes on whole rows only
         size += len(rows)
         if size >= max_bytes:
-            # After an exception from here, the driver would wait for ever if these rows were the last ones. A task that
-            # cancels itself is interrupted only if it goes on to wait for more rows.
-            copying.cancel()
+            # Only the server can end the COPY safely. After an exception from here, the driver waits for ever if these
+            # rows were the last ones. If its task is cancelled just as more rows arrive, it loses the connection.
+            connection._cancel_current_command(cancel_sent)  # noqa: SLF001 -- the driver has no public method for it
         elif len(rows) < MIN_READ_BYTES < size:
             await asyncio.sleep(READ_PAUSE)
 
-    query = _interpolate_values(statement, values)
-    copying = asyncio.create_task(connection.copy_from_query(query, output=append_rows, format="text"))
     try:
-        await copying
-    except asyncio.CancelledError:
-        caller = asyncio.current_task()
-        if size < max_bytes or (caller and caller.cancelling()):
+        await connection.copy_from_query(_interpolate_values(statement, values), output=append_rows, format="text")
+    except asyncpg.PostgresError:
+        if size < max_bytes:  # otherwise it is the cancellation, or concerns a row of a later page
             raise
     if size < max_bytes:
         return RowPage(TextRows(lines, kinds))
+
+    await cancel_sent  # a late request would cancel the next statement
     parts, _ = split_lines(lines, len(lines), max_bytes)  # so a page does not depend on how the network has cut it
     return RowPage(TextRows(parts[0], kinds), truncated=True)
 
