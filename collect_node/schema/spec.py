@@ -52,6 +52,8 @@ SinkTables = Annotated[
 ]
 MANUAL = "manual"
 """The `schedule` of a task that runs only when asked."""
+DISMISS_REJECTED = "rejected"
+"""In `expect.dismiss`, it ends the warning about rows that earlier runs have rejected."""
 
 
 class _AbsentTable(dict[str, Any]):

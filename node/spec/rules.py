@@ -11,7 +11,16 @@ import msgspec
 
 from collect_node.plugin import ordering
 from collect_node.plugin.spelling import has_time_of_day
-from collect_node.schema.spec import MANUAL, DiffSpec, IncrementalSpec, PlacementSpec, PluginTable, RangeSpec, TaskSpec
+from collect_node.schema.spec import (
+    DISMISS_REJECTED,
+    MANUAL,
+    DiffSpec,
+    IncrementalSpec,
+    PlacementSpec,
+    PluginTable,
+    RangeSpec,
+    TaskSpec,
+)
 from node.spec.companions import is_companion_name
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
@@ -42,8 +51,7 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
     if is_companion_name(spec.name):
         problems.add("/name", "is reserved for the comparisons of a task", value=spec.name, remedy="choose another")
 
-    if spec.project is not None:  # version 3.1.0 lists a task without its project, so pruning would miss it
-        require_upgraded_mesh("a project", "/project", context(), problems)
+    _check_new_keys(spec, context, problems)
     if spec.diff is not None:
         _check_diff(spec, spec.diff, problems)
     if spec.range is not None:
@@ -63,6 +71,13 @@ def require_upgraded_mesh(feature: str, pointer: str, context: SpecContext, prob
     """Refuse a feature that the previous version would misread, while a node of that version is a member."""
     if names := ", ".join(sorted(context.outdated_nodes)):
         problems.add(pointer, f"{feature} needs this version on all nodes", remedy=f"upgrade {names}")
+
+
+def _check_new_keys(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
+    if spec.project is not None:  # version 3.1.0 lists a task without its project, so pruning would miss it
+        require_upgraded_mesh("a project", "/project", context(), problems)
+    if DISMISS_REJECTED in spec.expect.dismiss:  # version 3.1.0 cannot decode such a task
+        require_upgraded_mesh(f'"{DISMISS_REJECTED}"', "/expect/dismiss", context(), problems)
 
 
 def _check_manual_schedule(spec: TaskSpec, context: SpecContext, problems: SpecProblems) -> None:

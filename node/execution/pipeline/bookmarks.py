@@ -18,7 +18,7 @@ from collect_node.plugin.data import Bookmark
 from collect_node.plugin.ordering import advance_cursor
 from collect_node.plugin.remedies import Rerun, SetOption
 from collect_node.plurals import format_count
-from collect_node.schema.spec import TaskSpec
+from collect_node.schema.spec import DISMISS_REJECTED, TaskSpec
 from node.core.protocol.jobs import BookmarkDraft, FixedPlan, Job
 from node.core.protocol.run_notes import EMPTY, select_source_fields
 from node.execution.host.checkpoints import CheckpointCipher
@@ -27,9 +27,6 @@ from node.execution.host.plugins import JobPlugins
 from node.spec.masks import list_mask_secrets
 from node.spec.streams import list_all_transforms, merge_stream_rules, replaces_copy
 from state.facts import BoundNames, Fields, StreamPlan, merge_fields
-
-DISMISS_REJECTED = "rejected"
-"""In `expect.dismiss`, it clears `Bookmark.rejected`."""
 
 
 class SavedState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -50,7 +50,7 @@ def test_a_mistake_is_refused_at_its_field(task: dict[str, Any], pointers: list[
     assert sorted(item.pointer for item in refused.value.items) == pointers
 
 
-@pytest.mark.parametrize("task", [STEPS, MANUAL])
+@pytest.mark.parametrize("task", [STEPS, MANUAL, LOAD | {"expect": {"dismiss": ["rewind", "rejected"]}}])
 def test_an_outdated_node_is_named(task: dict[str, Any]) -> None:
     with pytest.raises(InvalidSpec) as refused:
         check_task(task, outdated_nodes=["berlin"])
