@@ -1,14 +1,19 @@
-"""A PostgreSQL database and tasks that copy it, with outside evidence that they never load a row again."""
+"""A database, an API and tasks that copy them, with outside evidence that they lose no row and load none again."""
 
 import asyncio
+import contextlib
+import datetime as dt
 import functools
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
 import duckdb
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 
 from tests.plugins.databases import ScratchDatabase, connect_session, query_file, query_sqlite
-from tests.scenarios.mesh import Node, submit_task, wait_for_end, wait_until
+from tests.scenarios.mesh import Node, set_rate, submit_task, wait_for_end, wait_for_records, wait_until
 
 SELECT = "SELECT id, version, email FROM {} ORDER BY id"
 
@@ -116,3 +121,149 @@ class ShopTasks:
             await wait_until(is_equal, f"{name} equals its source", 180, 1)
             if name.startswith("nightly"):
                 assert (await wait_for_end(self._node, name)).state == "succeeded"
+
+
+async def run_task(node: Node, spec: dict[str, Any]) -> None:
+    """Submit a task, or run it again. The run must succeed without a warning."""
+    task = await wait_for_end(node, (await submit_task(node, spec)).id)
+    assert task.run is not None
+    assert (task.state, task.run.warnings) == ("succeeded", []), task
+
+
+class TargetsTask:
+    """An incremental task for two shops. A row changes behind each cursor, which only another load would see."""
+
+    def __init__(self, server: str, *, pinned_to: Node) -> None:
+        self._node = pinned_to
+        self._shops = [Shop(server), Shop(server)]
+        self._sink = ScratchDatabase(server)
+        self._has_run = False
+        self.spec = {
+            "name": "targets",
+            "mode": "incremental",
+            "incremental": {"field": "version"},
+            "targets": {"values": [{"id": shop.name} for shop in self._shops]},
+            "source": {"plugin": "sql", "url": f"{server}/{{target.id}}", "table": "orders"},
+            "sink": {"plugin": "sql", "url": self._sink.url, "table": "orders"},
+            "placement": {"nodes": [pinned_to.name]},
+        }
+        self.first_target = self._shops[0].name
+
+    async def check_progress(self) -> None:
+        for shop in self._shops:
+            shop.add_rows()
+            shop.set_first_email("loaded again" if self._has_run else "first")
+        await run_task(self._node, self.spec)
+        self._has_run = True
+
+        for shop in self._shops:
+            shop.set_first_email("first")
+            copied = select_rows(self._sink.url, f"orders WHERE _target = '{shop.name}'")
+            assert copied == select_rows(shop.url, "orders")
+
+
+class EventsApi:
+    """An API with pages and the parameter `since`, and an incremental copy of it in a database."""
+
+    PAGE_ROWS = 7
+
+    def __init__(self, server: str) -> None:
+        self.url = ""
+        self.sink = ScratchDatabase(server)
+        self._events: list[dict[str, Any]] = []
+        self._served: set[int] = set()
+        self.time_type: type | None = None
+        """The type in which the first run has stored the times."""
+
+    @contextlib.asynccontextmanager
+    async def serve(self) -> AsyncIterator[None]:
+        app = web.Application()
+        app.router.add_get("/events", self._list_events)
+        async with TestServer(app, host="127.0.0.1") as server:
+            self.url = f"http://127.0.0.1:{server.port}/events"
+            yield
+
+    async def _list_events(self, request: web.Request) -> web.Response:
+        since = dt.datetime.fromisoformat(request.query.get("since", "2000-01-01T00:00:00Z"))
+        events = [event for event in self._events if dt.datetime.fromisoformat(event["at"]) >= since]
+        start = int(request.query.get("skip", 0))
+        end = start + self.PAGE_ROWS
+        self._served.update(event["id"] for event in events[start:end])
+        link = str(request.url.update_query(skip=end)) if end < len(events) else None
+        return web.json_response({"results": events[start:end], "next": link})
+
+    def build_spec(self, name: str, *, pinned_to: Node) -> dict[str, Any]:
+        paging = {"records": "results", "next": "next"}
+        return {
+            "name": name,
+            "mode": "incremental",
+            "incremental": {"field": "at"},
+            "source": {"plugin": "http", "url": self.url, "params": {"since": "{since}"}, **paging},
+            "sink": {"plugin": "sql", "url": self.sink.url, "table": "events", "key": ["id"]},
+            "placement": {"nodes": [pinned_to.name]},
+        }
+
+    @contextlib.contextmanager
+    def expect_progress(self) -> Iterator[None]:
+        """Add events. The block must copy them, request none below the cursor, and keep the types of the columns."""
+        known = len(self._events)
+        for number in range(known, known + 20):
+            at = dt.datetime(2020, 1, 1, tzinfo=dt.UTC) + dt.timedelta(days=number, seconds=number)
+            self._events.append({"id": number, "at": f"{at:%Y-%m-%dT%H:%M:%SZ}"})
+        self._served.clear()
+        yield
+
+        assert min(self._served) >= known - 1
+        rows = self.sink.fetch_rows("SELECT id, at FROM events ORDER BY id")
+        self.time_type = self.time_type or type(rows[0]["at"])
+        parse = str if self.time_type is str else dt.datetime.fromisoformat
+        assert rows == [event | {"at": parse(event["at"])} for event in self._events]
+
+
+class SlowCopies:
+    """Copies of a table in several shards. For each write mode, one runs on `pinned_to`, and one anywhere."""
+
+    ROWS = 24_000
+    SLOW_RATE = 150
+    DIGEST = "SELECT count(*), md5(string_agg(concat_ws(',', id, version, email), ';' ORDER BY id)) FROM {}"
+
+    def __init__(self, server: str, node: Node, *, pinned_to: Node) -> None:
+        self._node = node
+        self._shop = Shop(server)
+        self._sink = ScratchDatabase(server)
+        self._specs: dict[str, dict[str, Any]] = {}
+        for mode in ("replace", "append", "upsert"):
+            self._specs[f"any{mode}"] = self._build_spec(f"any{mode}", mode)
+            pinned = self._build_spec(f"pinned{mode}", mode)
+            self._specs[f"pinned{mode}"] = pinned | {"placement": {"nodes": [pinned_to.name]}}
+
+    def _build_spec(self, name: str, mode: str) -> dict[str, Any]:
+        spec: dict[str, Any] = {
+            "name": name,
+            "source": {"plugin": "sql", "url": self._shop.url, "table": "orders"},
+            "sink": {"plugin": "sql", "url": self._sink.url, "table": name, "mode": mode},
+            "limits": {"shards": 3, "concurrency": 2, "batch_records": 200, "rate": self.SLOW_RATE},
+        }
+        if mode != "replace":
+            spec |= {"mode": "incremental", "incremental": {"field": "version"}}
+        return spec
+
+    @contextlib.asynccontextmanager
+    async def keep_running(self) -> AsyncIterator[None]:
+        """Each copy commits a part of its rows before the block, and the rest after it."""
+        self._shop.run(f"INSERT INTO orders (email) SELECT md5(n::text) FROM generate_series(1, {self.ROWS}) n")
+        for spec in self._specs.values():
+            await submit_task(self._node, spec)
+        for name in self._specs:
+            await wait_for_records(self._node, name, 1)
+        yield
+
+        for name in self._specs:
+            await wait_for_records(self._node, name, 0)  # it fails if the run has ended
+            await set_rate(self._node, name, 1e6)
+        expected = self._shop.fetch_rows(self.DIGEST.format("orders"))
+        for name in self._specs:
+            task = await wait_for_end(self._node, name)
+            assert task.state == "succeeded", task
+            assert self._sink.fetch_rows(self.DIGEST.format(name)) == expected, name
+            await set_rate(self._node, name, self.SLOW_RATE)

@@ -15,6 +15,7 @@ import subprocess
 import sys
 import sysconfig
 import tomllib
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -22,9 +23,11 @@ import pytest
 from node.backup.objects import generate_keys
 from tests.docs.blocks import DEPLOY_README, INSTALL_PAGES, read_blocks, read_commands
 from tests.plugins.databases import ScratchDatabase
-from tests.scenarios.continuity import Shop, ShopTasks, select_rows
-from tests.scenarios.load import Load
+from tests.plugins.http.rotating_api import serve_rotating_api
+from tests.scenarios.continuity import EventsApi, Shop, ShopTasks, SlowCopies, TargetsTask, run_task, select_rows
+from tests.scenarios.load import Load, check_nodes
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, submit_task, wait_for_end, wait_until
+from tests.scenarios.new_features import PREVIOUS_VERSION, prepare_new_features
 from tests.scenarios.versions import build_later_version
 from tests.tools.wheel import SOURCE, run_command
 
@@ -121,6 +124,10 @@ async def replace_program(mesh: Mesh, node: Node, program: Path) -> None:
     print({member.name: member.version for member in (await fetch_cluster(node)).nodes})
 
 
+def read_format(node: Node) -> str:
+    return (node.data / "format").read_text().splitlines()[0]
+
+
 async def check_other_clients(first: Node, second: Node) -> None:
     """The `collect` of each node's version works with the other node."""
     for node, other in ((first, second), (second, first)):
@@ -172,7 +179,7 @@ async def test_upgrade(
         await grow_source(mesh, 5)
         tasks = ShopTasks(postgresql_logical, a, pinned_to=b)
         await tasks.start()
-        old_format = (a.data / "format").read_text().splitlines()[0]
+        old_format = read_format(a)
         async with Load(mesh, random.Random(1), seconds=90, every=8, strict=True) as load:
             for step, (node, program) in enumerate([(a, new), (b, new), (b, old), (b, new), (c, old), (c, new)], 1):
                 await replace_program(mesh, node, program)
@@ -191,12 +198,141 @@ async def test_upgrade(
             "backup restore backup --identity key --plan",
         ):
             print(await run_collect(a, line))
-        if (a.data / "format").read_text().splitlines()[0] != old_format:
+        if read_format(a) != old_format:
             await check_old_node_cannot_join(mesh, old)
             await a.kill()
             a.program = old
             print(output := (await a.start_and_fail())[1])
             assert f"start {VERSION} or later" in output
+
+
+@pytest.fixture
+async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, programs: tuple[Path, Path]) -> AsyncIterator[Mesh]:
+    """Two nodes of the previous release. Each has its own folder for the root `own`."""
+    monkeypatch.chdir(tmp_path)
+    mesh = Mesh(tmp_path, "ab")
+    mesh.config.write_text(mesh.config.read_text() + '[network]\nallow = ["127.0.0.1"]\n')
+    for node in mesh.nodes:
+        own = tmp_path / f"own-{node.name}"
+        own.mkdir()
+        node.use_setup(NodeSetup(["env", f"COLLECT_ROOTS__OWN__PATH={own}"], flags=()))
+        node.program = programs[0]
+    async with mesh:
+        yield mesh
+        check_nodes(mesh.nodes)
+
+
+@pytest.fixture
+async def api(postgresql_logical: str) -> AsyncIterator[EventsApi]:
+    events = EventsApi(postgresql_logical)
+    async with events.serve():
+        yield events
+
+
+async def test_upgrade_of_apis_and_targets(
+    pair: Mesh, programs: tuple[Path, Path], api: EventsApi, postgresql_logical: str
+) -> None:
+    """Tasks keep their rows, cursors and column types, whichever version has begun them and whichever continues."""
+    old, new = programs
+    a, b = pair.nodes
+    targets = TargetsTask(postgresql_logical, pinned_to=b)
+    await targets.check_progress()
+    with api.expect_progress():
+        await run_task(b, api.build_spec("begun-by-old", pinned_to=b))
+
+    later = EventsApi(postgresql_logical)
+    async with later.serve():
+        for node, program in [(b, new), (b, old), (b, new), (a, new)]:
+            await replace_program(pair, node, program)
+            await targets.check_progress()
+            with api.expect_progress(), later.expect_progress():
+                await run_task(b, api.build_spec("begun-by-old", pinned_to=b))
+                await run_task(b, later.build_spec("begun-by-new", pinned_to=b))
+
+
+async def test_upgrade_during_sql_runs(pair: Mesh, programs: tuple[Path, Path], postgresql_logical: str) -> None:
+    """Each version resumes and publishes the shards that the other has planned and partly committed."""
+    old, new = programs
+    a, b = pair.nodes
+    copies = SlowCopies(postgresql_logical, a, pinned_to=b)
+    for program in (new, old):
+        async with copies.keep_running():
+            await replace_program(pair, b, program)
+
+
+async def test_upgrade_unlocks_new_features(
+    pair: Mesh, programs: tuple[Path, Path], api: EventsApi, postgresql_logical: str
+) -> None:
+    a, b = pair.nodes
+    if (await fetch_cluster(a)).nodes[0].version != PREVIOUS_VERSION:
+        pytest.skip(f"these features are new only to version {PREVIOUS_VERSION}")
+    targets = TargetsTask(postgresql_logical, pinned_to=b)
+    await targets.check_progress()
+    await run_collect(a, f"connections add dwh {api.sink.url} --allow-sql")
+    lines = await prepare_new_features(a, b, api, targets)
+    old_format = read_format(a)
+
+    a.place = a.place._replace(flags=["--accept-code"])
+    await replace_program(pair, a, programs[1])
+    for line in lines:
+        with pytest.raises(AssertionError, match=r"upgrade b\b"):
+            await run_collect(a, line)
+    assert "upgrade b" in str(await rotate_token(a))
+    unpaged = {"source": {"plugin": "http", "url": api.url}, "sink": {"plugin": "discard"}}
+    assert "upgrade b" in str((await submit_task(a, unpaged | {"name": "before"})).warnings)
+
+    await replace_program(pair, b, programs[1])
+
+    async def has_finished_upgrade() -> bool:
+        return all(read_format(node) != old_format for node in pair.nodes)
+
+    await wait_until(has_finished_upgrade, "both nodes have raised their format")
+    for line in lines:
+        await run_collect(a, line)
+    assert not await rotate_token(a)
+    assert "upgrade" not in str((await submit_task(a, unpaged | {"name": "after"})).warnings)
+
+
+async def rotate_token(node: Node) -> list[str]:
+    """Return the warnings of a run whose API replaces its refresh token. A submit cannot know that it will."""
+    async with serve_rotating_api() as api, node.open_client() as client:
+        await client.store_secret("REFRESH", api.authorize(), hosts=["127.0.0.1"])
+        source = {"plugin": "http", "url": f"{api.url}/items", "auth": api.build_auth()}
+        spec = {"source": source, "sink": {"plugin": "discard"}, "placement": {"nodes": [node.name]}}
+        task = await wait_for_end(node, (await client.submit_task(spec)).id)
+    assert task.run is not None
+    assert task.state == "succeeded", task
+    return task.run.warnings
+
+
+@pytest.mark.parametrize("keeps_state", [True, False])
+async def test_upgrade_of_a_command_for_an_api(
+    tmp_path: Path, programs: tuple[Path, Path], api: EventsApi, *, keeps_state: bool
+) -> None:
+    options = ["--set=source.records=results", "--set=source.next=next", "--set=source.params.since={since}"]
+    arguments = ["copy", api.url, api.sink.url, "--incremental", "at", "--key", "id", *options]
+    for call, program in enumerate(programs):
+        state = tmp_path / ("state" if keeps_state else f"state-{call}")
+        command = [program.with_name("collect"), *arguments]
+        with api.expect_progress():
+            await asyncio.to_thread(run_command, *command, cwd=tmp_path, XDG_STATE_HOME=str(state))
+
+
+def test_upgrade_of_on_delete(tmp_path: Path, programs: tuple[Path, Path], postgresql_logical: str) -> None:
+    """Version 3.1.0 accepts `on_delete` with a cursor, but keeps the rows. After its run, they go or are reported."""
+    old, new = (program.with_name("collect") for program in programs)
+    shop = Shop(postgresql_logical)
+    sink = ScratchDatabase(postgresql_logical).url
+    arguments = ["copy", shop.url, sink, "--table=orders", "--incremental=version", "--write-mode=upsert"]
+    arguments += ["--set=sink.on_delete=delete", "--output=json"]
+
+    for call, program in enumerate((new, old, new)):
+        shop.run("DELETE FROM orders WHERE id % 100 = 50")  # the previous call has written it
+        shop.add_rows()
+        output = run_command(program, *arguments, cwd=tmp_path, XDG_STATE_HOME=str(tmp_path / f"state-{call}"))
+    if remedy := re.search(r"--set expect.dismiss=\S+", output):
+        output = run_command(new, *arguments, *remedy[0].split(), cwd=tmp_path, XDG_STATE_HOME=str(tmp_path / "state"))
+    assert select_rows(sink, "orders") == select_rows(shop.url, "orders"), output
 
 
 @pytest.mark.parametrize(
