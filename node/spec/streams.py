@@ -602,6 +602,9 @@ def list_stream_filters(source: PluginTable, plugin: type[Source]) -> tuple[list
 
 def selects_stream(spec: TaskSpec, name: str, plugin: type[Source]) -> bool:
     """Check whether the filters of the source and `[streams]` include a stream."""
+    if has_endpoints(spec) and name not in spec.streams:  # unlike a database, an API has only the named tables
+        return False
+
     wanted, excluded = list_stream_filters(spec.source, plugin)
     is_wanted = not (wanted and name) or bool(list_matching_patterns(wanted, name))
     is_excluded = bool(list_matching_patterns(excluded, name))

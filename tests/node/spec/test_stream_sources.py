@@ -11,6 +11,7 @@ from yarl import URL
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import TaskSpec
 from node.core.scheduling.task import derive_requirements
+from node.services.tasks.control import list_stream_warnings
 from node.spec.check import SpecChecker
 from node.spec.connections import list_requests
 from node.spec.problems import InvalidSpec
@@ -126,3 +127,12 @@ def test_no_url_leads_to_another_origin(source: dict[str, Any]) -> None:
 def test_a_wrong_endpoint_is_refused(options: dict[str, Any], more: dict[str, Any], expected: str) -> None:
     with pytest.raises(InvalidSpec, match=expected):
         check_task({"x": options, "other": {"url": "/other"}}, **more)
+
+
+def test_a_new_endpoint_does_not_warn_that_its_copy_is_replaced() -> None:
+    one = check_task({"issues": {"url": "/issues"}})
+    two = check_task({"issues": {"url": "/issues"}, "labels": {"url": "/labels"}})
+    changed = check_task({"issues": {"url": "/issues"}, "labels": {"url": "/tags"}})
+    assert list_stream_warnings(one, two, REGISTRY) == []
+    (warning,) = list_stream_warnings(two, changed, REGISTRY)
+    assert "'labels' have changed" in warning

@@ -263,6 +263,24 @@ async def test_a_node_signs_in_once_and_restarts_only_an_edited_table(api: Track
     api.assert_copied(node.root / "o.db", *task["streams"])
 
 
+async def test_a_skipped_endpoint_keeps_its_rows_without_a_question(api: Tracker, node: RunningNode) -> None:
+    task = build_task({"plugin": "http", "url": f"{api.url}/a"})
+    async with AsyncClient(node.url) as client:
+        await client.submit(task)
+        await wait_for_task(client, "tracker")
+        task["streams"]["comments"]["skip"] = True
+        await client.apply(task)
+        await run_task(client)
+        api.assert_copied(node.root / "o.db", "comments")
+        copied = query_sqlite(node.root / "o.db", "SELECT id FROM comments ORDER BY id")
+        next(rows for path, rows in api.rows.items() if path.endswith("/comments") and rows).clear()
+
+        del task["streams"]["comments"]["skip"]
+        await client.apply(task)
+        await run_task(client)
+    assert query_sqlite(node.root / "o.db", "SELECT id FROM comments ORDER BY id") == copied
+
+
 async def test_a_run_has_no_notes_that_an_older_node_would_misread(
     api: Tracker, node: RunningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
