@@ -6,6 +6,7 @@ The columns of csv are stable. A table leaves out columns without a value. Colou
 import csv
 import io
 import os
+import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, TypeVar
@@ -107,10 +108,15 @@ def format_pairs(pairs: Mapping[str, Any], *, colour: bool = False) -> str:
 
 def format_changes(changes: dict[str, tuple[Any, Any]]) -> list[str]:
     """Format `key: before -> after` for each field that differs."""
-    return [
-        sanitize_text(f"{pointer[1:].replace('/', '.')}: {_format_changed_value(old)} -> {_format_changed_value(new)}")
-        for pointer, (old, new) in changes.items()
-    ]
+    return [sanitize_text(_format_change(pointer, old, new)) for pointer, (old, new) in changes.items()]
+
+
+def _format_change(pointer: str, old: Any, new: Any) -> str:
+    key = pointer[1:].replace("/", ".")
+    is_code_option = re.fullmatch(r"(/source|.*/transform/\d+)/code", pointer)
+    if is_code_option and all(re.fullmatch(r"[0-9a-f]{64}", str(value)) for value in (old, new)):
+        return f"{key}: the Python files have changed ({old:.8} -> {new:.8})"  # the user never wrote these hashes
+    return f"{key}: {_format_changed_value(old)} -> {_format_changed_value(new)}"
 
 
 def _format_changed_value(value: Any) -> str:

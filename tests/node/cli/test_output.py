@@ -2,7 +2,7 @@
 
 import pytest
 
-from node.cli.output import format_csv, format_pairs, format_table, print_result
+from node.cli.output import format_changes, format_csv, format_pairs, format_table, print_result
 
 ROWS = [
     {"name": "a", "state": "failed", "count": 12345, "note": None},
@@ -16,6 +16,17 @@ def test_columns_are_aligned_and_numbers_stand_right() -> None:
         "a          failed   12,345  -",
         "long-name  running       7  x,·[31m",
     ]
+
+
+@pytest.mark.parametrize("pointer", ["/source/code", "/transform/0/code", "/streams/orders/transform/1/code"])
+def test_a_change_of_sent_code_is_put_into_words(pointer: str) -> None:
+    (line,) = format_changes({pointer: ("a" * 64, "b" * 64)})
+    assert line.endswith(".code: the Python files have changed (aaaaaaaa -> bbbbbbbb)")
+
+
+def test_another_option_named_code_keeps_its_values() -> None:
+    assert format_changes({"/source/code": ("DE", "FR")}) == ['source.code: "DE" -> "FR"']
+    assert "b" * 64 in format_changes({"/source/params/code": ("a" * 64, "b" * 64)})[0]
 
 
 def test_a_column_without_a_value_is_left_out() -> None:
