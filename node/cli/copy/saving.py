@@ -103,24 +103,33 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path, takeov
         secrets = find_secret_names([table])
         if role == "source":
             secrets |= endpoint_secrets
-        credentials += [f"collect secrets set {secret}{binding}" for secret in sorted(secrets)]
+        for secret in sorted(secrets):
+            credentials.append(f"Store {_describe_secret(secret, table)}: collect secrets set {secret}{binding}")
 
     if private_hosts:  # in one step, because a second line `allow` would take the place of the first
         allowed = json.dumps(list(dict.fromkeys(itertools.chain(*private_hosts.values()))))
         hosts = " and ".join(private_hosts)
         steps.append(f"Allow the address of {hosts} in node.toml, and restart the node: [network] allow = {allowed}")
-    steps += [f"Store the credential: {command}" for command in credentials]
+    steps += credentials
     mask_secrets = find_secret_names([draft.table.get("transform"), draft.table.get("streams")]) - endpoint_secrets
     for secret in sorted(mask_secrets):
         steps.append(f"Store the value that the command has used, or the task stops: collect secrets set {secret}")
     for function in filter(None, map(get_function_name, [draft.table["source"], *draft.table.get("transform", ())])):
-        steps.append(f'Allow the function in node.toml, and restart the node: [exec] functions = ["{function}"]')
+        steps.append(f'Start the node with --accept-code, or with this in node.toml: [exec] functions = ["{function}"]')
     steps += [*takeover, *_list_submit_steps(draft, file)]
 
     lines = [f"  - {step}" for step in dict.fromkeys(steps)]
     if private_hosts:
         lines.append(CONNECTION_HINT)
     return lines
+
+
+def _describe_secret(secret: str, table: Table) -> str:
+    """Say which value a secret needs. Users would otherwise store the bare token of an Authorization header."""
+    for header, value in table.get("headers", {}).items():
+        if header.lower() == "authorization" and value == {"secret": secret}:
+            return 'the whole value of the Authorization header, including a prefix such as "Bearer"'
+    return "the credential"
 
 
 def _list_root_steps(roots: dict[str, Path]) -> list[str]:

@@ -89,7 +89,16 @@ def test_what_is_not_public_is_refused(address: str) -> None:
 
 def test_a_refused_literal_address_has_the_whole_remedy() -> None:
     with pytest.raises(Permanent, match=r"^cannot use the address 10\.0\.0\.5, .* on every node, and restart them$"):
-        NetworkRules().check_address("10.0.0.5", "10.0.0.5")
+        NetworkRules(connection_grants=False).check_address("10.0.0.5", "10.0.0.5")
+
+
+@pytest.mark.parametrize(
+    ("address", "helps"), [("10.0.0.5", True), ("127.0.0.1", True), ("10.9.0.1", False), ("169.254.169.254", False)]
+)
+def test_a_connection_is_advised_where_it_allows_the_address(address: str, helps: bool) -> None:
+    with pytest.raises(Permanent) as caught:
+        NetworkRules(deny=["10.9.0.0/16"]).check_address(address, address)
+    assert ("collect connections add" in str(caught.value)) == helps
 
 
 @pytest.mark.parametrize("address", PUBLIC)

@@ -100,7 +100,20 @@ def test_a_saved_task_has_no_credentials(
     advice = capsys.readouterr().err
     assert "hidden" not in Path("t.toml").read_text() + advice
     assert advice.count("collect secrets set") == 3
+    assert advice.count("the whole value of the Authorization header") == 1
     assert 'allow = ["127.0.0.1"]' in advice
+
+
+def test_a_saved_function_may_be_sent_or_listed(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("node.tuning.tune_interpreter", lambda: None)
+    Path("rows.csv").write_text("n\n1\n")
+    Path("clean.py").write_text("def clean(row):\n    return row\n")
+    assert run_command(["copy", "rows.csv", "rows.jsonl", "--transform", "clean.py:clean", "--save", "t.toml"]) == 0
+    advice = capsys.readouterr().err
+    assert '[exec] functions = ["clean.py:clean"]' in advice
+    assert "--accept-code" in advice
 
 
 def test_credentials_with_similar_names_get_a_secret_each(monkeypatch: pytest.MonkeyPatch) -> None:
