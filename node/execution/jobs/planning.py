@@ -53,6 +53,7 @@ from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
 from node.spec.stream_patterns import is_stream_pattern
+from node.spec.stream_sources import has_endpoints
 from plugins.capabilities import (
     HasReferences,
     IdentifiesServer,
@@ -264,7 +265,9 @@ class RunPlanner:
         else:
             return []
 
-        if state and state.plan.sinks and streams.merge_stream_rules(self._facts.spec, name).skip:
+        # An API has the endpoints that the task names, so only an edit can remove one.
+        is_left_out = has_endpoints(self._facts.spec) or streams.merge_stream_rules(self._facts.spec, name).skip
+        if state and state.plan.sinks and is_left_out:
             return []
         if state is None or state.plan.status != "missing":
             await self._plugins.notices.raise_alert(f"table {name}: {warning}")

@@ -281,6 +281,23 @@ async def test_a_skipped_endpoint_keeps_its_rows_without_a_question(api: Tracker
     assert query_sqlite(node.root / "o.db", "SELECT id FROM comments ORDER BY id") == copied
 
 
+async def test_a_removed_endpoint_is_not_reported_as_missing(api: Tracker, node: RunningNode) -> None:
+    task = build_task({"plugin": "http", "url": f"{api.url}/a"})
+    fewer = {name: rule for name, rule in task["streams"].items() if name != "comments"}
+    async with AsyncClient(node.url) as client:
+        await client.submit(task)
+        await wait_for_task(client, "tracker")
+        await client.apply(task | {"streams": fewer}, yes=True)
+        await run_task(client)
+        assert {stream.name for stream in (await wait_for_task(client, "tracker")).streams} == set(fewer)
+        api.assert_copied(node.root / "o.db", *task["streams"])
+
+        api.change_rows()
+        await client.apply(task)
+        await run_task(client)
+    api.assert_copied(node.root / "o.db", *task["streams"])
+
+
 async def test_a_run_has_no_notes_that_an_older_node_would_misread(
     api: Tracker, node: RunningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
