@@ -165,7 +165,9 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     ] = None
     shards: Annotated[
         Count | None,
-        about("How many parts to cut a run into. By default up to four for each node. A range uses its `step`.", 16),
+        about(
+            "How many parts to cut a run into. By default by size, up to four per node. A range uses its `step`.", 16
+        ),
     ] = None
     timeout: Annotated[
         Timeout | None,
