@@ -46,7 +46,6 @@ EXPLAINED = (
     r"\n\*\*Connection\*\*:\n.*?(?=\n#|\Z)",
     r"\n\* `--output, -o CHOICE`[^\n]*",
     r"\n\* `ID`: (The task: its id|Tasks, each by id)[^\n]*",
-    r"\n\* `--tenant STR`: The tenant of a task that is given by name\.(?=\n)",
     r"(?<=\n)\*\*Commands\*\*:\n\n(\* [^\n]*\n)+",
     r"\*\*(Arguments|Parameters)\*\*:\n",
     r"\s+For example:(?=\n)",
