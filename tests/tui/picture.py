@@ -17,7 +17,7 @@ from tui import watcher
 from tui.frame import render_frame
 from tui.view import HISTORY_LENGTH, Snapshot, UiState
 
-COLUMNS = 114
+COLUMNS = 120
 LINES = 22
 NODES = ("berlin", "lisbon", "oslo")
 TABLES = (
