@@ -316,7 +316,7 @@ async def repair_password(client: AsyncClient, tab: BrowserTab, shop: str) -> No
     await tab.visit("#/connections")
     await tab.wait_for_text("1 failing")
     await tab.click("Test all")
-    await tab.wait_for_text("Password authentication failed")
+    await tab.wait_for_text("On berlin, lisbon, oslo: password authentication failed")
     await tab.wait_for_text("Works")
     await review(tab, "connections")
     await tab.click("shop")
