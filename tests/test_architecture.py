@@ -66,7 +66,7 @@ LAYERS = {
         "pyarrow", "pymongo", "redis", "yarl", "feedparser", "multidict", "protego", "selectolax", "webencodings",
         "apprise", "playwright",
         "pgpq", "asyncssh", "clickhouse_connect", "deltalake", "duckdb", "fastavro", "lxml", "pyiceberg",
-        "python_calamine", "sqlalchemy", "jwt", "urllib3", "confluent_kafka", "botocore",
+        "python_calamine", "sqlalchemy", "jwt", "urllib3", "confluent_kafka", "botocore", "psutil",
     ),
     "tui": ("tui", "collect_node", "rich", "msgspec"),
     "node": (

@@ -165,23 +165,6 @@ def is_suspended(pid: int) -> bool:
     return False
 
 
-def is_helper(pid: int) -> bool:
-    """Check whether a process is a helper of collect-node, such as a worker. False if the system does not tell."""
-    import psutil
-
-    try:
-        process = psutil.Process(pid)
-        command = process.cmdline()
-        if "collect_node.launcher" in command:
-            return True
-
-        # A fork has the command line of its parent, so only those of this process and of its parent are known.
-        parent = process.ppid()
-        return parent in (os.getpid(), os.getppid()) and command == psutil.Process(parent).cmdline()
-    except psutil.Error:
-        return False
-
-
 # ---- forks
 
 

@@ -167,9 +167,13 @@ def check_added_values(
         )
 
 
-def explain_kept_rows(place: str) -> str:
-    """Return the warning of a sink that keeps rows because another writer may have written them last."""
-    remedy = Phrase("own-table", "give the task a table of its own")
+def explain_kept_rows(place: str, *, has_active_writer: bool = False) -> str:
+    """Return the warning of a sink that keeps rows because another writer may have written them last.
+
+    `has_active_writer`: another job has written since our last run, so replacing the table is no remedy. Otherwise
+    the rows may be those of the same command before it was edited.
+    """
+    remedy = Phrase("shared-table" if has_active_writer else "own-table", "give the task a table of its own")
     keep = SetOption("sink.on_delete", "keep", 'set on_delete = "keep" in the sink')
     return (
         f"{place} has rows from elsewhere, so it keeps rows that the source or its filter no longer has; {remedy}, "

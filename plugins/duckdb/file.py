@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from collect_node.platform.files import path_exists
-from collect_node.platform.processes import is_helper, is_suspended
+from collect_node.platform.processes import is_suspended
 from collect_node.plugin import Permanent
 
 if TYPE_CHECKING:
@@ -207,6 +207,23 @@ def quote_text(text: str) -> str:
     return "'" + text.replace("'", "''") + "'"
 
 
+def _is_worker(pid: int) -> bool:
+    """Check whether a process is a worker of collect-node. False if the system does not tell."""
+    import psutil
+
+    try:
+        process = psutil.Process(pid)
+        command = process.cmdline()
+        if "collect_node.launcher" in command:
+            return True
+
+        # A fork has the command line of its parent, so only those of this process and of its parent are known.
+        parent = process.ppid()
+        return parent in (os.getpid(), os.getppid()) and command == psutil.Process(parent).cmdline()
+    except psutil.Error:
+        return False
+
+
 def _build_lock_error(message: str) -> FileLocked:
     match = _HOLDER.search(message)
     if match is None:
@@ -215,6 +232,6 @@ def _build_lock_error(message: str) -> FileLocked:
     pid = int(match[2])
     if is_suspended(pid):
         return FileLocked(f"the suspended process {match[1]}")
-    if is_helper(pid):
+    if _is_worker(pid):
         return FileInTurn(f"another worker (PID {pid})")
     return FileLocked(match[1])

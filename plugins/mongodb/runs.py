@@ -167,7 +167,7 @@ class SeenKeys:
                 return
             overwritten = {**self._owner, "run": {"$ne": run.run}, "overwritten": True}
             if (await self._keys.delete_many(overwritten)).deleted_count:
-                context.warn(explain_kept_rows(f"the collection {self._target.name!r}"))
+                context.warn(explain_kept_rows(f"the collection {self._target.name!r}", has_active_writer=True))
 
             unseen = {**self._owner, "run": {"$ne": run.run}}
             await self._sweep_documents(run, unseen, is_soft=on_delete == "soft_delete")

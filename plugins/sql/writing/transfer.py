@@ -402,7 +402,7 @@ class RowTransfer:
         """Remove the keys that another task has written since from a quoted key table, so that their rows stay."""
         overwritten = f"FROM {key_table} WHERE {self._db.quote_name(RUN_COLUMN)} = '{OVERWRITTEN}'"
         if await self._db.fetch_rows(f"SELECT 1 {overwritten} LIMIT 1"):
-            self._schemas.context.warn(explain_kept_rows(f"table {name!r}"))
+            self._schemas.context.warn(explain_kept_rows(f"table {name!r}", has_active_writer=True))
             await self._db.execute(f"DELETE {overwritten}")
 
     async def report_missed_deletes(self, name: str, run: RunSummary, on_delete: OnDelete) -> None:

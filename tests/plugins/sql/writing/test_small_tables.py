@@ -106,6 +106,7 @@ def route(sink: Session, shared: dict[Any, Any], tmp_path: Path) -> Iterator[Rou
     registry.add("source", "sql", SqlSource)
     registry.add("sink", "sql", SqlSink)
     registry.add("transform", "fields", FieldsTransform)
+    registry.add("transform", "picky", PickyTransform)
     host = PluginHost(
         registry=registry,
         roots=FolderRoots({"default": tmp_path}),
@@ -357,7 +358,6 @@ async def test_an_edit_that_is_undone_after_a_cancelled_plan_is_named_as_the_cau
 async def test_a_larger_table_is_cut_only_if_that_pays(
     route: Route, tables: int, width: int, spec: dict[str, Any], shards: int
 ) -> None:
-    route.host.registry.add("transform", "picky", PickyTransform)
     for name in TABLES:
         route.source.execute(f"DROP TABLE {name}")
     for name in TABLES[:tables]:
