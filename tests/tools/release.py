@@ -313,7 +313,7 @@ async def test_upgrade_of_a_command_for_an_api(
     arguments = ["copy", api.url, api.sink.url, "--incremental", "at", "--key", "id", *options]
     for call, program in enumerate(programs):
         state = tmp_path / ("state" if keeps_state else f"state-{call}")
-        command = (program.with_name("collect"), *arguments)
+        command: list[str | Path] = [program.with_name("collect"), *arguments]
         with api.expect_progress():
             await asyncio.to_thread(run_command, *command, cwd=tmp_path, XDG_STATE_HOME=str(state))
 
