@@ -26,6 +26,7 @@ async def test_an_admin_signs_in_and_changes_a_setting(tmp_path: Path) -> None:
             await wait_until(lambda: bool(node.app.access.uses), "the browser is back", 120)
             await tab.wait_for_text("Revision 1 is in use on 1 of 1 node")
             await tab.wait_for_text("5 minutes")
+            await tab.wait_for_text("Client secret: ***")
             await tab.page.locator('[data-key="limits.concurrency"]').get_by_text("Edit").click()
             await tab.page.get_by_label("Value").fill("3")
             await tab.page.get_by_label("Undo after").fill("1h")

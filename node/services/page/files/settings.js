@@ -46,8 +46,10 @@ const formatValue = (value, schema, definitions = schema?.$defs) => {
   if (typeof value === 'number') return formatNumber(value, resolved);
   if (typeof value === 'string') return value;
   if (Array.isArray(value)) return value.map((item) => formatValue(item, resolved.items, definitions)).join('; ');
-  const formatField = ([name, field]) =>
-    `${formatLabel(name)}: ${formatValue(field, resolved.properties?.[name], definitions)}`;
+  const formatField = ([name, field]) => {
+    const isHidden = name === 'client_secret' && field; // admins may read it, but others may see their screen
+    return `${formatLabel(name)}: ${isHidden ? '***' : formatValue(field, resolved.properties?.[name], definitions)}`;
+  };
   return Object.entries(value).map(formatField).join(', ') || 'Defaults';
 };
 
