@@ -38,6 +38,11 @@ def names_endpoints(spec: TaskSpec) -> bool:
     return STREAM_PLACEHOLDER in str(spec.source.get("url")) or bool(list_stream_options(spec))
 
 
+def omits_endpoint(spec: TaskSpec, name: str) -> bool:
+    """Check whether a task reads endpoints, but not this one. Unlike a database, an API has only the named tables."""
+    return name not in spec.streams and has_endpoints(spec)
+
+
 def list_endpoint_names(spec: TaskSpec) -> list[str]:
     return [name for name in spec.streams if name and not is_stream_pattern(name)]
 

@@ -27,7 +27,7 @@ from node.spec.addresses import find_url_table, has_schemas, reads_all_schemas
 from node.spec.connections import bind_table, extract_options, list_sample_connections, strip_connection_url
 from node.spec.effective import deletes_rows, drop_operational_options
 from node.spec.stream_patterns import is_stream_pattern, list_stream_rules
-from node.spec.stream_sources import build_stream_source, has_endpoints, list_defining_options
+from node.spec.stream_sources import build_stream_source, has_endpoints, list_defining_options, omits_endpoint
 from node.spec.target_templates import build_sample_source
 from plugins.capabilities import BUFFER_SINK, ReadsOffsets
 from plugins.options.decoding import OptionErrors, decode_options
@@ -90,6 +90,8 @@ def hash_stream_rules(spec: TaskSpec, name: str, registry: PluginRegistry) -> st
 def list_changed_rules(before: TaskSpec, after: TaskSpec, registry: PluginRegistry) -> list[str]:
     """List the names and patterns in `[streams]` whose streams start over when a task gets the spec `after`."""
     names = sorted({*before.streams, *after.streams})
+    if has_endpoints(after):  # the copy of a removed endpoint stays
+        names = [name for name in names if name in after.streams or is_stream_pattern(name)]
     return [
         name for name in names if hash_stream_rules(before, name, registry) != hash_stream_rules(after, name, registry)
     ]
@@ -602,7 +604,7 @@ def list_stream_filters(source: PluginTable, plugin: type[Source]) -> tuple[list
 
 def selects_stream(spec: TaskSpec, name: str, plugin: type[Source]) -> bool:
     """Check whether the filters of the source and `[streams]` include a stream."""
-    if has_endpoints(spec) and name not in spec.streams:  # unlike a database, an API has only the named tables
+    if omits_endpoint(spec, name):
         return False
 
     wanted, excluded = list_stream_filters(spec.source, plugin)

@@ -33,6 +33,7 @@ from collect_node.site_status import list_backlog_losses
 from gossip.identity import NodeId
 from node.calls import Call, handles
 from node.core.change_view import collect_mirror_counts
+from node.core.plan_view import describe_stream_plan
 from node.core.protocol.jobs import JobKey
 from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.stream_state import collect_stream_states
@@ -52,7 +53,7 @@ from node.spec.kept_history import HISTORY_EFFECT, HISTORY_NOTICE
 from node.spec.masks import hides_values
 from node.spec.own_tables import fills_from_other_source
 from node.spec.stream_patterns import is_stream_pattern
-from node.spec.stream_sources import build_stream_source
+from node.spec.stream_sources import build_stream_source, has_endpoints, omits_endpoint
 from node.spec.write_modes import Content, PlannedWrite, describe_question, find_stated_mode, hash_filter
 from plugins.capabilities import BUFFER_SINK
 from plugins.registry import Registry
@@ -417,11 +418,15 @@ class TaskLosses:
 
         known = self._list_affected_streams(patterns, after)
         restarted = {stream.name for stream in self._list_restarted_streams(known, commands, after)}
+        restored = self._find_restored_endpoints(after)
         asked: dict[PlannedWrite, list[StreamDetail]] = {}
         taken = []
         for stream in known:
             restarts = stream.name in restarted
-            content = self._classify_content(stream, after, restarts=restarts, is_reload=is_reload)
+            if stream.name in restored:  # its earlier request is forgotten, so a new one may not bring the same rows
+                content = Content.HISTORY if restarts else Content.OWN_COPY
+            else:
+                content = self._classify_content(stream, after, restarts=restarts, is_reload=is_reload)
             writes = self._plan_writes(stream, after, content, restarts=restarts, rereads=rereads)
             # `describe_question` is empty for a write that needs no confirmation.
             if write := next(filter(describe_question, writes), None):
@@ -440,7 +445,19 @@ class TaskLosses:
         has_rules_for_targets = self._spec.targets and self._spec.streams | after.streams
         if self._spec.sites is not None or has_rules_for_targets:
             return self._list_scope_streams(patterns or ["*"])
-        return self._list_streams()
+
+        known = {stream.name: stream for stream in self._list_streams()}
+        for name, plan in self._find_restored_endpoints(after).items():
+            known.setdefault(name, StreamDetail(**msgspec.structs.asdict(describe_stream_plan(plan))))
+        return list(known.values())
+
+    def _find_restored_endpoints(self, after: TaskSpec) -> dict[str, StreamPlan]:
+        """Return the last plan of each endpoint that an earlier edit has removed, and that `after` names again."""
+        added = after.streams.keys() - self._spec.streams.keys()
+        if not (added and has_endpoints(after)) or self._spec.targets:  # only the sink has the plans of targets
+            return {}
+        states = collect_stream_states(self._reader.facts)
+        return {name: state.plan for name, state in states.items() if name in added and state.plan.sinks}
 
     def _plan_writes(
         self, stream: StreamDetail, after: TaskSpec, content: Content, *, restarts: bool, rereads: bool
@@ -509,7 +526,14 @@ class TaskLosses:
 
     def _list_restarted_patterns(self, commands: Sequence[Command], after: TaskSpec) -> list[str]:
         """List the names or patterns of the streams that would start over."""
-        patterns = streams.list_changed_rules(self._spec, after, self._registry)
+        restored = self._find_restored_endpoints(after)
+        changed = streams.list_changed_rules(self._spec, after, self._registry)
+        patterns = [name for name in changed if name not in restored]
+        for name, plan in restored.items():
+            has_other_rules = plan.rules_hash != streams.hash_stream_rules(after, name, self._registry)
+            if has_other_rules or plan.task_generation != self._reader.effective.generation:
+                patterns.append(name)
+
         for command in commands:
             match command:
                 case ReplaceSpec() if command.added_generations:
@@ -657,6 +681,8 @@ def _is_selected(name: str, spec: TaskSpec, source: type[Source]) -> bool:
     """Check whether a task still reads a stream. The copy of a table that was taken out of the task stays."""
     if not name or is_stream_pattern(name):
         return True
+    if omits_endpoint(spec, name):
+        return False
     wanted, excluded = streams.list_stream_filters(spec.source, source)
     is_wanted = not wanted or bool(list_matching_patterns(wanted, name))
     return is_wanted and not list_matching_patterns(excluded, name)

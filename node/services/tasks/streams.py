@@ -56,6 +56,7 @@ from node.services.tasks.store import TaskStore
 from node.source_slots import SLOT_LAG
 from node.spec.companions import DIFFERENT
 from node.spec.endpoints import describe_endpoint, describe_sink
+from node.spec.stream_sources import omits_endpoint
 from node.spec.streams import add_subfolder, fill_stream_name, hash_stream_rules
 from plugins.registry import Registry, UnknownPlugin
 from sharding.ids import TaskId, parse_task_id
@@ -401,7 +402,8 @@ def _mark_outdated(reader: TaskReader, streams: list[StreamDetail], registry: Re
                 changed.add(planned.name)
 
     for stream in streams:
-        if stream.status == "succeeded" and (starts_over or stream.name in changed):
+        is_removed = stream.name and omits_endpoint(spec, stream.name)
+        if stream.status == "succeeded" and (starts_over or stream.name in changed) and not is_removed:
             stream.status = "outdated"
 
 

@@ -287,7 +287,7 @@ async def test_a_removed_endpoint_is_not_reported_as_missing(api: Tracker, node:
     async with AsyncClient(node.url) as client:
         await client.submit(task)
         await wait_for_task(client, "tracker")
-        await client.apply(task | {"streams": fewer}, yes=True)
+        assert "replaces its copy" not in str(await client.apply(task | {"streams": fewer}))
         await run_task(client)
         assert {stream.name for stream in (await wait_for_task(client, "tracker")).streams} == set(fewer)
         api.assert_copied(node.root / "o.db", *task["streams"])
@@ -296,6 +296,38 @@ async def test_a_removed_endpoint_is_not_reported_as_missing(api: Tracker, node:
         await client.apply(task)
         await run_task(client)
     api.assert_copied(node.root / "o.db", *task["streams"])
+
+
+@pytest.mark.parametrize("case", ["at once", "after a run", "after a refresh", "full copy", "targets"])
+async def test_a_restored_endpoint_asks_before_it_starts_over(api: Tracker, node: RunningNode, case: str) -> None:
+    task = build_task({"plugin": "http", "url": api.url + ("/{target.id}" if case == "targets" else "/a")})
+    if case == "targets":
+        task["targets"] = {"values": [{"id": "a"}]}
+    table = "labels" if case == "full copy" else "comments"
+    fewer = task | {"streams": {name: rule for name, rule in task["streams"].items() if name != table}}
+    async with AsyncClient(node.url) as client:
+        await client.submit(task)
+        await wait_for_task(client, "tracker")
+        await client.apply(fewer)
+        if case == "at once":
+            await client.apply(task)  # the same request needs no question
+            await client.apply(fewer)
+        elif case == "after a refresh":
+            await client.control_task("tracker", "run", {"full_refresh": True}, yes=True)
+            await wait_for_task(client, "tracker")
+        else:
+            await run_task(client)
+
+        if case != "after a refresh":
+            task["streams"][table]["source"]["params"] = {"state": "open"}
+        with pytest.raises(ProblemError, match=f"(?s)start over.*{table}"):
+            await client.apply(task)
+        api.assert_copied(node.root / "o.db", table)
+
+        next(rows for path, rows in api.rows.items() if path.endswith(table) and rows).pop()
+        await client.apply(task, yes=True)
+        await run_task(client)
+    api.assert_copied(node.root / "o.db", table)
 
 
 async def test_a_run_has_no_notes_that_an_older_node_would_misread(
