@@ -21,6 +21,7 @@ import msgspec
 from collect_node.plugin.faults import FULL_REFRESH
 
 TASK_WORDING = {
+    "add-connection": "`collect connections add`",
     "rerun": "run `{command}`",
     "command": "collect run {task}{site}{option}{stream}",
     "new-run": "with `collect run`",

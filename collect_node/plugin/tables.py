@@ -173,7 +173,8 @@ def explain_kept_rows(place: str, *, has_active_writer: bool = False) -> str:
     `has_active_writer`: another job has written since our last run, so replacing the table is no remedy. Otherwise
     the rows may be those of the same command before it was edited.
     """
-    remedy = Phrase("shared-table" if has_active_writer else "own-table", "give the task a table of its own")
+    for_task = "give the task a table of its own"
+    remedy = Phrase("shared-table", for_task) if has_active_writer else Phrase("own-table", for_task)
     keep = SetOption("sink.on_delete", "keep", 'set on_delete = "keep" in the sink')
     return (
         f"{place} has rows from elsewhere, so it keeps rows that the source or its filter no longer has; {remedy}, "

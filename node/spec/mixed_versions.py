@@ -9,6 +9,7 @@ from collect_node.schema.spec import TaskSpec
 from node.spec.effective import deletes_rows
 from node.spec.plugins import PluginChecker
 from node.spec.problems import SpecProblems
+from plugins.traits import get_traits
 
 _PAGE_COUNTER = re.compile(r"\{(page|offset)\b")
 
@@ -27,7 +28,7 @@ def warn_of_older_nodes(spec: TaskSpec, plugins: PluginChecker, problems: SpecPr
 def _list_differences(spec: TaskSpec, plugins: PluginChecker) -> list[str]:
     differences = []
     source = spec.source
-    if source["plugin"] == "http":
+    if get_traits(source).is_api:
         states_paging = "next" in source or _PAGE_COUNTER.search(str(source))
         if not states_paging:
             differences.append("may read only the first page, unless the source has `next`, {page} or {offset}")

@@ -213,7 +213,7 @@ class NetworkRules:
         )
         remedy += " on every node, and restart them"
         if reason in ("private", "loopback") and self.arguments["connection_grants"]:
-            remedy += "; an address from `collect connections add` needs neither"
+            remedy += f"; an address from {Phrase('add-connection')} needs neither"
         if self.is_command and NetworkRules().find_block_reason(address) == METADATA_ADDRESS:
             reason = METADATA_ADDRESS
             remedy = "a list of targets must not lead there"
