@@ -308,14 +308,29 @@ class StateTables:
         rows = await self._db.fetch_rows(statement, name, self._scope["task"])
         return rows[0][0] if rows else ""
 
-    async def list_idle_writers(self, lock: str = "") -> set[Row]:
+    async def list_idle_writers(self) -> set[Row]:
         """List the other tasks that have left rows in the target and are between runs, each with its last run."""
         counted = f"SELECT task FROM {self.quoted_names[COUNTS]} WHERE target = {PLACEHOLDER} AND min_rows > 0"
         statement = (
             f"SELECT task, run FROM {self.quoted_names[TARGETS]} WHERE task <> {PLACEHOLDER} "
-            f"AND target = {PLACEHOLDER} AND run = published AND task IN ({counted}) ORDER BY task{lock}"
+            f"AND target = {PLACEHOLDER} AND run = published AND task IN ({counted}) ORDER BY task"
         )
         return set(map(tuple, await self._db.fetch_rows(statement, *self._scope.values(), self.target)))
+
+    async def lock_idle_writers(self, writers: set[Row]) -> set[Row]:
+        """Lock the targets of tasks from `list_idle_writers`, and return those that are still idle.
+
+        Each is locked by its primary key. A scan in MySQL would also wait for the rows that it only passes, and so
+        deadlock with any task that is opening a shard.
+        """
+        statement = (
+            f"SELECT task, run FROM {self.quoted_names[TARGETS]} "
+            f"WHERE task = {PLACEHOLDER} AND target = {PLACEHOLDER} AND run = published{self._db.for_update}"
+        )
+        locked = set[Row]()
+        for task in sorted(task for task, _ in writers):
+            locked.update(map(tuple, await self._db.fetch_rows(statement, task, self.target)))
+        return writers & locked
 
     async def remove_writer(self, task: str) -> None:
         for name in self.quoted_names.values():

@@ -296,8 +296,7 @@ class ShardWriter(SinkPart):
 
         async with self.db.transaction():
             await self.ownership.remove_claims(name, TableClaim.PUBLISHED, "")
-            if idle:
-                idle &= await self.state.list_idle_writers(self.db.for_update)
+            idle = await self.state.lock_idle_writers(idle)
             for task, _ in idle:
                 await self.state.remove_writer(task)
         for task, _ in idle:
