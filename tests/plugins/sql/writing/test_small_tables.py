@@ -310,7 +310,7 @@ async def test_a_kill_at_each_step_stores_all_tables_or_none(
 
     async def store_until_killed(group: GroupCommit, commits: Sequence[RunCommit]) -> None:
         for step in itertools.count(1) if commits else ():
-            attempt = GroupCommit(group.db, group.place, group.schema)
+            attempt = GroupCommit(group.db, group.place, group.schema, locates_state=group.locates_state)
             with kill_after(group.db, step) as calls:
                 await store_runs(attempt, commits)
             if attempt.stored or len(calls) < step:
