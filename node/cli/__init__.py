@@ -30,11 +30,13 @@ May import every part of the project except `node.__main__`. A few commands work
 def main() -> None:
     """Entry point of `collect`."""
     from collect_node.platform.processes import prepare_command
-    from node.tuning import allow_forking, tune_interpreter
+    from node.tuning import allow_forking, freeze_loaded_objects, tune_interpreter
 
     prepare_command()
     tune_interpreter()
     allow_forking()
     from node.cli.app import run_command
 
-    raise SystemExit(run_command())
+    code = run_command()
+    freeze_loaded_objects()  # the interpreter would search them for garbage several times while it exits
+    raise SystemExit(code)

@@ -10,9 +10,10 @@ import re
 from collections.abc import Callable
 from typing import NamedTuple
 
+from plugins.sql.tokens import NAME_CHARACTER
+
 Scalar = str | int | float | bool
-_NAME_CHARACTER = r"[\w$\x80-\U0010ffff]"
-_PART_OF_NAME = re.compile(rf"{_NAME_CHARACTER}|[.@]")
+_PART_OF_NAME = re.compile(rf"{NAME_CHARACTER}|[.@]")
 _COMMENT_MARK = re.compile(r"/\*|\*/")
 
 
@@ -38,7 +39,7 @@ def _quote_mysql_text(text: str) -> str:
 _STANDARD_QUOTES = r"""'(?:[^']|'')*'?|"[^"]*"?"""
 _POSTGRESQL_LEXEME = (
     rf"[eE]'(?:[^'\\]|''|\\.|'(?:\s|--[^\n\r]*+)++')*'?|{_STANDARD_QUOTES}|--[^\n\r]*|(?P<nests>/\*)"
-    rf"|(?P<tag>\$(?:(?![0-9])[\w\x80-\U0010ffff]+)?\$).*?(?:(?P=tag)|\Z)|(?![0-9$]){_NAME_CHARACTER}+"
+    rf"|(?P<tag>\$(?:(?![0-9])[\w\x80-\U0010ffff]+)?\$).*?(?:(?P=tag)|\Z)|(?![0-9$]){NAME_CHARACTER}+"
 )
 _SYNTAXES = {
     "postgresql": _Syntax(_POSTGRESQL_LEXEME, _quote_postgresql_text),

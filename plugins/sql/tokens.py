@@ -6,14 +6,16 @@ from typing import Literal, NamedTuple
 
 TokenKind = Literal["word", "name", "text", "hex", "bits", "number", "symbol", "group"]
 
-_COMMON = r"""
+NAME_CHARACTER = r"(?:[\w$]|[^\x00-\x7f])"
+"""A character of a name without quotes. A range of all that are not ASCII would take 2 ms to compile, each time."""
+_COMMON = rf"""
     |[xX]'(?P<hex>[0-9a-fA-F]*)'
-    |(?P<number>(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)?)(?![\w$\x80-\U0010ffff])
-    |(?P<word>[\w$\x80-\U0010ffff]+)|(?P<symbol><=>|<>|<=|>=|!=|==|\|\||->>|->|<<|>>|\S)"""
+    |(?P<number>(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)?)(?!{NAME_CHARACTER})
+    |(?P<word>{NAME_CHARACTER}+)|(?P<symbol><=>|<>|<=|>=|!=|==|\|\||->>|->|<<|>>|\S)"""
 _MYSQL = re.compile(
-    r"""/\*M?!\d*|\*/|/\*.*?\*/|(?:\#|--\s)[^\n]*|(?P<name>`(?:[^`]|``)*`)
-    |(?P<text>'(?:[^'\\]|''|\\.)*'|"(?:[^"\\]|""|\\.)*")|0x(?P<hex_>[0-9a-fA-F]+)(?![\w$\x80-\U0010ffff])
-    |b'(?P<bits>[01]*)'|(?<=[\w$`"\x80-\U0010ffff])(?P<dot>\.)"""
+    rf"""/\*M?!\d*|\*/|/\*.*?\*/|(?:\#|--\s)[^\n]*|(?P<name>`(?:[^`]|``)*`)
+    |(?P<text>'(?:[^'\\]|''|\\.)*'|"(?:[^"\\]|""|\\.)*")|0x(?P<hex_>[0-9a-fA-F]+)(?!{NAME_CHARACTER})
+    |b'(?P<bits>[01]*)'|(?<={NAME_CHARACTER}|[`"])(?P<dot>\.)"""
     + _COMMON,
     re.DOTALL | re.VERBOSE,
 )

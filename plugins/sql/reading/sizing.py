@@ -7,11 +7,11 @@ It measures the rows themselves. The statistics of a server may be missing or st
 import math
 
 from collect_node.plugin import CollectRequest
-from plugins.files.reading.source import MAX_SHARDS
 from plugins.sql.database import ALIAS, Database
 from plugins.sql.reading.keyset import Keyset
 from plugins.sql.reading.relation import Relation, guard_reads
 
+MAX_SHARDS = 1024
 MIN_ROWS_TO_SHARD = 10_000
 """Rows. If the request names no size for a shard, a table with fewer is one shard."""
 SAMPLE_ROWS = 50
