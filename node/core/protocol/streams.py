@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Since
 from node.core.protocol.jobs import Job, TaskPast
-from state.facts import StreamPlan, StreamState, make_publish_key, split_shard_key
+from state.facts import StreamPlan, StreamState, make_publish_key, make_shard_key, split_shard_key
 
 
 def narrow_job(job: Job, stream: StreamPlan, state: StreamState | None) -> Job:
@@ -38,7 +38,11 @@ def _narrow_positions(positions: dict[str, Any], stream: StreamPlan) -> dict[str
     publish_key = make_publish_key(stream.name)
     if stream.refreshes or publish_key not in positions:
         return None
-    shards = ((*split_shard_key(key), position) for key, position in positions.items() if key != publish_key)
+
+    # Each of thousands of streams looks at the keys of all, so only the likely ones are split.
+    prefix = make_shard_key(stream.name, "")
+    likely_keys = [key for key in positions if prefix in key and key != publish_key]
+    shards = ((*split_shard_key(key), positions[key]) for key in likely_keys)
     return {key: position for name, key, position in shards if name == stream.name}
 
 
