@@ -335,6 +335,11 @@ class Postgresql(ServerDatabase):
                 await self.connection.execute(script)
         return not self.connection.is_in_transaction()
 
+    async def _fetch_scalar_chunk(self, queries: Sequence[str], values: Sequence[Any]) -> Sequence[Any]:
+        """Select a column for each query. The time to plan a UNION grows with the square of its parts."""
+        [row] = await self.fetch_rows("SELECT " + ", ".join(f"({query})" for query in queries), *values)
+        return row
+
     async def fetch_page(
         self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
     ) -> RowPage:
@@ -730,6 +735,12 @@ class PostgresqlReader(DigestingReader[Postgresql]):
         if column.kind == "binary":
             return f"decode({PLACEHOLDER}::text, 'base64')", value
         return f"{PLACEHOLDER}::text::{column.type}", str(value)
+
+    def select_length(self, column: Column) -> str:
+        """Count bytes, not characters. The server knows those of a large text without reading it."""
+        if column.kind == "binary":
+            return f"2.0 * octet_length({column.quoted})"  # COPY sends two digits for each byte
+        return f"octet_length({column.quoted}::text)"
 
     def build_sort_key(self, column: Column) -> SortKey:
         """Use the text of the value as its position, unless its JSON form is exact. The server casts it back."""

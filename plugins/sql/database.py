@@ -40,6 +40,8 @@ ROWID = "rowid"
 
 MAX_LOCK_RETRY_SECONDS = 3600.0
 """Seconds for which a shard that makes no progress keeps trying to get a lock."""
+SCALARS_PER_STATEMENT = 300
+"""SQLite allows 500 parts in a UNION."""
 MAX_GROUP_TABLES = 50
 """Tables of one transaction. Each needs about six locks, of which PostgreSQL has 6,400 for all sessions by default."""
 TIME_KINDS = ("date", "datetime", "timestamp")
@@ -478,6 +480,19 @@ class Database(abc.ABC):
     async def fetch_rows(self, statement: str, *values: Any) -> Sequence[Row]:
         """Fetch all rows of a small result."""
         return (await self.fetch_page(statement, values)).rows
+
+    async def fetch_scalars(self, queries: Sequence[SqlCondition]) -> list[Any]:
+        """Run many SELECTs in few statements. Each yields one value of the same type, or no row, which gives None."""
+        scalars = list[Any]()
+        for chunk in chunk_by_count(queries, SCALARS_PER_STATEMENT):
+            values = [value for query in chunk for value in query.values]
+            scalars += await self._fetch_scalar_chunk([query.text for query in chunk], values)
+        return scalars
+
+    async def _fetch_scalar_chunk(self, queries: Sequence[str], values: Sequence[Any]) -> Sequence[Any]:
+        """Select a row for each query. DuckDB would plan a column for each as a join, which takes seconds."""
+        statement = " UNION ALL ".join(f"SELECT {index}, ({query})" for index, query in enumerate(queries))
+        return [scalar for _, scalar in sorted(map(tuple, await self.fetch_rows(statement, *values)))]
 
     @abc.abstractmethod
     async def fetch_page(

@@ -32,8 +32,8 @@ async def is_same_table(source: PluginContext, sink: PluginContext, names: tuple
         return False
 
     with blame_endpoint("source"):
-        source_table_id = await _identify_table(source, schema, names[0])
-    return bool(source_table_id) and source_table_id == await _identify_table(sink, sink_schema, names[1])
+        source_table_id = await _identify_source_table(source, schema, names[0])
+    return bool(source_table_id) and source_table_id == await _identify_sink_table(sink, sink_schema, names[1])
 
 
 def _find_file_schema(schema: str | None, name: str) -> str:
@@ -48,8 +48,8 @@ async def is_other_place(source: PluginContext, sink: PluginContext) -> bool:
         return False  # `is_same_table` needs no statement
 
     with blame_endpoint("source"):
-        read = await _identify_table(source, source.options.schema, "")
-    written = await _identify_table(sink, sink.options.schema, "")
+        read = await _identify_source_table(source, source.options.schema, "")
+    written = await _identify_sink_table(sink, sink.options.schema, "")
     if not (read and written):
         return False
 
@@ -58,6 +58,12 @@ async def is_other_place(source: PluginContext, sink: PluginContext) -> bool:
     return read != written if names_schemas else read[:-1] != written[:-1]
 
 
-async def _identify_table(context: PluginContext, schema: str | None, name: str) -> tuple[object, ...]:
+async def _identify_source_table(context: PluginContext, schema: str | None, name: str) -> tuple[object, ...]:
     async with await connect_database(context) as db:
+        return await db.catalog.identify_table(schema, name)
+
+
+async def _identify_sink_table(context: PluginContext, schema: str | None, name: str) -> tuple[object, ...]:
+    # No rows are read. With these settings, the pool has the connection that has just inspected the sink.
+    async with await connect_database(context, allow_hidden_rows=True) as db:
         return await db.catalog.identify_table(schema, name)

@@ -303,6 +303,12 @@ class _Load:
         written = mark_newest_rows(commit.shard, commit.batches)
         return list_candidates({PUBLISHED_MARKS: self.state.marks, commit.shard.shard: written}, commit.run.generation)
 
+    def keeps_marks(self, candidates: list[RowMark]) -> bool:
+        """Check that the run has only written its newest rows again, as it does for a table without changes."""
+        may_delete_rows = self.sweeps or self.kind is not WriteKind.ADD or not self.schemas.is_plain
+        removes_keys = any(batch.removes for batch in self.commits[0].batches)
+        return candidates == list(self.state.marks) and not (may_delete_rows or removes_keys)
+
     async def may_share_table(self) -> bool:
         """Check that the other tasks of the table admit this one, and need not learn of lost or overwritten rows."""
         commit = self.commits[0]
@@ -666,6 +672,7 @@ class GroupCommit:
         rows = {**self._rows, **await self._count_parts(changed)}
 
         candidates = {load: load.list_mark_candidates() for load in own if load.changes_rows}
+        candidates = {load: marks for load, marks in candidates.items() if not load.keeps_marks(marks)}
         for load, states in (await self._look_up_marks(candidates, rows)).items():
             marks = confirm_marks(candidates[load], states)
             if marks != list(load.state.marks):

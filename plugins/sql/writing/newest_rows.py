@@ -5,7 +5,6 @@ import contextlib
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from collect_node.grouping import chunk_by_count
 from collect_node.plugin.values import convert_value
 from plugins.sql.database import (
     EVERY_ROW,
@@ -31,8 +30,6 @@ from plugins.tables.row_marks import (
     list_candidates,
 )
 
-LOOKUPS_PER_STATEMENT = 300
-"""SQLite allows 500 parts in a UNION."""
 _ROW_STATES: dict[int | None, RowState] = {1: "present", 0: "changed", None: "missing"}
 
 
@@ -59,22 +56,20 @@ class MarkedRows(NamedTuple):
 async def look_up_marks(db: Database, tables: Sequence[MarkedRows]) -> list[list[RowState]]:
     """Return the state of each mark of each table. Many tables share a statement."""
     states: list[list[RowState]] = [["unknown"] * len(table.marks) for table in tables]
-    selects = []
+    lookups = {}
     for table_index, table in enumerate(tables):
         for mark_index, mark in enumerate(table.marks):
             if lookup := await _build_lookup(db, table, mark):
-                selects.append(SqlCondition(f"SELECT {table_index}, {mark_index}, {lookup.text}", lookup.values))
+                lookups[table_index, mark_index] = lookup
 
-    for chunk in chunk_by_count(selects, LOOKUPS_PER_STATEMENT):
-        statement = " UNION ALL ".join(select.text for select in chunk)
-        values = [value for select in chunk for value in select.values]
-        for table_index, mark_index, matched in await db.fetch_rows(statement, *values):
-            states[table_index][mark_index] = _ROW_STATES[matched]
+    matches = await db.fetch_scalars(list(lookups.values()))
+    for (table_index, mark_index), matched in zip(lookups, matches, strict=True):
+        states[table_index][mark_index] = _ROW_STATES[matched]
     return states
 
 
 async def _build_lookup(db: Database, table: MarkedRows, mark: RowMark) -> SqlCondition | None:
-    """Build a subquery that returns a key of `_ROW_STATES`. None: it would scan a large table, or cannot be built."""
+    """Build a query that returns a key of `_ROW_STATES`. None: it would scan a large table, or cannot be built."""
     schemas = table.schemas
     described = await schemas.describe_table(table.name)
     if described is None or not (table.is_small or _has_index(db, described, mark, schemas.scope.column)):
@@ -88,7 +83,7 @@ async def _build_lookup(db: Database, table: MarkedRows, mark: RowMark) -> SqlCo
     where = join_and([schemas.own_rows, key])
     rows = f"FROM {schemas.quote_table(table.name)} WHERE {where.text} LIMIT 1"
     return SqlCondition(
-        f"(SELECT CASE WHEN {same_value.text} THEN 1 ELSE 0 END {rows})", (*same_value.values, *where.values)
+        f"SELECT CASE WHEN {same_value.text} THEN 1 ELSE 0 END {rows}", (*same_value.values, *where.values)
     )
 
 

@@ -470,7 +470,7 @@ class SqlSink(
 
     async def read_definitions(self) -> Definitions:
         table = None if STREAM_PLACEHOLDER in self.options.table else self.options.table
-        async with await connect_sink_reader(self.context) as db:
+        async with await connect_sink_reader(self.context, allow_hidden_rows=True) as db:
             return await read_selected_definitions(db, self.options.schema, table)
 
     async def list_copies(self, task: str) -> Sequence[str]:

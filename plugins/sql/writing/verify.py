@@ -18,7 +18,7 @@ import msgspec
 from collect_node.plugin import Permanent, Position, SinkContext
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from collect_node.plurals import format_count
-from plugins.sql.database import PLACEHOLDER, Database
+from plugins.sql.database import PLACEHOLDER, Database, SqlCondition
 from plugins.sql.writing.newest_rows import (
     MarkedRows,
     find_highest_value,
@@ -214,11 +214,7 @@ class SqlVerifier(SinkPart):
 
 
 async def count_rows(db: Database, schema: str | None, names: Sequence[str]) -> dict[str, int]:
-    """Count up to `MAX_VERIFIED_ROWS` rows of each table, in one statement."""
-    counts = [
-        f"SELECT {index}, COUNT(*) FROM (SELECT 1 AS one FROM {db.quote_table(schema, name)} "
-        f"LIMIT {MAX_VERIFIED_ROWS}) AS first_rows"
-        for index, name in enumerate(names)
-    ]
-    rows = await db.fetch_rows(" UNION ALL ".join(counts)) if counts else ()
-    return {names[index]: int(count) for index, count in rows}
+    """Count up to `MAX_VERIFIED_ROWS` rows of each table. Many tables share a statement."""
+    first_rows = [f"SELECT 1 AS one FROM {db.quote_table(schema, name)} LIMIT {MAX_VERIFIED_ROWS}" for name in names]
+    queries = [SqlCondition(f"SELECT COUNT(*) FROM ({rows}) AS first_rows") for rows in first_rows]
+    return dict(zip(names, map(int, await db.fetch_scalars(queries)), strict=True))

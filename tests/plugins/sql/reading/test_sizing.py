@@ -58,3 +58,9 @@ async def test_files_are_measured_too(tmp_path: Path, width: int, shards: int) -
 async def test_a_column_counts_if_only_new_rows_fill_it(base: ScratchDatabase) -> None:
     base.run(*build_table(5000, empty_rows=ROWS // 2))
     assert await count_shards(Path(), url=base.url, table="t") == 4
+
+
+async def test_compressed_bytes_count_with_their_full_length(postgres: ScratchDatabase) -> None:
+    rows = f"SELECT id, repeat('x', 5000)::bytea FROM generate_series(0, {ROWS - 1}) AS id"
+    postgres.run("CREATE TABLE t (id int PRIMARY KEY, body bytea)", f"INSERT INTO t {rows}")
+    assert await count_shards(Path(), url=postgres.url, table="t") == 4
