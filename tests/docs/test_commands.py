@@ -239,9 +239,9 @@ def _browser(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     assert loaded
 
 
-def _write_contexts(page: Path, nodes: list[RunningNode]) -> None:
-    """The file of the page, with our addresses. A mesh that it lacks is added."""
-    (text,) = read_blocks(page, "toml")
+def _write_contexts(nodes: list[RunningNode]) -> None:
+    """The file of the guide, with our addresses. A mesh that it lacks is added."""
+    (text,) = read_blocks(DOCS / "meshes.md", "toml")
     (folder := Path("home/.config/collect")).mkdir(parents=True)
     for node in nodes:
         (folder / f"{node.name}.token").symlink_to(node.app.api_token.path)
@@ -254,7 +254,6 @@ def _write_contexts(page: Path, nodes: list[RunningNode]) -> None:
 @pytest.fixture
 def reader(
     _host: None,
-    pages: list[Path],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -269,8 +268,7 @@ def reader(
         }
         lab = stack.enter_context(closing(RunningNode(tmp_path, "lab", settings=backup)))
         production = stack.enter_context(closing(RunningNode(tmp_path, "production")))
-        (page,) = (page for page in pages if "[contexts." in page.read_text())
-        _write_contexts(page, [lab, production])
+        _write_contexts([lab, production])
         monkeypatch.setenv("COLLECT_URL", lab.url)
         for node in (lab, production):
             node.run(wait_until_ready(node.app))
