@@ -42,6 +42,7 @@ EXCERPT_CHARS = 200
 MAX_PARAMS_CHARS = 100
 """A longer list of parameters would push the remedy out of an error message."""
 
+_COOKIE_VALUE = re.compile(r"=([^;\s]+)")
 _COUNT = re.compile(r"[0-9]{1,9}")
 _LINK = re.compile(r'<([^>]*)>((?:[^,<"]|"(?:[^"\\]|\\.)*")*)')
 _PARAMETER = re.compile(r';\s*([^\s=;,"]+)\s*(?:=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s;,"]*)))?')
@@ -104,7 +105,7 @@ class HttpRequest(msgspec.Struct, frozen=True, kw_only=True):
             word
             for name, value in (*self.url.query.items(), *self.headers.items())
             if rate_credential(name, value, in_request=True) >= Certainty.POSSIBLE
-            for word in value.split()
+            for word in (*value.split(), *_COOKIE_VALUE.findall(value))
         )
         return mask_text(text, frozenset(word for word in words if len(word) >= MIN_LENGTH_IN_DATA))
 

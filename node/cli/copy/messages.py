@@ -62,7 +62,7 @@ ARGUMENT_WORDING = COMMAND_WORDING | {
     "tls-cert": "?sslcert=FILE&sslkey=FILE in a database URL, or `collect connections add`",
     "tls-on": "set sslmode=require in the URL",
     "tls-required": "turn on TLS on the server, or change the URL's sslmode",
-    "http-login": "put the user and the password into the URL or ~/.netrc, or a token into `collect connections add`",
+    "http-login": 'put the user and the password into the URL or ~/.netrc, or add -H "Authorization: Bearer $TOKEN"',
     "s3-keys": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY or ~/.aws/credentials",
     "s3-region": "set AWS_REGION",
     "azure-key": "AZURE_STORAGE_KEY or the other credential",
@@ -105,7 +105,8 @@ def format_problems(items: Sequence[ProblemItem], file: str) -> str:
             lines.append(f"{key} is missing; add --set {key}=VALUE")
             continue
 
-        if item.value not in (None, "***"):  # "***" stands for a hidden credential
+        # "***" stands for a hidden credential. A text in place of a table, such as `auth`, may contain one too.
+        if item.value not in (None, "***") and item.code != "structure":
             label += f" {shown}"
         parts = [f"{label}: {item.message}"]
         if not file and item.code == "structure":  # a table or a list was expected, which --set takes as JSON

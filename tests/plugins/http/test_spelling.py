@@ -129,3 +129,9 @@ async def test_an_error_shows_the_request_without_its_values(api: FakeApi, optio
     with pytest.raises(Permanent) as caught:
         await api.collect_ids(url=f"{url}?pin=1234&dG9rZW4=", records="rows", **options)
     assert str(caught.value) == f"GET {url} (page 3; parameters: {shown}): 409 Conflict"
+
+
+async def test_an_error_masks_a_single_cookie(api: FakeApi) -> None:
+    api.handler = respond_with(lambda: web.Response(status=403, text="session canary-123456 has expired"))
+    with pytest.raises(Permanent, match=r"session \*\*\* has expired"):
+        await api.collect_batches(headers={"Cookie": "sid=canary-123456; lang=en"})

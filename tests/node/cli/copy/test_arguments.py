@@ -170,3 +170,15 @@ def test_toml_in_a_setting_is_refused_with_an_example_that_works(
     assert run_command([*command, "--set", *more]) == 2
     _, example = capsys.readouterr().err.split("write it as JSON, such as ")
     assert run_command([*command, *shlex.split(example.splitlines()[0])]) == 0
+
+
+@pytest.mark.parametrize("setting", ['source.auth={type="bearer",token="canary"}', "source.headers=X-Key: canary"])
+def test_a_malformed_table_is_not_repeated(
+    setting: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("os.environ", {"HOME": str(Path.home())})
+    monkeypatch.setattr("node.tuning.tune_interpreter", lambda: None)
+    assert run_command(["copy", "http://127.0.0.1:1/a", "b.jsonl", "--save", "t.toml", "--set", setting]) == 2
+    error = capsys.readouterr().err
+    assert "write it as JSON" in error
+    assert "canary" not in error
