@@ -295,7 +295,10 @@ class AuthSession:
 
     def _read_grant(self, response: HttpResponse) -> Credentials:
         token = self._extract_token(response, self._auth.token_path or "access_token")
-        lifetime = float(Selector("expires_in").extract_value(response) or "inf")
+        try:
+            lifetime = float(Selector("expires_in").extract_value(response) or "inf")
+        except (TypeError, ValueError):  # such as "1h"; the token is then renewed after a 401
+            lifetime = float("inf")
         grant = _build_bearer(token, self._clock() + lifetime)
         return msgspec.structs.replace(grant, margin=min(RENEWAL_MARGIN, lifetime / 4))
 

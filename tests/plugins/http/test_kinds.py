@@ -161,7 +161,8 @@ async def test_parameters_may_be_numbers_and_lists(api: FakeApi) -> None:
 # ---- signing in
 
 
-async def test_a_token_is_fetched_once_and_again_after_a_401(api: FakeApi) -> None:
+@pytest.mark.parametrize("lifetime", [3600, "1h"])
+async def test_a_token_is_fetched_once_and_again_after_a_401(api: FakeApi, lifetime: int | str) -> None:
     """Page 2 refuses the first token. The run goes on there with a new one."""
     tokens: list[dict[str, str]] = []
 
@@ -169,7 +170,7 @@ async def test_a_token_is_fetched_once_and_again_after_a_401(api: FakeApi) -> No
         if request.path == "/token":
             assert request.headers["Authorization"] == "Basic bWU6Y2FuYXJ5"
             tokens.append(dict(await request.post()))  # type: ignore[arg-type]
-            return web.json_response({"access_token": f"t{len(tokens)}", "expires_in": 3600})
+            return web.json_response({"access_token": f"t{len(tokens)}", "expires_in": lifetime})
         page = int(request.query["page"])
         if request.headers["Authorization"] != f"Bearer t{min(page, 2)}":
             return web.json_response({"error": "expired"}, status=401)
