@@ -68,6 +68,12 @@ def build_stream_source(spec: TaskSpec, name: str) -> PluginTable:
     source = _apply_defaults(spec, name) | {"stream": name}
     named = [_apply_defaults(spec, parent) for parent in _list_parent_names(spec, name)]
     if named:
+        if _TIME_BOUND.search(str(source.get("headers"))):  # the plugin sends these headers to the parents too
+            raise InvalidOption(
+                "parent",
+                "cannot list all its rows, because it would get this table's header with {since} or {until}",
+                remedy='remove that header, or accept it by writing the request, as in parent = {url = "/issues"}',
+            )
         unnamed = named[0].get("parent", [])
         requests = [*(unnamed if isinstance(unnamed, list) else [unnamed]), *named]
         source["parent"] = [_build_parent_request(request) for request in requests]

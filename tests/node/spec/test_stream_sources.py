@@ -112,6 +112,7 @@ def test_no_url_leads_to_another_origin(source: dict[str, Any]) -> None:
         ({"url": "/x"}, {"source": API | {"timeout": 0}}, "^/source/timeout: is not positive$"),
         ({"parent": "y"}, {}, "not in .streams"),
         ({"parent": "x"}, {}, "a parent of itself"),
+        ({"url": "/{parent.id}", "parent": "other", "headers": {"If-Modified-Since": "{since}"}}, {}, "all its rows"),
         ({}, {}, "has no endpoint"),
         ({"url": "/x?token=abc"}, {}, "credential token in clear text"),
         ({"connection": "api"}, {}, "the same for all endpoints"),
