@@ -2,6 +2,9 @@
 
 A choice is a plain option, so the pages are then read and checked as if the task had stated it. It is made at a first
 page, and holds for the rest of the run: for later parents and windows and, through the position, after a restart.
+
+A list of a usual page size that says nothing of further pages may be complete, or cut off. If no request tells which,
+that is a note and not a warning, because most such lists are complete.
 """
 
 import asyncio
@@ -27,8 +30,9 @@ from plugins.http.template import PAGING_PLACEHOLDERS, find_placeholders
 
 MAX_DOUBTFUL_CONVENTIONS = 3
 """The conventions to try if a page only looks full, or if an uncertain hint comes again for another parent."""
-MIN_SUSPECT_ROWS = 100
-"""A page of this size seldom looks full by chance, so all conventions are tried, and a failure is mentioned."""
+MIN_LARGE_PAGE = 100
+"""A page with this many rows seldom looks full by chance, so all conventions are tried."""
+_PAGING_VALUES = '"{page}", "{page:0}" or "{offset}"'
 
 
 def add_options(endpoint: Endpoint, options: Mapping[str, Any]) -> Endpoint:
@@ -72,8 +76,8 @@ class Choices:
         self._link = ""
         """Where the pages have the link to the next one, if they do. Following it needs no option."""
         self._link_option: str | None = None
-        self._suspect_rows = 0
-        """The size of a page that looks cut off, although no way to a second one was found."""
+        self._doubt = ""
+        """The note on a page that looks cut off, although no way to a second one was found."""
         self.has_unusual_link = False
         self.advice = ""
         self.set_options({})
@@ -88,7 +92,7 @@ class Choices:
     def plain_options(self) -> dict[str, Any]:
         return {**self.options, "next": self._link_option} if self._link_option else self.options
 
-    def list_labels(self) -> list[str]:
+    def list_labels(self, *, with_doubts: bool) -> list[str]:
         labels = []
         if "records" in self.options:
             labels.append(f"rows: {self.options['records']}")
@@ -98,8 +102,8 @@ class Choices:
             pages = f"{pages} as {name}" if pages else f"{name}={placeholder}"
         if pages:
             labels.append(f"pages: {pages}")
-        elif self._suspect_rows:
-            labels.append(f"pages: found only one, but its {self._suspect_rows:,} rows may be a limit of the API")
+        elif self._doubt and with_doubts:
+            labels.append(self._doubt)
         return labels
 
     def has_no_rows(self, response: HttpResponse) -> bool:
@@ -142,8 +146,11 @@ class Choices:
                 code="columns",
             )
 
-    async def choose_paging(self, first: Sample, fetch: FetchSample) -> HttpResponse | None:
-        """Choose how to continue a first page, unless that is settled. Returns the second page if it was requested."""
+    async def choose_paging(self, first: Sample, fetch: FetchSample | None) -> HttpResponse | None:
+        """Choose how to continue a first page, unless that is settled. Returns the second page if it was requested.
+
+        `fetch`: None if no trial requests may be sent.
+        """
         async with self._searching:
             if self._link or self.advice or not self.paging.is_unstated or first.content.is_whole_document:
                 return None
@@ -157,16 +164,45 @@ class Choices:
                 return None
 
             hint = envelope.find_promise() or envelope.find_token()
-            if response.request.method != "GET":  # another request may have side effects
-                if hint is not None:
-                    self._write_advice(first, envelope)
-                return None
-
-            self._longest = max(self._longest, content.count)
+            if content.count > self._longest:
+                self._longest = content.count
+                self._doubt = ""  # the size of an earlier page was not the limit
             is_full = content.count == self._longest and looks_full(response, content, envelope)
             if hint is None and (not is_full or asks_for_one_page(response)):
                 return None
-            return await self._search(first, fetch, envelope, hint)
+
+            if fetch is not None:
+                return await self._search(first, fetch, envelope, hint)
+            if hint is None:
+                self._note_full_page(first)
+            elif response.request.method != "GET":
+                self._write_advice(first, envelope)
+            return None
+
+    def _note_full_page(self, first: Sample) -> None:
+        response, content = first
+        if asks_for_count(response, content.count):
+            return
+
+        if is_graphql_request(response.request):
+            remedy = "ask for its pageInfo"
+        else:
+            place = "body" if isinstance(self._stated.body, dict) else "params"
+            remedy = f"set {place}.NAME to {_PAGING_VALUES}"
+        self._doubt = (
+            f"pages: found only one, but its {content.count:,} rows may be a limit of the API "
+            f'(if it has more, {remedy}, otherwise set next = "")'
+        )
+
+    async def _report_failed_search(self, first: Sample, prober: Prober) -> None:
+        if parameter := await prober.find_effective_parameter():
+            self._warn(
+                f"rows may be missing: the parameter {parameter} brings other rows, but they do not exactly continue "
+                f"the first page; set it in params to {_PAGING_VALUES}, as the API expects. If the first page is "
+                'enough, set next = ""'
+            )
+        elif not prober.has_found_end:
+            self._note_full_page(first)
 
     def _write_advice(self, first: Sample, envelope: Envelope) -> None:
         conventions = list_conventions(*first, envelope, self.path)
@@ -184,17 +220,17 @@ class Choices:
         conventions = [
             each for each in conventions if response.request.url.query.get(each.parameter, "0") in ("0", "1")
         ]
-        is_suspect = hint is None and content.count >= MIN_SUSPECT_ROWS
         is_certain = hint is not None and hint.certain
-        is_first_doubt = (hint is not None or is_suspect) and not self._has_searched
+        is_first_doubt = (hint is not None or content.count >= MIN_LARGE_PAGE) and not self._has_searched
         if not is_certain and not is_first_doubt:
             conventions = conventions[:MAX_DOUBTFUL_CONVENTIONS]
         self._has_searched = True
 
-        proof = await Prober(first, fetch).find_convention(conventions)
+        prober = Prober(first, fetch)
+        proof = await prober.find_convention(conventions)
         if proof is None:
-            if is_suspect and not asks_for_count(response, content.count):
-                self._suspect_rows = content.count
+            if hint is None:  # otherwise the paginator reports it
+                await self._report_failed_search(first, prober)
             return None
 
         options = proof.convention.options

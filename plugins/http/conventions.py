@@ -87,8 +87,9 @@ def list_conventions(
 
 def looks_full(response: HttpResponse, content: PageContent, envelope: Envelope) -> bool:
     """Check whether a response that says nothing of further pages has just as many rows as a page would."""
-    is_file = response.format != "json" or response.headers.get("Accept-Ranges") == "bytes"
-    if is_file or envelope.is_complete or content.count < 2:
+    # `Accept-Ranges` alone does not mark a file: caches and some frameworks add it to every response.
+    is_file = response.headers.get("Accept-Ranges") == "bytes" and "Last-Modified" in response.headers
+    if is_file or response.format != "json" or envelope.is_complete or content.count < 2:
         return False
 
     sizes = {

@@ -72,6 +72,7 @@ class EndpointReader:
         self.choices = Choices(endpoint, client.context.warn)
         self._written_links: dict[str, str] = {}
         """The links to the next pages as the server wrote them, by their form in a position."""
+        self._has_repeated_probe = False
         self.is_paging_unstated = self.choices.paging.is_unstated
         self.placeholders = endpoint.placeholders
         self.repeatable = endpoint.method == "GET"
@@ -103,8 +104,10 @@ class EndpointReader:
         choices.check_page(response, content)
 
         second = None
-        if not state and self._is_at_home(response.request.url):
-            second = await choices.choose_paging(Sample(response, content), functools.partial(self._probe, values))
+        if not state:
+            may_probe = self.repeatable and self._is_at_home(response.request.url)
+            probe = functools.partial(self._probe, values) if may_probe else None
+            second = await choices.choose_paging(Sample(response, content), probe)
         page = self._build_page(state, values, Sample(response, content))
         page.next_response = second
         await store_response(self._client.context, response)
@@ -147,6 +150,9 @@ class EndpointReader:
         waited = 0.0
         while True:
             response = await self._request_page(endpoint, Paginator(endpoint), state, values)
+            if response.status == HTTPStatus.INTERNAL_SERVER_ERROR and not self._has_repeated_probe:
+                self._has_repeated_probe = True  # a transient error must not pass for an unknown parameter
+                continue
             try:
                 return self._read_sample(response)
             except Retryable as error:

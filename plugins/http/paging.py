@@ -121,7 +121,8 @@ class RepeatGuard:
 class Paginator:
     """How the pages of one endpoint follow each other. `kind`: page, offset, cursor, url, or once for a single page.
 
-    `is_chosen`: the task has not stated the parameter, so nobody has looked at how the server ends its pages.
+    `is_chosen`: the source has chosen the parameter. The task then has no rule for the end of the pages, so a 404 or
+    the first page again also counts as the end.
     """
 
     def __init__(self, endpoint: Endpoint, *, is_chosen: bool = False) -> None:

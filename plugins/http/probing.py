@@ -46,13 +46,15 @@ FetchSample = Callable[[Convention, PageState], Awaitable[Sample | None]]
 
 
 class Prober:
-    """One search for the page after `first`."""
+    """One search for the page after `first`. `has_found_end`: the server knows page numbers, and page 2 is empty."""
 
     def __init__(self, first: Sample, fetch: FetchSample) -> None:
         self._first = first
         self._rows = first.rows
         self._fetch = fetch
         self._trials = 0
+        self._effective_parameter = ""
+        self.has_found_end = False
 
     async def find_convention(self, conventions: Iterable[Convention]) -> Proof | None:
         tests = {
@@ -69,9 +71,26 @@ class Prober:
                 return proof
         return None
 
+    async def find_effective_parameter(self) -> str:
+        """After a failed search, name a parameter that has brought other rows nevertheless; "" if none has.
+
+        Its test may have failed because a row was added meanwhile, or because a pinned row is on every page.
+        """
+        if not self._effective_parameter:
+            return ""
+        again = await self._fetch(Convention("link"), {})  # live data has other rows without the parameter too
+        return self._effective_parameter if again is not None and self._is_mostly_known(again) else ""
+
     async def _request_page(self, convention: Convention, state: PageState) -> Sample | None:
         self._trials += 1
-        return await self._fetch(convention, state)
+        sample = await self._fetch(convention, state)
+        if sample is not None and not self._effective_parameter and not self._is_mostly_known(sample):
+            self._effective_parameter = convention.parameter
+        return sample
+
+    def _is_mostly_known(self, sample: Sample) -> bool:
+        rows = set(sample.rows)
+        return not rows or len(rows.intersection(self._rows)) > len(rows) / 2
 
     def _is_new(self, sample: Sample) -> bool:
         return bool(sample.content.entries) and set(self._rows).isdisjoint(sample.rows)
@@ -85,10 +104,14 @@ class Prober:
             page_zero = await self._request_page(convention, {"page": 0})
             if page_zero is not None and page_zero.rows == self._rows:
                 return Proof(convention._replace(first=0), page_one)
-        elif page_one.rows == self._rows:
+        elif page_one.rows and self._is_mostly_known(page_one):
             page_two = await self._request_page(convention, {"page": 2})
-            if page_two is not None and self._is_new(page_two):
+            if page_two is None or page_one.rows != self._rows:  # no proof, but see `find_effective_parameter`
+                return None
+            if self._is_new(page_two):
                 return Proof(convention._replace(first=1), page_two)
+            if not page_two.rows:
+                self.has_found_end = True
         return None
 
     async def _test_offset(self, convention: Convention) -> Proof | None:

@@ -100,6 +100,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
         )
         self._host = None if home is None else home.host
         self._choices = [level.choices for level in levels]
+        self._has_unread_pages = False
 
     @property
     def chosen_options(self) -> dict[str, Any]:
@@ -108,7 +109,8 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
 
     def describe_choices(self) -> str:
         """Name the choices so far, as in "rows: results; pages: next"; "" if there are none."""
-        *parents, own = (choices.list_labels() for choices in self._choices)
+        # Doubts wait for the end, because a later parent or window may settle them.
+        *parents, own = (choices.list_labels(with_doubts=not self._has_unread_pages) for choices in self._choices)
         return "; ".join([*own, *(f"parent {label}" for labels in parents for label in labels)])
 
     list_open_forms = staticmethod(list_open_forms)
@@ -185,7 +187,8 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
                 if selection.is_open_ended:  # an incremental run, whose highest value becomes the next cursor
                     selection.cap_cursor(batch, None if is_snapshot else began, now)
 
-                if batch.end is not DONE:
+                self._has_unread_pages = batch.end is not DONE
+                if self._has_unread_pages:
                     batch.end = {**batch.end, **self._build_run_state(selection, began)}
                     if resumes_choices or any(each.options or each.has_unusual_link for each in self._choices):
                         batch.end = [NEEDS_CHOICES, batch.end]

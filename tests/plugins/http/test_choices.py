@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from collect_node.plugin import Batch, Permanent
+from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, ShardPlan
 from tests.plugins.http_server import FakeApi, respond_with, serve_api
 
 Rows = list[dict[str, Any]]
@@ -386,6 +386,107 @@ async def test_a_large_round_page_is_continued_or_mentioned(api: FakeApi, parame
         assert "100 rows may be a limit" in source.describe_choices()
     else:
         assert list_rows(await api.collect_batches()) == server.rows
+
+
+async def collect_notes(api: FakeApi, **options: Any) -> str:
+    """Return what the source says of its choices after each batch, as a run collects it."""
+    source = await api.make_source(**options)
+    context = CollectContext(request=CollectRequest(task="t", run="r"), shard=ShardPlan(key="0"))
+    return "".join([source.describe_choices() async for _ in source.collect(context)])
+
+
+@pytest.mark.parametrize("size", [10, 20, 25, 30, 50])
+@pytest.mark.parametrize(("place", "options"), [("params", {}), ("body", {"method": "POST", "body": {}})])
+async def test_a_list_that_may_be_cut_off_gets_a_note(
+    api: FakeApi, size: int, place: str, options: dict[str, Any]
+) -> None:
+    server = Server(Paging("seite", "page", lambda *_: {}), "bare", count=65, size=size)
+    api.handler = server.answer
+    assert re.search(rf'{size} rows may be a limit.* {place}\.NAME .*next = ""', await collect_notes(api, **options))
+
+    assert await collect_notes(api, next="", **options) == ""
+    assert list_rows(await api.collect_batches(**options | {place: {"seite": "{page}"}})) == server.rows
+    assert not api.warnings
+
+
+async def test_a_full_graphql_connection_without_page_info_gets_a_note(api: FakeApi) -> None:
+    api.handler = respond_with(lambda: web.json_response({"data": {"orders": {"nodes": ROWS * 50}}}))
+    assert "ask for its pageInfo" in await collect_notes(api, method="POST", body={"query": "{orders{nodes{id}}}"})
+
+
+async def test_a_full_page_at_another_origin_gets_a_note_and_no_trials(api: FakeApi) -> None:
+    async with serve_api() as other:
+        other.handler = Server(PAGINGS["page, no hint"], "bare").answer
+        api.handler = respond_with(lambda: web.Response(status=301, headers={"Location": other.build_url()}))
+        assert "10 rows may be a limit" in await collect_notes(api)
+        assert len(other.requests) == 1
+
+
+@pytest.mark.parametrize("count", [10, 100])
+async def test_an_empty_second_page_leaves_no_doubt(api: FakeApi, count: int) -> None:
+    api.handler = Server(PAGINGS["page, no hint"], "bare", count, size=count).answer
+    assert await collect_notes(api) == ""
+    assert not api.warnings
+
+
+@pytest.mark.parametrize(("last", "is_noted"), [(11, False), (9, True)])
+async def test_a_longer_list_of_a_later_parent_settles_the_doubt(api: FakeApi, last: int, is_noted: bool) -> None:
+    async def answer(request: web.Request) -> web.Response:
+        ids = [10, *range(7), last] if request.path == "/items" else range(int(request.path[1:]))
+        return web.json_response([{"id": number} for number in ids])
+
+    api.handler = answer
+    notes = await collect_notes(api, url=api.build_url("/{parent.id}"), parent={"url": api.build_url()})
+    assert notes.count("may be a limit") == is_noted
+
+
+@pytest.mark.parametrize("rejects", [False, True])
+@pytest.mark.parametrize(("parameter", "first_page"), [("page", 0), ("page", 1), ("offset", 0)])
+async def test_a_row_that_arrives_during_the_search_causes_no_silent_loss(
+    api: FakeApi, parameter: str, first_page: int, rejects: bool
+) -> None:
+    server = Server(PAGINGS[f"{parameter}, no hint"], "bare", first_page=first_page, rejects_unknown=rejects)
+
+    async def answer(request: web.Request) -> web.Response:
+        if len(api.requests) == 2:
+            server.rows.insert(0, {"id": 1})
+        return await server.answer(request)
+
+    api.handler = answer
+    await api.collect_batches()
+    (warning,) = api.warnings
+    assert f"the parameter {parameter} brings other rows" in warning
+
+
+@pytest.mark.parametrize("step", [1, 3, 10])
+async def test_live_data_without_pages_gives_no_warning(api: FakeApi, step: int) -> None:
+    api.handler = respond_with(lambda: web.json_response([{"id": step * len(api.requests) + n} for n in range(10)]))
+    assert len(await api.collect_ids()) == 10
+    assert not api.warnings
+
+
+@pytest.mark.parametrize("failing", [2, 3])
+async def test_one_server_error_does_not_end_the_search(api: FakeApi, failing: int) -> None:
+    server = Server(PAGINGS["page, no hint"], "bare")
+
+    async def answer(request: web.Request) -> web.Response:
+        return web.Response(status=500) if len(api.requests) == failing else await server.answer(request)
+
+    api.handler = answer
+    assert list_rows(await api.collect_batches()) == server.rows
+
+
+async def test_an_api_behind_a_cache_is_no_file(api: FakeApi) -> None:
+    headers = {"Accept-Ranges": "bytes"}
+    server = Server(Paging("page", "page", lambda *_: headers, in_headers=True), "bare")
+    api.handler = server.answer
+    assert list_rows(await api.collect_batches()) == server.rows
+
+    headers["Last-Modified"] = "Wed, 31 Jan 2024 10:00:00 GMT"
+    api.handler = respond_with(lambda: web.json_response(server.rows[:10], headers=headers))
+    api.requests.clear()
+    assert await collect_notes(api) == ""
+    assert len(api.requests) == 1
 
 
 @pytest.mark.parametrize("paging", ["cursor", "page, total", "relative link", "link object", "link", "Link"])
