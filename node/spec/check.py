@@ -54,7 +54,6 @@ from node.spec.credentials import (
 )
 from node.spec.effective import SpecShape, has_placed_sides
 from node.spec.fields import TransformStep, build_step, check_fields
-from node.spec.mixed_versions import warn_of_older_nodes
 from node.spec.model import SpecContext, split_path
 from node.spec.placeholders import CHECKED_OPTIONS, has_placeholders
 from node.spec.plugins import PluginChecker, describe_plugin_usage
@@ -383,7 +382,6 @@ class SpecChecker:
         if spec.steps and spec.sites is None:
             check_steps(spec, self.get_plugin_checker(spec), problems)
         problems.raise_if_invalid()
-        warn_of_older_nodes(spec, self._plugins, problems)
         return CheckedSpec(
             _encode_spec_within_limit(spec, problems), spec.tenant, spec.name, spec, tuple(problems.hints)
         )

@@ -345,6 +345,7 @@ class TaskControls:
         """Replace the task's spec."""
         task_file = decode_task(change.request, await read_body(change.request))
         spec = await self._submits.check_replacement(task_file, caller.tenant)
+        spec = await self._submits.check_older_nodes(spec, change.task)
         self._submits.require_sent_code([spec])
         async with self._submits.upstream.check_dependencies([spec]) as warnings:
             choice = await self._submits.homes.choose_home([spec], reserve=True)
