@@ -12,7 +12,7 @@ import msgspec
 from collect_node.schema.access import TenantPolicy
 from node.spec import units
 from node.spec.check import convert_value, is_struct, walk_type
-from node.spec.problems import SpecProblems, escape_pointer
+from node.spec.problems import MASK, SpecProblems, escape_pointer
 from node.spec.tenant_grants import owns_secret
 
 T_co = TypeVar("T_co", covariant=True)
@@ -21,6 +21,26 @@ WILDCARD_PART = re.compile(r"[A-Za-z0-9._:@-]{1,128}")
 """What may stand for the * of a key."""
 AMOUNT_PARSERS = {"duration": units.parse_duration, "size": units.parse_size, "rate": units.parse_rate}
 """The title of a type in `collect_node.schema` -> the parser for its text."""
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class SecretField:
+    """A field of a setting that not even admins can read. `sent_to`: the field with the address that receives it."""
+
+    name: str
+    sent_to: str
+
+    def mask_value(self, value: Any) -> Any:
+        has_secret = isinstance(value, dict) and value.get(self.name)
+        return value | {self.name: MASK} if has_secret else value
+
+    def restore_value(self, given: Any, current: Any) -> Any:
+        """Replace the mask by the secret of the `current` struct, unless it would then go to another address."""
+        is_masked = isinstance(given, dict) and given.get(self.name) == MASK
+        secret = getattr(current, self.name, "")
+        if is_masked and secret and given.get(self.sent_to) == getattr(current, self.sent_to):
+            return given | {self.name: secret}
+        return given
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -39,6 +59,7 @@ class Setting(Generic[T_co]):
     about: str
     check: Callable[[Any], object] | None = None
     private: bool = False
+    secret: SecretField | None = None
     title: str = ""
     drop_tenant: Callable[[str, Any, str], Any] | None = None
 

@@ -27,6 +27,10 @@ async def test_an_admin_signs_in_and_changes_a_setting(tmp_path: Path) -> None:
             await tab.wait_for_text("Revision 1 is in use on 1 of 1 node")
             await tab.wait_for_text("5 minutes")
             await tab.wait_for_text("Client secret: ***")
+            await tab.page.locator('[data-key="access.oidc"]').get_by_text("Edit").click()
+            assert await tab.page.get_by_label("Client secret").input_value() == "***"
+            await tab.click("Save")
+            await tab.wait_for_text("Nothing was changed.")
             await tab.page.locator('[data-key="limits.concurrency"]').get_by_text("Edit").click()
             await tab.page.get_by_label("Value").fill("3")
             await tab.page.get_by_label("Undo after").fill("1h")

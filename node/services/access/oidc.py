@@ -21,11 +21,12 @@ from yarl import URL
 from collect_node.plugin.hosts import is_loopback
 from collect_node.schema.access import LoginCode, LoginStart, Role
 from collect_node.schema.spec import Name, Seconds
-from node.config.setting import Setting
+from node.config.setting import SecretField, Setting
 from node.logs import get_logger
 from node.problems import Refused, build_refusal
 from node.runtime.settings import MeshSettings
 from node.spec.model import RequestBody
+from node.spec.problems import MASK
 
 T = TypeVar("T")
 log = get_logger(__name__)
@@ -81,6 +82,12 @@ def _require_tls(url: str) -> None:
         raise ValueError(f"{url[:200]!r} must begin with https://")
 
 
+def _check_provider(provider: OidcProvider) -> None:
+    _require_tls(provider.issuer)
+    if provider.client_secret == MASK:
+        raise ValueError(f'client_secret: "{MASK}" only keeps a stored secret of the same issuer; enter the secret')
+
+
 def _drop_role_rules(_name: str, provider: OidcProvider, tenant: str) -> OidcProvider | None:
     rules = [rule for rule in provider.rules if rule.tenant != tenant]
     return msgspec.structs.replace(provider, rules=rules) if rules else None
@@ -91,8 +98,9 @@ PROVIDER: Setting[OidcProvider | None] = Setting(
     OidcProvider,
     None,
     "The OpenID Connect provider with which people sign in, and the rules for their roles.",
-    check=lambda provider: _require_tls(provider.issuer),
+    check=_check_provider,
     private=True,
+    secret=SecretField(name="client_secret", sent_to="issuer"),
     title="Single sign-on",
     drop_tenant=_drop_role_rules,
 )

@@ -197,6 +197,7 @@ class SettingService(Service):
     ) -> Reply[SettingRevision]:
         who = change.caller.name
         expected = change.if_revision
+        values = {key: self._restore_secret(key, value) for key, value in values.items()}
         revision = self._settings.plan_update(values, who=who, lasts=lasts, if_revision=expected)
         _refuse_tenant_deletion(revision)
         await self._check_values_on_peers(values)
@@ -209,6 +210,14 @@ class SettingService(Service):
             after = {edit.key: edit.after for edit in edits}
             record_change(change.request, before, after)
         return self._add_etag(self._open_view(change.caller).describe_revision(revision))
+
+    def _restore_secret(self, key: str, value: Any) -> Any:
+        """Let a client send a value back as it was shown, with a mask in place of its secret."""
+        setting = self._settings.find_setting(key)
+        if setting is None or setting.secret is None:
+            return value
+        self._settings.refresh()
+        return setting.secret.restore_value(value, self._settings.get(setting, key.removeprefix(setting.prefix)))
 
     async def _list_node_revisions(self) -> list[NodeRevision]:
         answers = await self.host.ask_live_nodes(ReadAppliedRevision())

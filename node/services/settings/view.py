@@ -97,7 +97,10 @@ class SettingsView:
     def _decode_or_mask_value(self, key: str, text: bytes) -> Any:
         setting = self._settings.find_setting(key)
         visible = self._admin or text == UNSET or (setting is not None and not setting.private)
-        return msgspec.json.decode(text) if visible else MASK
+        if not visible:
+            return MASK
+        value = msgspec.json.decode(text)
+        return setting.secret.mask_value(value) if setting and setting.secret else value
 
     def _get_node_name(self, revision: Revision) -> str:
         entry = self._roster.get_entry(NodeId(revision.node))

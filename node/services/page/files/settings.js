@@ -46,10 +46,8 @@ const formatValue = (value, schema, definitions = schema?.$defs) => {
   if (typeof value === 'number') return formatNumber(value, resolved);
   if (typeof value === 'string') return value;
   if (Array.isArray(value)) return value.map((item) => formatValue(item, resolved.items, definitions)).join('; ');
-  const formatField = ([name, field]) => {
-    const isHidden = name === 'client_secret' && field; // admins may read it, but others may see their screen
-    return `${formatLabel(name)}: ${isHidden ? '***' : formatValue(field, resolved.properties?.[name], definitions)}`;
-  };
+  const formatField = ([name, field]) =>
+    `${formatLabel(name)}: ${formatValue(field, resolved.properties?.[name], definitions)}`;
   return Object.entries(value).map(formatField).join(', ') || 'Defaults';
 };
 
@@ -80,10 +78,14 @@ const describeChange = (all, { key, before, after }) => {
   return `${formatTitle(all, key)}: ${formatValue(before, schema)} → ${formatValue(after, schema)}`;
 };
 
+const hasMaskedSecret = (value) => Object.values(value ?? {}).includes('***');
+
 const changeSetting = async (all, key, value, expires = null) => {
   const body = JSON.stringify({ changes: { [key]: value }, expires });
   const { changes: [change] } = await ask('PATCH', '/v1/config', body);
   if (!change) return say('Nothing was changed.');
+  // The page never sees a secret, so only a rollback can bring back one that was replaced.
+  if (hasMaskedSecret(change.before) && !hasMaskedSecret(value)) return say(describeChange(all, change));
   const undo = { label: 'Undo', work: () => changeSetting(all, key, change.before) };
   return say(describeChange(all, change), { undo });
 };

@@ -14,6 +14,7 @@ from aiohttp import ClientSession, CookieJar
 from cryptography.hazmat.primitives.asymmetric import rsa
 from yarl import URL
 
+from collect_node import AsyncClient, ProblemError
 from collect_node.client.tokens import get_login_file
 from node.cli.app import run_command
 from node.cli.failures import FAILED, OK
@@ -66,6 +67,27 @@ async def test_later_commands_have_the_role_of_the_rule(
     assert "hush" not in capsys.readouterr().out
     assert await run_cli("access list") == FAILED
     assert (await run_cli("access logout"), await run_cli("access list")) == (OK, OK)
+
+
+@pytest.mark.costly
+@pytest.mark.usefixtures("provider")
+async def test_an_admin_edits_the_provider_without_seeing_its_secret(mesh: RunningNode) -> None:
+    key = "access.oidc"
+    async with AsyncClient(mesh.url) as client:
+        shown = (await client.get_setting(key)).value
+        assert not (await client.change_settings({key: shown})).changes
+        with pytest.raises(ProblemError, match="enter the secret"):
+            await client.change_settings({key: shown | {"issuer": "https://elsewhere.example.org"}})
+
+        edit = await client.change_settings({key: shown | {"expires": "1h"}})
+        removal = await client.change_settings({key: None})
+        with pytest.raises(ProblemError, match="enter the secret"):
+            await client.change_settings({key: shown})
+        rollback = await client.roll_back_settings(edit.revision)
+        answers = [shown, edit, removal, rollback, await client.list_settings(), await client.list_setting_revisions()]
+
+    assert "hush" not in str(answers)
+    assert await run_cli("access login --port 0") == OK  # the provider checks the secret
 
 
 @pytest.mark.costly
