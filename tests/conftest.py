@@ -26,7 +26,7 @@ from node.tuning import freeze_loaded_objects
 from plugins.files.stores import uploads
 from tests.support.distribution import distribute_tests
 from tests.support.event_loops import patch_event_loops
-from tests.support.outside_data import PARQUET_CORPUS, install_flights
+from tests.support.outside_data import EXPECTS_PARQUET_CORPUS, PARQUET_CORPUS, install_flights
 from tests.support.ports import NO_METADATA_SERVICE
 from tests.support.repetitions import IS_CAMPAIGN, is_campaign_case
 
@@ -131,7 +131,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
-    if not item.get_closest_marker("parquet_corpus"):  # no package has these files, so CI cannot install them
+    if EXPECTS_PARQUET_CORPUS or not item.get_closest_marker("parquet_corpus"):
         _fail_if_skipped(report)
     return report
 

@@ -183,7 +183,7 @@ async def test_intervals_are_text_and_durations_are_counts(tmp_path: Path) -> No
     assert task.select("v, to_microseconds(d)::VARCHAR", "ORDER BY v") == [("P14M3DT1.5S", None), (None, "-838:59:59")]
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parquet_corpus
 @pytest.mark.parametrize(
     "file",
