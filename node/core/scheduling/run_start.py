@@ -418,9 +418,9 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
     if job.key.kind == "plan":
         states = apply_given_cursors(collect_stream_states(task.facts, without=job.sink_run), task.desired)
         reload = _find_last_reload(task, run)
-        return structs.replace(job, stream_states=states, stream_resets=_collect_stream_resets(task), reload=reload)
+        return structs.replace(job, stream_states=states, stream_resets=collect_stream_resets(task), reload=reload)
     # A change stream has no plan, so its only job must learn which tables the user has refreshed.
-    if run.resumes_by_position and (resets := _collect_stream_resets(task)):
+    if run.resumes_by_position and (resets := collect_stream_resets(task)):
         job = structs.replace(job, stream_resets=resets)
     return job if run.only_stream is None else structs.replace(job, stream=run.only_stream)
 
@@ -442,14 +442,15 @@ def _build_targets_job(task: LiveTask, run: LiveRun, job: Job, *, nodes: int, me
         past=structs.replace(build_initial_past(task.group, mesh_id), accept_sink=is_sink_accepted(task, run)),
         min_records=run.min_records,
         reload=_find_last_reload(task, run),
-        stream_resets=_collect_stream_resets(task),
+        stream_resets=collect_stream_resets(task),
         targets=run.request.targets,
         target_resets={target: request.revision for request in refreshes for target in request.targets},
         target_reloads={target: request.revision for request in reloads for target in request.targets},
     )
 
 
-def _collect_stream_resets(task: LiveTask) -> dict[str, int]:
+def collect_stream_resets(task: LiveTask) -> dict[str, int]:
+    """Return the revision at which the user has last refreshed each name or pattern."""
     return {pattern: request.revision for request in task.desired.requests for pattern in request.streams}
 
 

@@ -83,6 +83,7 @@ from node.spec.leftovers import list_leftover_warnings
 from node.spec.masks import hides_cursor, hides_values
 from node.spec.model import RequestBody
 from node.spec.stream_patterns import is_stream_pattern
+from node.spec.stream_sources import has_endpoints
 from node.spec.streams import (
     extract_destinations,
     get_stream_label,
@@ -92,7 +93,7 @@ from node.spec.streams import (
 )
 from node.spec.tenant_grants import UPSTREAM
 from plugins.registry import Registry, UnknownPlugin
-from plugins.tables.names import matches_name
+from plugins.tables.names import list_matching_patterns, matches_name
 from sharding.ids import parse_task_id
 from state import merge
 from state.commands import (
@@ -947,8 +948,7 @@ def _start_run(
     run = name_run("run", reader, run_key)
     commands = list[Command]()
     if options.streams:
-        _check_refreshed_streams(reader, options)
-        start = StartRun(run, streams=tuple(options.streams))
+        start = StartRun(run, streams=_choose_refreshed_streams(reader, options))
     elif options.targets:
         targets = tuple(dict.fromkeys(options.targets))
         start = StartRun(run, accept_sink=options.accept_sink, targets=targets, refreshes_targets=options.full_refresh)
@@ -1014,8 +1014,8 @@ def _restart_task(
         if not (task.has_run_ended(request.run) or task.is_cancelled(request))
     ]
     if options.streams:
-        _check_refreshed_streams(reader, msgspec.structs.replace(options, full_refresh=True))
-        return [*ends, StartRun(run, streams=tuple(options.streams))]
+        refreshed = _choose_refreshed_streams(reader, msgspec.structs.replace(options, full_refresh=True))
+        return [*ends, StartRun(run, streams=refreshed)]
 
     before = reader.effective.current
     spec = decode_spec(options.spec) if options.spec else rebind_spec(before, connections, registry)
@@ -1028,14 +1028,18 @@ def _restart_task(
     return [refresh, *ends, start]
 
 
-def _check_refreshed_streams(reader: TaskReader, options: ControlOptions) -> None:
-    """Raise Refused unless each name or pattern of a full refresh matches a stream of the task."""
+def _choose_refreshed_streams(reader: TaskReader, options: ControlOptions) -> tuple[str, ...]:
+    """Return the names or patterns of a full refresh. Raises Refused unless each matches a stream of the task."""
     if not options.full_refresh:
         raise build_refusal(409, "no-stream", "tables can only be selected for a full refresh")
 
     names = collect_stream_states(reader.facts).keys() - {""} if has_separate_streams(reader.facts) else set()
     if position := find_change_position(reader.live_task):
         names = set(position.tables)
+    spec = reader.effective.spec
+    is_api = has_endpoints(spec)
+    if is_api:
+        names &= spec.streams.keys()
 
     for pattern in options.streams:
         if pattern in names or any(matches_name(pattern, name) for name in names):
@@ -1047,6 +1051,10 @@ def _check_refreshed_streams(reader: TaskReader, options: ControlOptions) -> Non
         else:
             hint = "`collect show TASK` lists its tables"
         raise build_refusal(409, "no-stream", f"the task has no table {pattern!r}; {hint}")
+
+    if is_api:  # a stored pattern would also restart an endpoint that a later edit brings back
+        return tuple(name for name in sorted(names) if list_matching_patterns(options.streams, name))
+    return tuple(options.streams)
 
 
 def _retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> list[Command]:

@@ -36,6 +36,7 @@ from node.core.change_view import collect_mirror_counts
 from node.core.plan_view import describe_stream_plan
 from node.core.protocol.jobs import JobKey
 from node.core.scheduling.leasing import Leasing
+from node.core.scheduling.run_start import collect_stream_resets
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.scheduling.task import derive_requirements
 from node.core.task_view import TaskReader
@@ -418,12 +419,12 @@ class TaskLosses:
 
         known = self._list_affected_streams(patterns, after)
         restarted = {stream.name for stream in self._list_restarted_streams(known, commands, after)}
-        restored = self._find_restored_endpoints(after)
+        restored_endpoints = self._find_restored_streams(after) if has_endpoints(after) else {}
         asked: dict[PlannedWrite, list[StreamDetail]] = {}
         taken = []
         for stream in known:
             restarts = stream.name in restarted
-            if stream.name in restored:  # its earlier request is forgotten, so a new one may not bring the same rows
+            if stream.name in restored_endpoints:  # its earlier request is forgotten, and may have brought other rows
                 content = Content.HISTORY if restarts else Content.OWN_COPY
             else:
                 content = self._classify_content(stream, after, restarts=restarts, is_reload=is_reload)
@@ -447,17 +448,29 @@ class TaskLosses:
             return self._list_scope_streams(patterns or ["*"])
 
         known = {stream.name: stream for stream in self._list_streams()}
-        for name, plan in self._find_restored_endpoints(after).items():
-            known.setdefault(name, StreamDetail(**msgspec.structs.asdict(describe_stream_plan(plan))))
+        # The last run does not list a stream that was out of the task at that time.
+        # An endpoint may have come back by an earlier edit. Unlike a table, it cannot be missing in the source.
+        unlisted = self._last_plans if has_endpoints(after) else self._find_restored_streams(after)
+        for name, plan in unlisted.items():
+            if name not in known and _is_selected(name, after, self._source):
+                known[name] = StreamDetail(**msgspec.structs.asdict(describe_stream_plan(plan)))
         return list(known.values())
 
-    def _find_restored_endpoints(self, after: TaskSpec) -> dict[str, StreamPlan]:
-        """Return the last plan of each endpoint that an earlier edit has removed, and that `after` names again."""
-        added = after.streams.keys() - self._spec.streams.keys()
-        if not (added and has_endpoints(after)) or self._spec.targets:  # only the sink has the plans of targets
+    @functools.cached_property
+    def _last_plans(self) -> dict[str, StreamPlan]:
+        """The last plan of each of several streams that any run has collected. Only the sink has those of targets."""
+        if self._spec.targets:
             return {}
         states = collect_stream_states(self._reader.facts)
-        return {name: state.plan for name, state in states.items() if name in added and state.plan.sinks}
+        return {name: state.plan for name, state in states.items() if name and state.plan.sinks}
+
+    def _find_restored_streams(self, after: TaskSpec) -> dict[str, StreamPlan]:
+        """Return the last plan of each stream that an earlier edit has removed, and that `after` selects again."""
+        return {
+            name: plan
+            for name, plan in self._last_plans.items()
+            if _is_selected(name, after, self._source) and not _is_selected(name, self._spec, self._source)
+        }
 
     def _plan_writes(
         self, stream: StreamDetail, after: TaskSpec, content: Content, *, restarts: bool, rereads: bool
@@ -526,12 +539,14 @@ class TaskLosses:
 
     def _list_restarted_patterns(self, commands: Sequence[Command], after: TaskSpec) -> list[str]:
         """List the names or patterns of the streams that would start over."""
-        restored = self._find_restored_endpoints(after)
+        restored = self._find_restored_streams(after)
+        resets = collect_stream_resets(self._reader.live_task)
         changed = streams.list_changed_rules(self._spec, after, self._registry)
         patterns = [name for name in changed if name not in restored]
         for name, plan in restored.items():
             has_other_rules = plan.rules_hash != streams.hash_stream_rules(after, name, self._registry)
-            if has_other_rules or plan.task_generation != self._reader.effective.generation:
+            has_missed_refresh = streams.find_last_reset(resets, name) > plan.reset
+            if has_other_rules or has_missed_refresh or plan.task_generation != self._reader.effective.generation:
                 patterns.append(name)
 
         for command in commands:

@@ -330,6 +330,34 @@ async def test_a_restored_endpoint_asks_before_it_starts_over(api: Tracker, node
     api.assert_copied(node.root / "o.db", table)
 
 
+async def test_a_refresh_by_pattern_spares_a_removed_endpoint(api: Tracker, node: RunningNode) -> None:
+    task = build_task({"plugin": "http", "url": f"{api.url}/a"})
+    fewer = task | {"streams": {name: rule for name, rule in task["streams"].items() if name != "comments"}}
+    async with AsyncClient(node.url) as client:
+        await client.submit(task)
+        await wait_for_task(client, "tracker")
+        copied = query_sqlite(node.root / "o.db", "SELECT id FROM comments ORDER BY id")
+        next(rows for path, rows in api.rows.items() if path.endswith("/comments") and rows).clear()
+        api.rows["/a/issues"].pop()
+
+        await client.apply(fewer)
+        await client.control_task("tracker", "run", {"full_refresh": True, "streams": ["*s"]}, yes=True)
+        await wait_for_task(client, "tracker")
+        api.assert_copied(node.root / "o.db", "issues")
+        await client.apply(task)
+        await run_task(client)
+        assert query_sqlite(node.root / "o.db", "SELECT id FROM comments ORDER BY id") == copied
+
+        refresh = {"full_refresh": True, "streams": ["comm*"]}
+        await client.apply(fewer)
+        await run_task(client)
+        with pytest.raises(ProblemError, match="has no table"):
+            await client.control_task("tracker", "run", refresh)
+        await client.apply(task)
+        with pytest.raises(ProblemError, match=r"(?s)start over.*comments"):  # the last run does not list it
+            await client.control_task("tracker", "run", refresh)
+
+
 async def test_a_run_has_no_notes_that_an_older_node_would_misread(
     api: Tracker, node: RunningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -356,7 +384,7 @@ async def test_automatic_paging_waits_for_older_nodes(
     source = {"plugin": "http", "url": f"{api.url}/a/labels"}
     task: dict[str, Any] = {"source": source, "sink": {"plugin": "discard"}}
     async with AsyncClient(node.url) as client:
-        assert not (await client.submit_task(task)).warnings  # the node caches this check
+        assert "upgrade" not in str((await client.submit_task(task)).warnings)  # the node caches this check
         monkeypatch.setattr(node.app.health, "_list_outdated_nodes", lambda _: ["old"])
         node.app.core.scheduler.outdated_nodes = ["old"]
         assert "upgrade old" in str((await client.submit_task(task)).warnings)

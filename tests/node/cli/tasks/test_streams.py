@@ -413,6 +413,24 @@ def test_export_verify_and_erase_find_each_stream(shop: Shop) -> None:
         hidden.rename(part)
 
 
+@pytest.mark.parametrize("refresh", ["", "--full-refresh --yes", "--full-refresh --stream '*s' --yes"])
+def test_a_table_that_has_missed_a_refresh_asks_on_its_return(shop: Shop, refresh: str) -> None:
+    shop.submit(INCREMENTAL + TO_TABLES)
+    shop.execute("DELETE FROM orders WHERE id = 1")
+    shop.write_task(INCREMENTAL + TO_TABLES, 'schema = "main", exclude = ["orders", "countries"]')
+    shop.collect("task apply task.toml")
+    shop.run(refresh)
+
+    shop.write_task(INCREMENTAL + TO_TABLES, 'schema = "main", exclude = ["orders"]')
+    shop.collect("task apply task.toml")  # a full copy has nothing to lose
+    shop.write_task(INCREMENTAL + TO_TABLES)
+    if refresh:
+        assert "start over" in shop.collect("task apply task.toml", USAGE)
+    shop.collect("task apply task.toml --yes" if refresh else "task apply task.toml")
+    shop.run()
+    assert len(shop.select("orders")) == (1 if refresh else 2)
+
+
 def test_a_trial_lists_the_streams_and_reads_one(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(shop.folder.parent)
     shop.write_task(INCREMENTAL + TO_FOLDER + 'streams.orders.transform = [{plugin = "fields", drop = ["total"]}]')
