@@ -5,7 +5,7 @@ import datetime as dt
 import enum
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypedDict, overload
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, overload
 from urllib.parse import unquote
 
 import msgspec
@@ -653,6 +653,7 @@ class FolderReport(TypedDict):
         bytes: Their total size.
         problems: For each: its kind ("part" or "manifest"), the file, and what is wrong.
         repaired: Whether the problems of the kind "manifest" were repaired.
+        other_owner: The id and the stored identity of the task that owns the folder, if that is another one.
 
     """
 
@@ -662,3 +663,4 @@ class FolderReport(TypedDict):
     bytes: int
     problems: list[tuple[str, str, str]]
     repaired: bool
+    other_owner: NotRequired[tuple[str, str]]

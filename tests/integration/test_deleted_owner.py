@@ -1,6 +1,7 @@
 """One real node: a new task takes the table or folder of a deleted task, and of no other."""
 
 import dataclasses
+import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -147,3 +148,11 @@ async def test_the_refusal_of_a_sink_has_the_name_that_the_mesh_knows(shop: Shop
     await shop.client.replace_task("new", task.spec | {"sink": TABLE | {"mode": "replace"}}, yes=True)
     await wait_for_end(shop.mesh.nodes[0], task.id)
     assert "belongs to task old;" in await shop.run("new", yes=True)
+
+
+async def test_verify_names_the_task_that_has_taken_a_folder(shop: Shop) -> None:
+    assert await shop.submit("old", FOLDER) == ""
+    shutil.rmtree(shop.mesh.root / "out")
+    assert await shop.submit("new", FOLDER) == ""
+    findings = [line.finding.what async for line in shop.client.verify_data() if line.finding]
+    assert findings == ["belongs to task new"]

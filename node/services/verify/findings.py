@@ -5,11 +5,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NotRequired, TypedDict
 
+from collect_node.plugin import Permanent
 from collect_node.plugin.data import FolderReport
 from collect_node.plugin.faults import UNLISTED_FILE
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.tasks import Finding
 from gossip.identity import NodeId
+from node.execution.pipeline.sink_check import decode_identity
 from sharding.slots import DEFAULT_REGION, format_slot
 from state.replay import LogGap
 from state.storage.archive import REMEDY
@@ -159,6 +161,11 @@ def report_folder_problems(task: TaskOutputs, node: str, answer: FolderReport) -
     if not written and not answer["runs"] and not any(task["written"].values()):
         return []  # there was never anything to publish
 
+    if "other_owner" in answer:
+        what = f"belongs to task {_name_owner(*answer['other_owner'])}"
+        remedy = "give the task another folder with `collect task apply`, or delete the task"
+        return [Finding(kind="manifest", node=node, task=task["id"], file=answer["folder"], what=what, remedy=remedy)]
+
     findings = [
         Finding(
             kind=kind, node=node, task=task["id"], file=f"{answer['folder']}/{file}".rstrip("/"), what=what,
@@ -184,6 +191,14 @@ def report_folder_problems(task: TaskOutputs, node: str, answer: FolderReport) -
             )
         )
     return findings
+
+
+def _name_owner(task_id: str, stored_identity: str) -> str:
+    try:
+        identity = decode_identity(stored_identity)
+    except Permanent:  # a later version has stored it
+        return task_id
+    return identity.name if identity and identity.name else task_id
 
 
 def _choose_folder_remedy(kind: str, what: str, recollect: str) -> str:

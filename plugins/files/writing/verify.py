@@ -4,6 +4,7 @@ Every run looks for the files of the latest runs, for the oldest file, and for t
 turns, so that the cost does not grow with the number of runs. `collect cluster verify` checks all files.
 """
 
+import contextlib
 import hashlib
 import io
 from collections.abc import Iterator, Sequence
@@ -142,7 +143,15 @@ def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: b
     records = {run.run: run.records for run in runs if ALIAS_MARK not in run.run}
     problems += [("part", name, UNLISTED_FILE) for name in sorted(unlisted)]
     size = sum(part.bytes for part in parts)
-    return FolderReport(folder=folder, runs=records, parts=len(parts), bytes=size, problems=problems, repaired=repaired)
+    report = FolderReport(
+        folder=folder, runs=records, parts=len(parts), bytes=size, problems=problems, repaired=repaired
+    )
+
+    with contextlib.suppress(CollectError, OSError):  # the check of the manifest has reported any damage
+        owner = read_folder_owner(store)
+        if owner.identity and owner.task != task:
+            report["other_owner"] = (owner.task, owner.identity)
+    return report
 
 
 def _check_manifest(store: FileStore, task: str) -> tuple[PublishLog | None, list[_Problem]]:
