@@ -1,14 +1,21 @@
 """Warns of what an edit does not reach: copies that the task no longer writes, and the buffers of sites."""
 
+import itertools
+
 from collect_node.plugin import Source
 from collect_node.schema.spec import TaskSpec
 from node.spec import streams
 from node.spec.endpoints import describe_endpoint
 from plugins.registry import Registry
+from plugins.traits import get_traits
 
 UNMASKED_COPIES = (
     "the new mask of {} does not reach what the task has written to a former sink, to a queue, or to the copy of a "
     "table that it no longer collects; these keep their values in clear text until you delete them"
+)
+KEPT_TYPES = (
+    "The tables of this task are not created again, so `types` applies only to new columns; "
+    "if they already have {}, write to a new table"
 )
 REMOVED_TABLES = (
     "sites may deliver the tables that this edit removes for 30 more days, because they may have buffered them; "
@@ -25,6 +32,16 @@ def list_leftover_warnings(before: TaskSpec, after: TaskSpec, registry: Registry
     if before.sites is not None and _may_remove_tables(before, after, registry):
         warnings.append(REMOVED_TABLES)
     return warnings
+
+
+def list_retyped_columns(before: TaskSpec, after: TaskSpec) -> list[str]:
+    """List the columns to which an edit gives another type, in the SQL tables that the task goes on writing."""
+    columns: set[str] = set()
+    for old, new in itertools.product(before.sink, after.sink):
+        if get_traits(new).has_dialect and describe_endpoint(old) == describe_endpoint(new):
+            earlier = old.get("types", {})
+            columns.update(name for name, kind in new.get("types", {}).items() if earlier.get(name) != kind)
+    return sorted(columns)
 
 
 def _collect_masked_fields(spec: TaskSpec) -> set[tuple[str, str]]:

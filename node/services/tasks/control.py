@@ -79,7 +79,7 @@ from node.spec.connections import rebind_spec, strip_connection_url
 from node.spec.effective import decode_spec, drop_operational_options
 from node.spec.functions import list_function_offers
 from node.spec.kept_history import dismiss_history
-from node.spec.leftovers import list_leftover_warnings
+from node.spec.leftovers import KEPT_TYPES, list_leftover_warnings, list_retyped_columns
 from node.spec.masks import hides_cursor, hides_values
 from node.spec.model import RequestBody
 from node.spec.stream_patterns import is_stream_pattern
@@ -892,7 +892,12 @@ def explain_start_over(before: TaskSpec, after: TaskSpec, registry: Registry) ->
     old = extract_result_settings(before, registry)
     new = extract_result_settings(after, registry)
     changed = " and ".join(part for part in old if old[part] != new[part])
-    return (HISTORY_WARNING if _keeps_history(after, registry) else STARTS_OVER_WARNING).format(changed)
+    keeps_history = _keeps_history(after, registry)
+    warning = (HISTORY_WARNING if keeps_history else STARTS_OVER_WARNING).format(changed)
+
+    keeps_tables = keeps_history or after.sites is not None or after.targets is not None
+    retyped = list_retyped_columns(before, after) if keeps_tables else []
+    return f"{warning}. {KEPT_TYPES.format(', '.join(retyped))}" if retyped else warning
 
 
 def _require_comparable_rules(before: TaskSpec, after: TaskSpec, registry: Registry) -> None:

@@ -431,6 +431,19 @@ def test_a_table_that_has_missed_a_refresh_asks_on_its_return(shop: Shop, refres
     assert len(shop.select("orders")) == (1 if refresh else 2)
 
 
+@pytest.mark.parametrize("targets", ["", 'targets.values = [{id = "a"}]\n'])
+def test_an_edit_applies_a_new_type_or_says_why_not(shop: Shop, targets: str) -> None:
+    task = INCREMENTAL + targets + 'sink.plugin = "sql"\nsink.path = "NAME/copy.db"\n'
+    shop.submit(task + 'sink.table = "first"', source='table = "orders"')
+    for table in ("first", "second"):
+        shop.write_task(task + f'sink.table = "{table}"\nsink.types.total = "text"', 'table = "orders"')
+        answers = [shop.collect(f"task apply task.toml {option}") for option in ("--plan --yes", "--yes")]
+        shop.collect("run NAME --wait")
+        keeps_type = shop.select(table)[0]["total"] != "9.5"
+        assert keeps_type == bool(targets and table == "first")
+        assert ["have total, write to a new table" in answer for answer in answers] == [keeps_type] * 2
+
+
 def test_a_trial_lists_the_streams_and_reads_one(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(shop.folder.parent)
     shop.write_task(INCREMENTAL + TO_FOLDER + 'streams.orders.transform = [{plugin = "fields", drop = ["total"]}]')
