@@ -91,8 +91,20 @@ def _narrow_intent(intent: Intent, stream: InspectedStream) -> Intent:
 
 def _is_folder_valid(call: CopyCall) -> bool:
     """Check whether the state folder describes the rows that the destinations have now."""
+    if _was_overtaken(call):  # the other call may have left only its identity, which would stop each later run too
+        return False
+
     has_foreign_rows = any(sink.content.is_foreign and sink.content.has_records for sink in call.list_sinks())
     return call.owns_destinations() and (call.job.adds_records or not has_foreign_rows)
+
+
+def _was_overtaken(call: CopyCall) -> bool:
+    """Check whether the last run of a copy without a cursor has failed, because another one had taken its sink."""
+    reader = call.node.find_task()
+    if reader is None or call.is_incremental:
+        return False
+    fault = reader.describe_task().last_fault
+    return fault is not None and fault.code == "sink-foreign"
 
 
 def _describe_last_run(call: CopyCall) -> KnownPast:

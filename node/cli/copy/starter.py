@@ -110,7 +110,9 @@ class RunStarter:
                 sink.identity or sink.content.is_foreign or sink.content.history.run for sink in self._call.list_sinks()
             )
             if not has_earlier_writes:  # the first run, which the submit has asked for, can write there
-                if self._may_remember_first_run() or self._call.may_share_name:  # no two calls may share a run's id
+                # No two calls may share a run's id, or the sink takes the rows of one for those of the other.
+                adds_all_rows = job.adds_records and not self._call.is_incremental
+                if adds_all_rows or self._call.may_share_name or self._may_remember_first_run():
                     await node.write_commands([*self.abandon_open_run(), StartRun(self.name_run("run"))])
                 return
 

@@ -169,6 +169,7 @@ class ConflictReason(msgspec.Struct, frozen=True):
     `acceptance`: what the user accepts by continuing; "" if the task cannot continue.
     `deletes_rows`: continuing deletes rows of the sink. `takes_over`: it replaces all of them, as a full refresh does.
     `repair`: how to get the missing rows without a full refresh, if there is a way.
+    `is_overlap`: two commands have met. Repeating the loser is enough, as the `reason` says.
     """
 
     code: str
@@ -178,6 +179,7 @@ class ConflictReason(msgspec.Struct, frozen=True):
     deletes_rows: bool = False
     takes_over: bool = False
     repair: str = ""
+    is_overlap: bool = False
 
 
 class SinkConflict(Permanent):
@@ -288,12 +290,14 @@ def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     if not superseded and _continues_bookmark(job, past, sink):
         return None if job.mode == "full" else _find_gap(job, spec, past, sink)
     if job.mode != "full" and _find_bookmarked_run(job, history) not in ("", past.last_run, job.sink_run):
-        return ConflictReason(CURSOR_MOVED, "another call of this job has moved the cursor")
+        return ConflictReason(
+            CURSOR_MOVED, "another call of this job has moved the cursor; run it again", is_overlap=True
+        )
 
     identity = sink.identity
     unknown = _has_unknown_run(job, past, sink)
     if _is_foreign(job, spec, past, sink, has_unknown_run=unknown):
-        return _explain_foreign_sink(identity, superseded=superseded)
+        return _explain_foreign_sink(job, identity, superseded=superseded)
 
     went_back = "the mesh was probably restored from an older backup, or has lost data"
     if superseded:
@@ -327,14 +331,19 @@ def _is_foreign(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts, *, ha
     return is_task and job.is_command
 
 
-def _explain_foreign_sink(identity: TaskIdentity | None, *, superseded: bool) -> ConflictReason:
+def _explain_foreign_sink(job: Job, identity: TaskIdentity | None, *, superseded: bool) -> ConflictReason:
     submitted = f", submitted at {_format_time(identity.created_ms)}" if identity else ""
     reason = (
         f"it was written by another task with the same name{submitted}: `collect copy`, a task of another mesh, "
         "or one that was deleted. If that task is still in use, choose another sink"
     )
+    # A command without a cursor accepts the rows that its inspection has found, so these have come later.
+    is_overlap = job.is_command and job.mode == "full" and identity is not None and identity.is_command
+    if is_overlap:
+        reason = "another copy with the same name has written there meanwhile; repeat the command when it has ended"
+
     acceptance = "keep its rows and add all rows of the source to them, which doubles rows that have no key"
-    return ConflictReason("sink-foreign", reason, "" if superseded else acceptance, OTHER_WRITER)
+    return ConflictReason("sink-foreign", reason, "" if superseded else acceptance, OTHER_WRITER, is_overlap=is_overlap)
 
 
 def _find_gap(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> ConflictReason | None:
@@ -994,6 +1003,10 @@ def explain_lost_commits(facts: JobFacts) -> SinkConflict:
 
 
 def _build_conflict_error(facts: JobFacts, conflict: ConflictReason, generation: int) -> SinkConflict:
+    if conflict.is_overlap:
+        fault = Fault(cause=conflict.cause)
+        return SinkConflict(conflict.reason, code=conflict.code, generation=generation, fault=fault)
+
     spec = facts.spec
     remedies = []
     if facts.replayable and not conflict.repair:
