@@ -8,6 +8,7 @@ import pytest
 from collect_node.plugin.faults import WAITING, Fault
 from tests.integration.test_empty_input import Job, run_sqlite
 from tests.integration.test_mirror_rows import follow_shop, job, mirror_into, node, root
+from tests.node.running import RunningNode
 from tests.plugins.databases import ScratchDatabase
 from tests.support.servers import LOGICAL_SERVERS
 
@@ -85,7 +86,7 @@ async def test_changes_behind_the_own_publication_lead_to_a_load(job: Job, sourc
     assert await list_loaded_tables(job, source, script) == {"host", "guest", "other"}
 
 
-async def test_a_locked_new_table_is_marked_as_waiting(job: Job, source: ScratchDatabase) -> None:
+async def test_a_locked_new_table_is_marked_as_waiting(job: Job, source: ScratchDatabase, node: RunningNode) -> None:
     """A migration waits for such a table, and ends for any other stopped one."""
     create_tables(source, "first")
     await job.submit(follow_shop(source), mirror_into(job), mode="incremental")
@@ -98,4 +99,4 @@ async def test_a_locked_new_table_is_marked_as_waiting(job: Job, source: Scratch
         await holder.close()
     changes = (await job.client.get_task(job.name)).changes
     assert changes is not None
-    assert [table.fault for table in changes.tables] == [Fault(cause=WAITING)]
+    assert [table.fault for table in changes.tables] == [Fault(cause=WAITING, host=node.name)]
