@@ -1,6 +1,7 @@
 """Describes what many tables of one task hold, with statements that they share."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 from collect_node.platform.files import path_exists
 from collect_node.plugin import PluginContext
@@ -18,6 +19,15 @@ from plugins.sql.writing.table_states import StoredTarget, StoredTargets
 from plugins.sql.writing.verify import count_rows
 
 
+class _Table(NamedTuple):
+    """`columns`: see `_list_own_columns`. `is_large`: not all its rows were counted."""
+
+    content: SinkContent
+    columns: Sequence[Column] = ()
+    exists: bool = False
+    is_large: bool = False
+
+
 async def inspect_tables(
     context: PluginContext, task: str, names: Sequence[str], needs_fingerprint: Callable[[SinkContent], bool]
 ) -> dict[str, InspectedTable]:
@@ -27,34 +37,48 @@ async def inspect_tables(
     if path and not path_exists(context.roots.resolve(path)):
         return dict.fromkeys(names, InspectedTable(SinkContent()))
 
-    async with await connect_sink_reader(context, allow_hidden_rows=True) as db, db.transaction(read_only=True):
-        place = await locate_state(db, schema)
-        if await place.has_table(db, CLAIMS_TABLE):
-            stored = await StoredTargets(db, place).read_targets([(task, name) for name in names], locks=False)
-            states = {name: state for (_, name), state in stored.items() if not state.is_shared(name)}
-        else:
-            states = {name: StoredTarget() for name in names}
+    async with await connect_sink_reader(context, allow_hidden_rows=True) as db:
+        async with db.transaction(read_only=True):
+            tables = await _read_tables(db, schema, await _read_states(db, schema, task, names))
+            wanted = {
+                name: table for name, table in tables.items() if table.exists and needs_fingerprint(table.content)
+            }
+            small = {name: table.columns for name, table in wanted.items() if table.columns and not table.is_large}
+            digests = dict(await db.reader.digest_tables(schema, small))
 
-        existing = await db.catalog.describe_tables(schema, list(states))
-        contents = {name: SinkContent(history=states[name].history) for name in states.keys() - existing.keys()}
-        # The rows of child tables, or an extension's own rows, would be counted too.
-        plain = [name for name, table in existing.items() if not (table.inherited or table.user_rows)]
-        wanted = {}
-        for name, rows in (await count_rows(db, schema, plain)).items():
-            columns = _list_own_columns(db, name, existing[name], states[name])
+        # Together, large tables could exceed the timeout, and would keep all the others locked.
+        for name, table in wanted.items():
+            if table.is_large:
+                digests[name] = await db.reader.digest_table(db.quote_table(schema, name), table.columns)
+
+    undecided = wanted.keys() - digests.keys()
+    return {name: InspectedTable(tables[name].content, digests.get(name, "")) for name in tables.keys() - undecided}
+
+
+async def _read_states(db: Database, schema: str | None, task: str, names: Sequence[str]) -> dict[str, StoredTarget]:
+    """Read the state of the tables that the task does not share."""
+    place = await locate_state(db, schema)
+    if not await place.has_table(db, CLAIMS_TABLE):
+        return {name: StoredTarget() for name in names}
+    stored = await StoredTargets(db, place).read_targets([(task, name) for name in names], locks=False)
+    return {name: state for (_, name), state in stored.items() if not state.is_shared(name)}
+
+
+async def _read_tables(db: Database, schema: str | None, states: Mapping[str, StoredTarget]) -> dict[str, _Table]:
+    """Leave out the tables that have other rows than the task has published."""
+    existing = await db.catalog.describe_tables(schema, list(states))
+    tables = {name: _Table(SinkContent(history=states[name].history)) for name in states.keys() - existing.keys()}
+
+    # The rows of child tables, or an extension's own rows, would be counted too.
+    plain = [name for name, table in existing.items() if not (table.inherited or table.user_rows)]
+    for name, rows in (await count_rows(db, schema, plain)).items():
+        columns = _list_own_columns(db, name, existing[name], states[name])
+        # `min_rows` is the count at the last publish. Counting stops at `MAX_VERIFIED_ROWS`.
+        is_as_published = columns and rows == states[name].min_rows
+        if is_as_published or not rows:
             content = SinkContent(history=states[name].history, has_records=rows > 0)
-            # `min_rows` is the count at the last publish. Counting stops at `MAX_VERIFIED_ROWS`.
-            is_as_published = columns and rows == states[name].min_rows
-            if rows and not is_as_published:
-                continue
-            if needs_fingerprint(content):
-                if rows == MAX_VERIFIED_ROWS or not columns:  # many large tables could exceed the timeout
-                    continue
-                wanted[name] = columns
-            contents[name] = content
-
-        digests = await db.reader.digest_tables(schema, wanted)
-    return {name: InspectedTable(content, digests.get(name, "")) for name, content in contents.items()}
+            tables[name] = _Table(content, columns, exists=True, is_large=rows == MAX_VERIFIED_ROWS)
+    return tables
 
 
 def _list_own_columns(db: Database, name: str, table: TableSchema, state: StoredTarget) -> list[Column]:
