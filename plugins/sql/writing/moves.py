@@ -319,13 +319,11 @@ class RowMover:
         db = self.db
         aliased = ", ".join(f"{column.quoted} AS _collect_{n}" for n, column in enumerate(move.columns.values()))
         rows = f"SELECT * FROM (SELECT {aliased} {move.staged.text}) AS moved WHERE 1 = 1"
-        frozen = (await self.schemas.read_write_rules(move.name)).frozen
-        updated = [column for column in move.columns if column not in frozen]
-        end = (
-            db.writer.build_changing_upsert_clause(self.schemas.schema, move.name, updated, move.key)
-            if move.key
-            else ""
-        )
+        end = ""
+        if move.key:
+            frozen = (await self.schemas.read_write_rules(move.name)).frozen
+            updated = [column for column in move.columns if column not in frozen]
+            end = db.writer.build_changing_upsert_clause(self.schemas.schema, move.name, updated, move.key)
         into = db.writer.build_insert_prefix(self.schemas.quote_table(move.name), db.quote_columns(move.columns))
         return SqlCondition(f"{into} {rows} {end}", move.staged.values)
 

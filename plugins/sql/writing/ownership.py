@@ -303,7 +303,7 @@ class TableOwnership(SinkPart):
         """
         if self.schemas.scope and not self.has_claim(name, TableClaim.WROTE):
             await self._record_inherited_rows(name)
-        await self._refresh_column_claims(name)
+        await self.refresh_column_claims(name)
 
         has_written = self.has_claim(name, TableClaim.WROTE)
         overwrites = has_written and self.has_claim(name, TableClaim.PUBLISHED) and not appends
@@ -361,15 +361,16 @@ class TableOwnership(SinkPart):
         """Find the columns whose type the user has chosen. The sink never changes these."""
         table = await self.schemas.describe_table(name)
         if table is not None and table is not self._seen.get(name):
-            await self._refresh_column_claims(name)
+            await self.refresh_column_claims(name)
         return self._select_fixed_columns(name, table)
 
-    async def _refresh_column_claims(self, name: str) -> None:
+    async def refresh_column_claims(self, name: str) -> None:
         """Read the claims after the description of a table, so that they cover all its columns."""
         table = await self.schemas.describe_table(name)
         await self.refresh_claims(name)
+        is_new_description = table is not self._seen.get(name)
         self._seen[name] = table
-        if self._select_fixed_columns(name, table):
+        if is_new_description and self._select_fixed_columns(name, table):
             await self._refresh_other_claims(name)
 
     def _select_fixed_columns(self, name: str, table: TableSchema | None) -> set[str]:

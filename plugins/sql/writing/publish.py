@@ -69,7 +69,7 @@ class SqlPublisher(SinkPart):
 
         starts_over = await self._starts_over(history)
         await self.transfer.prepare_tables(self._tables, starts_over=starts_over)
-        if starts_over and not self.db.transactional_ddl:
+        if self.transfer.redefines_tables and not self.db.transactional_ddl:
             self._check_staging_complete(await self.state.read_shards(self.run.run))
             listed = SqlCondition(", ".join(PLACEHOLDER * len(self.run.shards)) or "NULL", tuple(self.run.shards))
             await self.transfer.rebuild_tables(listed)
@@ -154,7 +154,8 @@ class SqlPublisher(SinkPart):
 
         if replaces:
             staged = names or self._moving  # a direct upsert replaces nothing
-            if staged and run.complete and not first:
+            has_all_tables = self.state.target in names  # only a pattern stands for several
+            if staged and run.complete and not (first or has_all_tables):
                 earlier = await self.state.list_tables()
                 names |= {name for name in earlier if self.ownership.has_claim(name, TableClaim.PUBLISHED)}
             keys = dict.fromkeys(names, run.key)
@@ -227,7 +228,8 @@ class SqlPublisher(SinkPart):
         if not older:
             return
 
-        async with self.db.transaction():
+        # These need no transaction: a run leaves `TABLES` last, so the next publish completes what a crash has left.
+        async with self.db.combine_statements():
             for run in older:
                 if not self.run.replaces:  # after a replacement, the unpublished records of older runs are no loss
                     where = f"UPDATE {{table}} SET position = NULL WHERE published = {STAGED} AND records > 0"

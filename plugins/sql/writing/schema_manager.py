@@ -70,7 +70,7 @@ class SchemaManager:
             else EVERY_ROW
         )
         self._tables: dict[str, TableSchema | None] = {}
-        self._created_schemas: set[str] = set()
+        self._existing_schemas: set[str | None] = set()
         self._versions: dict[str, str] = {}
         self._rules: dict[str, WriteRules] = {}
         self._declarations = {} if declarations is None else declarations
@@ -92,9 +92,9 @@ class SchemaManager:
     async def ensure_schema(self, name: str) -> None:
         """Create the schema of a table with a qualified name, if it is missing."""
         schema, _ = self._db.locate_table(self.schema, name)
-        if self.schema == ALL_SCHEMAS and schema and schema not in self._created_schemas:
+        if self.schema == ALL_SCHEMAS and schema and schema not in self._existing_schemas:
             await self._db.editor.create_schema(schema)
-            self._created_schemas.add(schema)
+            self._existing_schemas.add(schema)
 
     async def describe_table(self, name: str) -> TableSchema | None:
         """Return the cached description of a table, or None if it does not exist."""
@@ -109,6 +109,7 @@ class SchemaManager:
         if table.user_rows and name == self.context.options.table:
             self.own_rows = SqlCondition(table.user_rows)
         self._tables[name] = table
+        self._existing_schemas.add(self._db.locate_table(self.schema, name)[0])
 
     def require_scope_column(self, name: str, table: TableSchema) -> None:
         """Keep a scope away from all tables that are not meant for scopes."""
@@ -310,11 +311,17 @@ class SchemaManager:
 
         Otherwise the writer creates a plain one, and a row that breaks a constraint fails the publish.
         """
+        add = self._build_add_column(staging, self._db.editor.choose_column(Field(SHARD_COLUMN, TEXT)))
         if await self.describe_table(staging) is None:
-            with contextlib.suppress(Permanent):  # also if another shard was faster
+            with contextlib.suppress(Permanent):  # there is no copy, or another shard was faster
                 await self._db.editor.copy_table_definition(self.schema, name, staging, unchecked)
-        if await self.describe_table(staging) is not None:
-            add = self._build_add_column(staging, self._db.editor.choose_column(Field(SHARD_COLUMN, TEXT)))
+                try:
+                    await self._db.execute(add)
+                except Retryable as error:  # after a conflict with another shard, it is tried again below
+                    if error.code != "conflict":
+                        raise
+
+        if await self.track_table(staging) is not None:  # another shard may not have added the column yet
             await self._apply_ddl(staging, lambda table: [] if table and SHARD_COLUMN in table.columns else [add])
 
     async def add_batch_column(self, staging: str) -> None:

@@ -26,7 +26,7 @@ async def plan_swap(
     """
     schemas = ownership.schemas
     exists = await schemas.describe_table(staging) is not None
-    await ownership.refresh_claims(name)
+    await ownership.refresh_column_claims(name)
     if read_standalone_key(ownership, name, staging) is not None:
         return True
     if exists:  # another shard or attempt has decided against it

@@ -59,6 +59,11 @@ class RowTransfer:
         self._redefined: dict[str, TableChange] = {}
         """A table of the user -> its new types and key, which it gets when its old rows are gone."""
 
+    @property
+    def redefines_tables(self) -> bool:
+        """Whether `prepare_tables` has found a table that needs new types or a new key."""
+        return bool(self._redefined)
+
     async def prepare_tables(self, tables: Sequence[Sequence[str]], *, starts_over: bool) -> None:
         """Find the staged rows. `tables`: pairs of table and staging table. `starts_over`: in a new generation.
 

@@ -561,6 +561,18 @@ async def test_shards_that_change_a_table_at_once_lose_nothing(db: Loader, mode:
     assert stored == [tuple(row.values()) for row in rows]
 
 
+@pytest.mark.costly
+async def test_shards_that_stage_for_a_prepared_table_at_once_lose_nothing(db: Loader) -> None:
+    db.run_sql("CREATE TABLE t (id bigint PRIMARY KEY)")
+    sinks = [await db.open_sink(shard, mode="replace", replaces=True) for shard in "0123"]
+    for number, sink in enumerate(sinks):
+        await sink.write(Batch("s", [{"id": number}], None, 1))
+    assert await asyncio.gather(*map(commit_sink, sinks)) == [[]] * len(sinks)
+    await db.publish(sinks[0], *"0123")
+    await asyncio.gather(*(sink.shutdown() for sink in sinks))
+    assert db.run_sql("SELECT * FROM t") == [(0,), (1,), (2,), (3,)]
+
+
 async def test_a_new_start_under_a_view_fails_only_if_the_old_types_do_not_fit(pg: Loader) -> None:
     await pg.load([{"id": 1}], build_schema(id="int64"))
     pg.run_sql("CREATE VIEW w AS SELECT id FROM t")
