@@ -84,7 +84,9 @@ async def test_a_large_table_spreads_by_its_size_and_survives_a_kill(tmp_path: P
     postgres.run(TABLE, "ALTER TABLE events ADD PRIMARY KEY (id)")
     table = {"plugin": "sql", "url": postgres.url, "table": "events"}
     mesh = Mesh(tmp_path)
-    mesh.config.write_text(mesh.config.read_text() + '[network]\nallow = ["127.0.0.1"]\n')
+    # Right after they have joined, nodes know of no free places elsewhere. So the six shards must not fit on one.
+    config = mesh.config.read_text() + "[resources]\nconcurrency = 4\n"
+    mesh.config.write_text(config + '[network]\nallow = ["127.0.0.1"]\n')
     async with mesh:
         spec = {"source": table, "sink": {**table, "table": "copy"}, "limits": {"rate": 3000}}
         task = (await submit_task(mesh.nodes[0], spec)).id

@@ -2,7 +2,7 @@
 
 from node.execution.host.facts import JobFacts
 
-SHARD_BYTES = 4 << 20
+SHARD_BYTES = 8 << 20
 """Copying this much between two databases takes several times as long as opening and committing a shard."""
 BUSY_SHARD_BYTES = 16 << 20
 """The size if the run has enough streams to occupy all nodes. Only a stream that would finish last is then cut."""

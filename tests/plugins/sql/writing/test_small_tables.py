@@ -351,8 +351,8 @@ async def test_an_edit_that_is_undone_after_a_cancelled_plan_is_named_as_the_cau
         pytest.param(1, 10, {}, 1, id="few bytes"),
         pytest.param(1, 10, {"limits": {"shards": 3}}, 3, id="stated"),
         pytest.param(1, 10, {"transform": [{"plugin": "picky"}]}, 3, id="code"),
-        pytest.param(1, 800, {}, 2, id="alone"),
-        pytest.param(3, 800, {}, 1, id="among others"),
+        pytest.param(1, 1600, {}, 2, id="alone"),
+        pytest.param(3, 1600, {}, 1, id="among others"),
     ],
 )
 async def test_a_larger_table_is_cut_only_if_that_pays(
