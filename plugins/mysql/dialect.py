@@ -304,7 +304,8 @@ class Mysql(ServerDatabase):
     null_test = "<=> NULL"  # IS NULL is also true of a zero date
     row_comparisons = False
     transactional_ddl = False
-    column_commit_bytes = 4 << 20  # the driver needs Python objects, which take several times as much memory
+    batches_per_page = 2  # each page of a snapshot takes three statements
+    column_commit_bytes = 5 << 20  # the driver needs Python objects, which take several times as much memory
 
     def __init__(self, settings: ConnectionSettings) -> None:
         from asyncmy.errors import MySQLError
@@ -480,10 +481,28 @@ class Mysql(ServerDatabase):
             raise
         await self.execute(f"SET {limit} = {previous}, net_write_timeout = DEFAULT")
 
-    async def begin_transaction(self, *, read_only: bool) -> None:
-        if read_only and self._read_connection is not self.connection:
+    @contextlib.asynccontextmanager
+    async def guard_table_reads(self) -> AsyncIterator[None]:
+        """Spare a source the four statements of a transaction. Without one, a SELECT keeps no lock after its end."""
+        # Only a transaction keeps the connection of a sink out of the pool, or shortens the wait for locks.
+        if self._settings.target or self._lock_wait < self._usual_lock_wait:
+            async with self.transaction(read_only=True):
+                yield
+        else:
+            await self._apply_read_settings()
+            yield
+
+    def guard_table_page(self) -> contextlib.AbstractAsyncContextManager[None]:
+        return self.guard_table_reads()
+
+    async def _apply_read_settings(self) -> None:
+        if self._read_connection is not self.connection:
             await self.execute(_READ_SETTINGS)
             self._read_connection = self.connection
+
+    async def begin_transaction(self, *, read_only: bool) -> None:
+        if read_only:
+            await self._apply_read_settings()
         self._in_transaction = True
         await self._limit_waits()
         self._began_read_only = read_only
@@ -626,8 +645,8 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
         [[*server, database, ignores_case]] = await self._db.fetch_rows(
             "SELECT @@hostname, @@port, @@datadir, RIGHT(UUID(), 17), DATABASE(), @@lower_case_table_names"
         )
-        table = self._db.quote_table(schema or database, name)
-        return (*server, table.lower() if int(ignores_case) else table)
+        names = (schema or database or "", name)
+        return (*server, *(map(str.lower, names) if int(ignores_case) else names))
 
     async def list_tables(self, schema: str | None) -> dict[str, int | None]:
         statement = (
@@ -649,6 +668,16 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
         return await read_definitions(self._db, schema, table, is_mariadb=self._db.is_mariadb)
 
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
+        return await self._describe_table(schema, name, may_check_json=True)
+
+    async def describe_with_version(self, schema: str | None, name: str) -> tuple[TableSchema, str] | None:
+        definition = await self.read_table_version(schema, name)
+        if definition is None:
+            return None
+        table = await self._describe_table(schema, name, may_check_json="json_valid(" in definition)
+        return None if table is None else (table, definition)
+
+    async def _describe_table(self, schema: str | None, name: str, *, may_check_json: bool) -> TableSchema | None:
         source = self._db.quote_table(schema, name)
         try:
             columns = await self.describe_columns(source)
@@ -659,7 +688,7 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
 
         shown = await self._db.fetch_rows(f"SHOW FULL COLUMNS FROM {source}")
         indexes = await self._db.fetch_rows(f"SHOW INDEX FROM {source}")
-        documents = await self._list_json_columns(schema, [name])
+        documents = await self._list_json_columns(schema, [name]) if may_check_json else ()
         return await self._build_table_schema(source, columns, shown, indexes, [column for _, column in documents])
 
     async def describe_tables(self, schema: str | None, names: Sequence[str]) -> Mapping[str, TableSchema]:

@@ -191,7 +191,7 @@ class Postgresql(ServerDatabase):
     max_name_bytes = 63
     nulls_last = swaps_tables = takes_tables = exports_snapshots = True
     row_encoding = postgresql_types.SYSTEM
-    column_commit_bytes = 8 << 20
+    column_commit_bytes = 12 << 20
     null_test = "IS NOT DISTINCT FROM NULL"  # IS NULL is also true of a composite value whose fields are null
     types = {"name": "text", "integer": "bigint", "text": "text", "timestamp": "timestamptz"}
 
@@ -892,11 +892,15 @@ class PostgresqlEditor(DatabaseEditor[Postgresql]):
         async with self._db.join_transaction():
             await self._db.wait_in_turns(functools.partial(self._execute_briefly, statement))
 
+    def _limit_lock_wait(self, statement: str, seconds: float) -> str:
+        brief, usual = (f"SET LOCAL lock_timeout = {math.ceil(wait * 1000)}" for wait in (seconds, self._db.lock_wait))
+        return f"{brief}; {statement}; {usual}"
+
     async def _execute_briefly(self, statement: str, seconds: float) -> None:
         """Execute a statement that waits this long for its locks. If it does not get them, the transaction goes on."""
-        brief, usual = (f"SET LOCAL lock_timeout = {math.ceil(wait * 1000)}" for wait in (seconds, self._db.lock_wait))
+        limited = self._limit_lock_wait(statement, seconds)
         try:
-            await self._db.execute(f"SAVEPOINT collect_lock; {brief}; {statement}; {usual}; RELEASE collect_lock")
+            await self._db.execute(f"SAVEPOINT collect_lock; {limited}; RELEASE collect_lock")
         except Retryable as error:
             if error.code == "busy":
                 await self._db.execute("ROLLBACK TO collect_lock; RELEASE collect_lock")
@@ -952,7 +956,7 @@ class PostgresqlEditor(DatabaseEditor[Postgresql]):
         table = self._db.quote_table(schema, name)
         await self._db.execute("SAVEPOINT collect_swap")
         try:
-            await self._execute_briefly(f"LOCK TABLE {table}", SWAP_WAIT)
+            await self._db.execute(self._limit_lock_wait(f"LOCK TABLE {table}", SWAP_WAIT))
             if await self.is_swappable(schema, name):
                 await self._db.execute(f"DROP TABLE {table}")
                 return True

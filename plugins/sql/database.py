@@ -42,6 +42,8 @@ MAX_LOCK_RETRY_SECONDS = 3600.0
 """Seconds for which a shard that makes no progress keeps trying to get a lock."""
 SCALARS_PER_STATEMENT = 300
 """SQLite allows 500 parts in a UNION."""
+MAX_NARROW_ROW_BYTES = 1000
+"""Rows up to this size get larger pages and commits, so that a table of a few megabytes needs few of them."""
 MAX_GROUP_TABLES = 50
 """Tables of one transaction. Each needs about six locks, of which PostgreSQL has 6,400 for all sessions by default."""
 TIME_KINDS = ("date", "datetime", "timestamp")
@@ -410,6 +412,8 @@ class Database(abc.ABC):
     """Whether the dialect has `insert_table`."""
     row_encoding: ClassVar[str] = ""
     """If set, `copy_page` returns `TextRows`, and `insert_lines` takes those of a database with the same encoding."""
+    batches_per_page: ClassVar[int] = 1
+    """The batches of columns that one statement reads, if their rows are so narrow that they fit into a page."""
     column_commit_bytes: ClassVar[int] = 0
     """If not 0, Arrow columns are committed when they have this size, however many rows they are."""
 
@@ -564,6 +568,14 @@ class Database(abc.ABC):
 
         MySQL must not: it may run the functions of a view in order to describe it.
         """
+        return self.transaction(read_only=True)
+
+    def guard_table_reads(self) -> contextlib.AbstractAsyncContextManager[None]:
+        """Do what `guard_plain_reads` does, for relations that are known to be stored tables."""
+        return self.guard_plain_reads()
+
+    def guard_table_page(self) -> contextlib.AbstractAsyncContextManager[None]:
+        """Surround the read of one page of a stored table."""
         return self.transaction(read_only=True)
 
     def combine_statements(self) -> contextlib.AbstractAsyncContextManager[None]:

@@ -131,7 +131,7 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
 def guard_reads(db: Database, *relations: Relation) -> contextlib.AbstractAsyncContextManager[None]:
     """Keep the SELECTs of the block from writing, as the functions in a view or a query could."""
     are_stored = all(relation.primary_key for relation in relations)
-    return db.guard_plain_reads() if are_stored else db.transaction(read_only=True)
+    return db.guard_table_reads() if are_stored else db.transaction(read_only=True)
 
 
 async def describe_table(

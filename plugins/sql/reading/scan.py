@@ -29,7 +29,7 @@ from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Permanent, Position, Record, Rejected
 from collect_node.plugin.values import to_json_value
 from plugins.concurrency import cancel_and_wait
-from plugins.sql.database import Column, Database, Row, RowPage, SortKey, SqlCondition, join_and
+from plugins.sql.database import MAX_NARROW_ROW_BYTES, Column, Database, Row, RowPage, SortKey, SqlCondition, join_and
 from plugins.sql.reading.keyset import Keyset
 from plugins.sql.reading.relation import Relation, guard_reads
 from plugins.sql.reading.sizing import estimate_row_bytes
@@ -45,8 +45,10 @@ FIRST_ROWS = 32
 """The rows by which the size of a page is estimated."""
 FIRST_TEXT_ROWS = 1000
 """Rows of the first page of `TextRows`, whose width is unknown. Most tables have no more."""
-MAX_ESTIMATED_ROWS = 100_000
+MAX_ESTIMATED_ROWS = MAX_PAGE_BYTES // 32
 """The most rows of that page if their width was estimated; see `KeysetScan.expects_many_rows`."""
+FIRST_PAGE_SCALE = 3
+"""For narrow rows, that page is this many times as large as the others. A sink holds as much before it commits."""
 MAX_PAGE_GROWTH = 4
 """A page of `TextRows` may grow to this many times `MAX_PAGE_BYTES`."""
 MAX_OVERHEAD = 0.2
@@ -69,13 +71,15 @@ class SeveralPages(Exception):
 
 
 class PageSize(msgspec.Struct):
-    """The `rows` to ask for in the next page, so that it has about `bytes`."""
+    """The `rows` to ask for in the next page, so that it has about `scale` times `bytes`."""
 
     rows: int
     bytes: int
+    scale: int = 1
 
     def adapt_to_page(self, rows: TextRows, overhead: float) -> None:
         """Size the next page by the last one. `overhead`: the share of its time in which no statement was running."""
+        self.scale = 1
         size = measure_lines(rows.lines)
         if overhead > MAX_OVERHEAD and 2 * size > self.bytes:
             self.bytes = min(2 * self.bytes, MAX_PAGE_GROWTH * MAX_PAGE_BYTES)
@@ -104,11 +108,14 @@ class KeysetScan:
         self._where = where
         self._keep = keep
         self.guard_page: PageGuard = functools.partial(db.transaction, read_only=True)
+        if relation.primary_key and not relation.keyless:  # no view or query has one
+            self.guard_page = db.guard_table_page
         self.single_page = False
         self.expects_many_rows = False
         self._statement_seconds = 0.0
         self._fitting_rows = 0
         """The last estimate of `_read_sized_page`; 0 if it has proved too high."""
+        self._batches_per_page = 1
         self.is_dense = not where
         self._has_index = relation.is_ordered_by_primary_key and order == relation.order
 
@@ -140,8 +147,8 @@ class KeysetScan:
     async def _read_text_slices(
         self, low: Position, end: Position, max_records: int, max_bytes: int
     ) -> AsyncGenerator[tuple[RowPage, Position], None]:
-        first_rows = await self._choose_first_rows(max_records, max_bytes)
-        read = functools.partial(self._read_measured_page, end=end, size=PageSize(first_rows, max_bytes))
+        size = await self._choose_first_size(max_records, max_bytes)
+        read = functools.partial(self._read_measured_page, end=end, size=size)
         rest: Sequence[bytes] = ()
         async with contextlib.aclosing(self._prefetch_pages(read, low)) as pages:
             async for page in pages:
@@ -152,13 +159,15 @@ class KeysetScan:
         if rest:
             yield self._build_text_slice(rest)
 
-    async def _choose_first_rows(self, max_records: int, max_bytes: int) -> int:
+    async def _choose_first_size(self, max_records: int, max_bytes: int) -> PageSize:
         if self.single_page:
-            return max(max_records, PAGE_ROWS)
-        if self.expects_many_rows:
-            fitting = max_bytes // await estimate_row_bytes(self._db, self._relation)
-            return max(1, min(fitting, MAX_ESTIMATED_ROWS))
-        return min(FIRST_TEXT_ROWS, PAGE_ROWS)
+            return PageSize(max(max_records, PAGE_ROWS), max_bytes)
+        if not self.expects_many_rows:
+            return PageSize(min(FIRST_TEXT_ROWS, PAGE_ROWS), max_bytes)
+
+        row_bytes = await estimate_row_bytes(self._db, self._relation)
+        scale = FIRST_PAGE_SCALE if row_bytes <= MAX_NARROW_ROW_BYTES else 1
+        return PageSize(max(1, min(scale * max_bytes // row_bytes, MAX_ESTIMATED_ROWS)), max_bytes, scale)
 
     def _build_text_slice(self, lines: Sequence[bytes]) -> tuple[RowPage, Position]:
         rows = TextRows(lines, self._driver_kinds)
@@ -168,7 +177,7 @@ class KeysetScan:
         started_at = time.perf_counter()
         where = self._where_between(low, end)
         suffix = f"ORDER BY {self._keyset.build_order_by()} LIMIT {size.rows}"
-        max_bytes = 2 * max(size.bytes, MAX_PAGE_BYTES)  # later rows may be wider
+        max_bytes = 2 * max(size.scale * size.bytes, MAX_PAGE_BYTES)  # later rows may be wider
         is_long = self.expects_many_rows or low is not None
         page = await self._run_select(self._select, where, suffix, max_bytes, bulk=True, is_long=is_long)
         if not page.truncated and len(page.rows) < size.rows:
@@ -182,6 +191,8 @@ class KeysetScan:
         self, low: Position, end: Position, max_records: int, max_bytes: int
     ) -> AsyncGenerator[tuple[RowPage, Position], None]:
         count = max_records if self._relation.keyless and self._keep is None else max(max_records, PAGE_ROWS)
+        if self._relation.unique and count == max_records:
+            self._batches_per_page = self._db.batches_per_page
         async with contextlib.aclosing(self._read_pages(low, end, count, min(max_bytes, MAX_PAGE_BYTES))) as pages:
             async for page in pages:
                 size = max_records if self._relation.unique else len(page.rows)
@@ -273,6 +284,8 @@ class KeysetScan:
             if self._fitting_rows < 2 * len(first.rows):
                 return first, following
 
+        if self._fitting_rows >= count * self._batches_per_page:
+            count *= self._batches_per_page
         page, following = await self._read_page(low, end, min(count, self._fitting_rows), bulk=True)
         if len(page.rows) < count:
             self._fitting_rows = 0

@@ -90,7 +90,7 @@ from plugins.sql.connection import (
     list_database_files,
     name_target,
 )
-from plugins.sql.database import MAX_GROUP_TABLES, Database
+from plugins.sql.database import MAX_GROUP_TABLES, MAX_NARROW_ROW_BYTES, Database
 from plugins.sql.state_place import StatePlace, locate_state
 from plugins.sql.url import Dialect
 from plugins.sql.writing import contents, newest_rows
@@ -343,7 +343,11 @@ class SqlSink(
         if not batch.removes:
             self._count += len(batch.records)
 
-        bulk_limit = self._writer.db.column_commit_bytes if isinstance(batch.records, Columns | EncodedRows) else 0
+        db = self._writer.db
+        bulk_limit = db.column_commit_bytes if isinstance(batch.records, Columns | EncodedRows) else 0
+        has_wide_rows = size > len(batch.records) * MAX_NARROW_ROW_BYTES
+        if has_wide_rows and not db.is_columnar:  # a larger commit would mainly cost memory
+            bulk_limit = min(bulk_limit, MAX_BYTES_PER_COMMIT)
         if bulk_limit:
             self._bulk_count += len(batch.records)
             self._size += size * MAX_BYTES_PER_COMMIT // bulk_limit

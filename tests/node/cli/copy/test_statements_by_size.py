@@ -18,6 +18,7 @@ import pytest
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from node.execution.jobs.shard_size import SHARD_BYTES
 from node.execution.jobs.small_runs import MAX_RECORDS
+from plugins.mysql.dialect import Mysql
 from plugins.sql.reading.scan import FIRST_TEXT_ROWS, MAX_ESTIMATED_ROWS, MAX_SMALL_ROWS, PAGE_ROWS
 from plugins.sql.reading.sizing import MIN_ROWS_TO_SHARD
 from plugins.sql.reading.small_tables import MAX_TABLE_BYTES
@@ -32,12 +33,12 @@ __all__ = ["server"]
 
 pytestmark = pytest.mark.slow
 
-MAX_STATEMENTS = {
-    "postgresql": {"full": 120, "incremental": 120, "prepared": 120, "parquet": 60},
-    "mariadb": {"full": 160, "incremental": 160, "prepared": 170, "parquet": 60},
-}
-"""For each shard of a table. MariaDB needs four statements to describe a table, and up to five to read a page."""
+MAX_STATEMENTS = {"full": 120, "repeated": 120, "incremental": 120, "changed": 120, "prepared": 120, "parquet": 60}
+"""For each shard of a table. "repeated" and "changed" are second runs, after a quarter of the rows has changed."""
+MAX_MARIADB_STAGED_STATEMENTS = 135
+"""A full copy of more bytes than one commit of MariaDB holds. Each commit adds seven statements, and a page three."""
 MAX_GROUPED_STATEMENTS = 60
+PAGE_STATEMENTS = 7
 ROW_THRESHOLDS = {
     FIRST_TEXT_ROWS,
     PAGE_ROWS,
@@ -51,13 +52,17 @@ ROW_THRESHOLDS = {
 }
 BYTE_THRESHOLDS = (MAX_TABLE_BYTES, 2 * SHARD_BYTES)
 WIDE_ROW_BYTES = 960
+OTHER_ROW_BYTES = 12
 TINY = ("tiny0", "tiny1")
 MEASURED = ("t0", "t1")
 MARIADB_COUNTS = """
     SELECT left(argument, 200), IF(argument LIKE 'SET STATEMENT lock_wait_timeout = 0 %', -4, 1)
-    FROM mysql.general_log WHERE command_type IN ('Query', 'Execute', 'Bulk_execute')"""
-"""The holder of a snapshot polls for waiting locks, more often on a busy host. A poll and the four statements of its
-transaction do not count.
+    FROM mysql.general_log WHERE command_type IN ('Query', 'Execute', 'Bulk_execute')
+    AND argument NOT RLIKE '^[[:space:]]*(SET (time_zone|SESSION|max_sort_length)|SELECT @@max_allowed_packet)'
+    AND NOT (argument LIKE 'SET wait_timeout%' AND thread_id IN (
+        SELECT thread_id FROM mysql.general_log WHERE argument LIKE 'START %CONSISTENT SNAPSHOT'))"""
+"""Leaves out the statements whose number depends on the time that a copy takes. The holder of a snapshot renews it, and
+polls for waiting locks in a transaction of four more statements. A pool closes idle connections, and sets up new ones.
 """
 
 
@@ -74,7 +79,18 @@ class Size(NamedTuple):
         size = self.rows * self.width
         if self.rows < MAX_SMALL_ROWS and size < MAX_TABLE_BYTES:
             return MAX_GROUPED_STATEMENTS
-        return MAX_STATEMENTS[system][route] * max(1, size // SHARD_BYTES)
+
+        limit = MAX_STATEMENTS[route]
+        is_staged = route in ("full", "repeated", "prepared")
+        if system == "mariadb" and is_staged and size + self.rows * OTHER_ROW_BYTES > Mysql.column_commit_bytes:
+            limit = MAX_MARIADB_STAGED_STATEMENTS
+        elif route == "repeated" and self.rows >= MAX_ESTIMATED_ROWS:  # well above 100,000 rows, in a second page
+            limit += PAGE_STATEMENTS
+        return limit * max(1, size // SHARD_BYTES)
+
+
+ORDINARY_SIZES = (Size(100_001), Size(100_000, 80))
+"""About 4 MB and 9 MB."""
 
 
 def list_sizes() -> list[Size]:
@@ -83,7 +99,7 @@ def list_sizes() -> list[Size]:
         sizes += [Size(rows - 1), Size(rows + 1)]
     for size in BYTE_THRESHOLDS:  # bytes are only estimated, so these need a margin
         sizes += [Size(int(share * size / WIDE_ROW_BYTES), WIDE_ROW_BYTES) for share in (0.7, 1.1)]
-    return sizes
+    return sorted({*sizes, *ORDINARY_SIZES})
 
 
 class Server(NamedTuple):
@@ -101,7 +117,7 @@ class Server(NamedTuple):
         for name, size in tables.items():
             database.run(f"CREATE TABLE {name} (id int PRIMARY KEY, label text, version int)")
             if is_filled:
-                label = f"repeat(md5(concat(seq)), {size.width // 32})"
+                label = f"rpad('', {size.width}, md5(concat(seq)))"
                 rows = f"SELECT seq, {label}, seq FROM {self.numbers.format(size.rows)}"
                 database.run(f"INSERT INTO {name} {rows}", f"{self.analyze} {name}")
         return database
@@ -123,7 +139,7 @@ def counted_postgresql(server: str) -> Server:
 def counted_mariadb() -> Iterator[Server]:
     with (
         tempfile.TemporaryDirectory() as folder,
-        run_mariadb(Path(folder), "--general-log", "--log-output=TABLE") as url,
+        run_mariadb(Path(folder), "--general-log", "--log-output=TABLE", "--skip-log-bin") as url,
     ):
         yield Server(
             url,
@@ -143,7 +159,10 @@ def count_statements(server: Server, route: str, size: Size | None) -> Counter[s
         tables |= dict.fromkeys(MEASURED, size)
     shop = server.create_database(tables)
     copy = server.create_database(tables if route == "prepared" else {}, is_filled=False)
-    flags = ["--incremental", "version"] if route == "incremental" else []
+    flags = ["--incremental", "version"] if route in ("incremental", "changed") else []
+    if route in ("repeated", "changed"):
+        read_result(shop.url, copy.url, *flags)
+        shop.run(*(f"UPDATE {name} SET version = version + 1000000 WHERE mod(id, 4) = 1" for name in tables))
 
     counts = Counter[str]()
     with connect_session(f"{server.url}/{server.own_database}") as session:
@@ -161,25 +180,28 @@ def count_statements(server: Server, route: str, size: Size | None) -> Counter[s
             )
         else:
             assert copy.fetch_rows(totals.format(name)) == [expected]
+
+    with connect_session(f"{server.url}/{server.own_database}") as session:  # all cases together would need gigabytes
+        for database in (shop, copy):
+            session.run(f"DROP DATABASE {database.name}")
     return counts
 
 
 def list_cases() -> Iterator[object]:
     """CI runs the full copy on both sides of the limit of a group. Only a campaign has all sizes on all routes."""
-    for route in MAX_STATEMENTS["postgresql"]:
+    for route in MAX_STATEMENTS:
         for size in list_sizes():
             is_at_group_limit = abs(size.rows - MAX_SMALL_ROWS) == 1
-            is_longest = size.rows > max(ROW_THRESHOLDS)
             marks = []
             if route == "full" and is_at_group_limit:
                 marks.append(pytest.mark.core)
-            if route != "full" and not (is_at_group_limit or is_longest):
+            if route != "full" and not (is_at_group_limit or size in ORDINARY_SIZES):
                 marks.append(pytest.mark.campaign)
             yield pytest.param(route, size, id=f"{route}-{size}", marks=marks)
 
 
 @pytest.mark.parametrize(("route", "size"), list(list_cases()))
-@pytest.mark.parametrize("system", MAX_STATEMENTS)
+@pytest.mark.parametrize("system", ["postgresql", "mariadb"])
 def test_a_table_of_this_size(request: pytest.FixtureRequest, system: str, route: str, size: Size) -> None:
     counted = request.getfixturevalue(f"counted_{system}")
     before = count_statements(counted, route, None)
@@ -189,3 +211,16 @@ def test_a_table_of_this_size(request: pytest.FixtureRequest, system: str, route
     frequent = "\n".join(f"{calls / len(MEASURED):6} {text}" for text, calls in (after - before).most_common())
     assert before.total() > len(TINY), "the server does not count"
     assert per_table <= size.choose_limit(system, route), frequent
+
+
+@pytest.mark.parametrize("system", ["postgresql", "mariadb"])
+def test_a_repeated_copy_notices_an_edit_of_a_long_table(request: pytest.FixtureRequest, system: str) -> None:
+    counted = request.getfixturevalue(f"counted_{system}")
+    shop = counted.create_database({"tiny": Size(1), "orders": Size(MAX_VERIFIED_ROWS + 1)})
+    copy = counted.create_database({})
+    read_result(shop.url, copy.url)
+
+    copy.run(f"UPDATE orders SET label = 'edited' WHERE id = {MAX_VERIFIED_ROWS + 1}")
+    question = str(read_result(shop.url, copy.url, code=2).error)
+    assert "changed since the last copy (table orders" in question
+    assert "tiny" not in question
