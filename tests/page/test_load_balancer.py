@@ -24,7 +24,7 @@ global
   maxconn 200
 listen mesh
   mode http
-  bind fd@{descriptor}
+  bind fd@0
   balance roundrobin
   http-reuse always
   timeout connect 5m
@@ -52,11 +52,15 @@ def balancer(nodes: Sequence[RunningNode], tmp_path_factory: pytest.TempPathFact
     """The URL of the load balancer."""
     config = tmp_path_factory.mktemp("balancer") / "haproxy.cfg"
     servers = "".join(f"  server {node.name} {URL(node.url).authority}\n" for node in nodes)
+    config.write_text(CONFIG + servers)
+
+    # HAProxy refuses a socket with a high descriptor, which it would get after many other tests.
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        config.write_text(CONFIG.format(descriptor=listener.fileno()) + servers)
-        with subprocess.Popen([HAPROXY, "-f", config], pass_fds=[listener.fileno()]) as proxy:
-            yield f"http://127.0.0.1:{listener.getsockname()[1]}"
-            proxy.kill()
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        proxy = subprocess.Popen([HAPROXY, "-f", config], stdin=listener.fileno())
+    with proxy:
+        yield url
+        proxy.kill()
 
 
 @pytest.fixture
