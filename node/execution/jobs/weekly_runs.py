@@ -76,9 +76,12 @@ async def warn_of_separate_twin(plugins: JobPlugins, index: int, sink: Sink, run
     That is so if both have run under version 3.1.0. It may shut the sink down.
     """
     facts = plugins.facts
-    name = build_dismissal_id("separate twin")
     has_swept = _may_be_weekly(facts, index) and run.replaces and run.complete
-    if not has_swept or name in list_dismissed(facts):
+    if not has_swept:
+        return
+
+    name = build_dismissal_id("separate twin")
+    if name in list_dismissed(facts):
         return
     if not (await require_capability(sink, TracksNewestRows).check_rows(run.task, run.generation)).has_other_writer:
         return
