@@ -515,6 +515,9 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             except CollectError as error:
                 self.context.warn(f"the last changes are not in the tables yet, and the next run commits them: {error}")
 
+        for table in self._tables.values():  # otherwise its folder would stay open until a garbage collection
+            table.store.close()
+
     # ---- runs
 
     async def publish(self, run: RunSummary) -> None:

@@ -82,6 +82,8 @@ class TableWriter:
     def close(self) -> None:
         self.flush()
         self._ensure_writer().close()
+        # `write` may lead back to this object. The garbage collector cannot see a cycle that passes through Arrow.
+        self._output.write = len
 
     def discard(self) -> None:
         """Make sure that nothing more is written. Arrow would write the footer when it frees the writer."""
