@@ -6,7 +6,7 @@ from typing import Literal, NamedTuple
 
 TokenKind = Literal["word", "name", "text", "hex", "bits", "number", "symbol", "group"]
 
-NAME_CHARACTER = r"(?:[\w$]|[^\x00-\x7f])"
+NAME_CHARACTER = r"(?:[0-9A-Za-z_$]|[^\x00-\x7f])"
 """A character of a name without quotes. A range of all that are not ASCII would take 2 ms to compile, each time."""
 _COMMON = rf"""
     |[xX]'(?P<hex>[0-9a-fA-F]*)'
