@@ -259,7 +259,10 @@ def _release_descriptors(*, keep: set[int]) -> None:
     """
     null = os.open(os.devnull, os.O_RDWR)
     for number in set(map(int, os.listdir("/proc/self/fd"))) - keep - {null}:  # noqa: PTH208 -- slow to import
-        os.dup2(null, number, inheritable=number < 2)
+        try:
+            os.dup2(null, number, inheritable=number < 2)
+        except OSError:  # it was inherited, and lies above the limit of open files, so no file can get its number
+            os.close(number)
 
 
 # ---- this process

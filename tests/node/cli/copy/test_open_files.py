@@ -21,7 +21,8 @@ def test_a_copy_has_more_tables_than_it_may_open_files(tmp_path: Path, plugin: s
     with contextlib.closing(sqlite3.connect(tmp_path / "shop.db")) as db:
         db.executescript(f"BEGIN; {''.join(tables)} COMMIT")
 
-    limited = ["sh", "-c", f'ulimit -n {MAX_OPEN_FILES} && exec "$@"', "sh"]
+    # It also inherits a descriptor above its limit, as from a script that holds a lock.
+    limited = ["bash", "-c", f'exec 200>lock && ulimit -n {MAX_OPEN_FILES} && exec "$@"', "bash"]
     command = [*limited, *COMMAND, "shop.db", "lake/", "--set", f"sink.plugin={plugin}"]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
