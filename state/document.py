@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 from pycrdt import Doc, Map
 
 ROOT = "f"
-_ROOT_BYTES = ROOT.encode()
 
 
 class MalformedUpdate(ValueError):
@@ -71,9 +70,7 @@ class Document:
         """Write all facts in one transaction and return the update that carries them."""
         if self._subscription is None:
             self._subscription = self._doc.observe(self._on_update)
-        with self._doc.transaction():
-            for key, value in facts.items():
-                self._map[key] = value
+        self._map.update(dict(facts))
         self._keys.setdefault(author, set()).update(facts)
 
         # Keep no reference to the update: it may hold the specs of 500 tasks.
@@ -146,8 +143,10 @@ _NEW_KEY = 0x28
 """parentSub present (0x20), content Any (8), no origin: the entry names its parent."""
 _OVERWRITE = 0xA8
 """The same with an origin (0x80): the client's own earlier value, which gives parent and key."""
-_BYTES = 116
-"""lib0 `Any`: a byte string."""
+_ROOT_PARENT = bytes([1, len(ROOT)]) + ROOT.encode()
+"""The parent of an entry: a root type (1), and its name."""
+_ONE_BYTE_STRING = bytes([1, 116])
+"""The content of an entry: one value, whose lib0 `Any` type is a byte string (116)."""
 _MAX_VARINT = 9
 """Bytes of a number of 63 bits."""
 MAX_KEYS = 4096
@@ -179,6 +178,14 @@ class _Reader:
             raise MalformedUpdate("update ends early")
         self.offset += 1
         return self.data[self.offset - 1]
+
+    def accept_bytes(self, expected: bytes) -> bool:
+        """Skip these bytes if they come next, and return whether they did."""
+        end = self.offset + len(expected)
+        if self.data[self.offset : end] != expected:
+            return False
+        self.offset = end
+        return True
 
     def read_varint(self) -> int:
         value = shift = 0
@@ -214,8 +221,7 @@ def _parse_structs(reader: _Reader) -> ParsedUpdate:
         key = None
         origin = -1
         if info == _NEW_KEY:
-            # The byte 1 says that the parent is given by the name of a root type.
-            if reader.read_byte() != 1 or reader.read_bytes() != _ROOT_BYTES:
+            if not reader.accept_bytes(_ROOT_PARENT):
                 raise MalformedUpdate("entry outside the root map")
             key = _decode_key(reader.read_bytes())
         elif info == _OVERWRITE:
@@ -228,7 +234,7 @@ def _parse_structs(reader: _Reader) -> ParsedUpdate:
         else:
             raise MalformedUpdate(f"entry of kind {info}")
 
-        if reader.read_varint() != 1 or reader.read_byte() != _BYTES:
+        if not reader.accept_bytes(_ONE_BYTE_STRING):
             raise MalformedUpdate("value is not one byte string")
         items.append(UpdateItem(clock, key, origin, reader.read_bytes()))
     return ParsedUpdate(client, first, count, frozenset(replaced), tuple(items))

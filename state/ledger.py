@@ -132,8 +132,9 @@ class Ledger:
             for segment, content in written.items()
             for chunk in chunk_by_size(content, lambda item: len(item[1]) + _KEY_BYTES, CHUNK_BYTES)
         ]
-        # A key that begins with "b" is a part of a submit; see `state.facts`.
-        self._recent_parts.update((key, self.heads[author]) for key, _ in changes if key[0] == "b")
+        for key, _ in changes:
+            if key[0] == "b":  # a part of a submit; see `state.facts`
+                self._recent_parts[key] = self.heads[author]
         return envelopes, changes
 
     def _build_envelope(self, author: Writer, segment: SegmentId, content: Mapping[str, bytes]) -> Envelope:

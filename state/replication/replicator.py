@@ -193,7 +193,7 @@ class Replicator:
 
         names = [(slot, str(item.author), item.seq) for item in produced]
         encoded = [envelopes.encode_envelope(item) for item in produced]
-        self._pending.extend((*name, data) for name, data in zip(names, encoded, strict=True))
+        self._pending += [(*name, data) for name, data in zip(names, encoded, strict=True)]
 
         for peer in self.list_peers(slot):
             self._outbox.setdefault(peer, []).extend(encoded)
@@ -307,9 +307,10 @@ class Replicator:
 
     def _try_settle(self, write_id: int, write: PendingWrite, *, late: bool = False) -> None:
         alone = self.live.isdisjoint(write.peers)
-        if late or write.level >= write.required_disks or (write.locally_durable and alone):
+        level = write.level
+        if late or level >= write.required_disks or (write.locally_durable and alone):
             del self._writes[write_id]
-            self._effects.append(WriteSettled(write_id, write.level))
+            self._effects.append(WriteSettled(write_id, level))
 
     def tick(self, now: float) -> None:
         self._now = now

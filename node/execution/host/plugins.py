@@ -556,7 +556,7 @@ class JobPlugins:
             cache=cache,
             programs=host.programs,
             functions=host.functions,
-            sent_code=host.code.read_task_code(dict(table), job.tenant),
+            sent_code=host.code.read_task_code(dict(table), job.tenant) if "code" in table else b"",
             # A pooled connection would pass the test although a new firewall rule or password refuses the next one.
             shared=None if self.facts.job.key.shard == CONNECTION_TEST else host.shared,
             scope=scope,
