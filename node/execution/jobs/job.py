@@ -292,10 +292,9 @@ class JobRun:
         source = source_class()
         await source.initialize(context)
         try:
-            self.plugins = await narrow_to_only_stream(self.plugins, source)
+            self._switch_plugins(await narrow_to_only_stream(self.plugins, source))
         finally:
             await source.shutdown()
-        self.job = self.plugins.facts.job
         self._step = ""
 
     async def _warm_plugins(self) -> None:
@@ -371,8 +370,8 @@ class JobRun:
             if self.job.plan is not None and self.job.target:  # its `TargetRun` must plan again
                 raise
             await pipeline.close()
-            self.plugins = rewind_job(self.plugins, needed)
-            self.job = self.plugins.facts.job
+            pipeline.progress.roll_back()  # the same rows are read and counted again
+            self._switch_plugins(rewind_job(self.plugins, needed))
             return await self._run_shard(publish=publish)
         if not pipeline.done:
             return self._describe_early_stop()
@@ -397,8 +396,15 @@ class JobRun:
         plan = await agree_on_plan(
             self.plugins.facts, 0, await self.plugins.create_sink(0), FixedPlan((), self.job.since)
         )
-        self.plugins = self.plugins.derive_plugins(msgspec.structs.replace(self.job, since=plan.since))
-        self.job = self.plugins.facts.job
+        self._switch_plugins(self.plugins.derive_plugins(msgspec.structs.replace(self.job, since=plan.since)))
+
+    def _switch_plugins(self, derived: JobPlugins) -> None:
+        """Go on with derived plugins. The job keeps its notices, because the shared `NameBinder` warns there."""
+        notices = self.plugins.notices
+        notices.pending.add_notices(derived.notices.pending.select_warnings())
+        derived.notices = notices
+        self.plugins = derived
+        self.job = derived.facts.job
 
     async def _publish_run(self, shards: Sequence[str], counts: JobCounts) -> None:
         """Check all sinks before any of them publishes. `counts`: all written records, and what this job left out."""
