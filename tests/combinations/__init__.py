@@ -12,5 +12,6 @@ rows intact. Both are right only where `outcomes` lists them. The other tables o
 - `test_migrations`: the same sources with `collect migrate`, which has no task.
 - `test_handover`: the same histories for a task that continues a `collect copy`.
 - `test_targets`: the same histories for one of two targets, and for the source `python`.
+- `api`, `test_apis`: the same histories for a REST API.
 - `test_kafka`: their change streams through a topic into a mirror, which takes two tasks.
 """

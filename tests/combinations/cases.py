@@ -7,7 +7,7 @@ from tests.combinations.transforms import TRANSFORMS
 from tests.plugins.tables.targets import TARGETS
 
 PARTS = {
-    "source": tuple(name for name in SOURCES if name != "python"),
+    "source": tuple(name for name in SOURCES if name not in ("python", "http")),
     "mode": ("full", "incremental", "continuous"),
     "scope": ("one-table", "all-tables", "many-tables"),
     "route": ("direct", "site"),
@@ -17,7 +17,7 @@ PARTS = {
     "table": ("our-table", "user-table"),
     "on_delete": ("default", "delete", "keep", "soft_delete"),
 }
-"""`test_targets` adds the source "python" and the route "targets", of which CI plays only a few cases."""
+"""`test_targets` and `test_apis` add the sources "python" and "http" and the route "targets", with fewer cases."""
 GROUP_SINKS = ("postgresql", "mysql", "sqlite", "duckdb")
 EVENTS = (
     "truncate",
@@ -74,7 +74,12 @@ class Case(NamedTuple):
     @property
     def reads_changed_documents(self) -> bool:
         """Whether a run gets only a few records, and no schema."""
-        return self.source == "mongodb-changes" or (self.has_cursor and self.source in ("jsonl", "mongodb", "python"))
+        is_schemaless = self.source in ("jsonl", "mongodb", "python", "http")
+        return self.source == "mongodb-changes" or (self.has_cursor and is_schemaless)
+
+    @property
+    def has_endpoints(self) -> bool:
+        return self.kind == "api" and self.scope == "all-tables"
 
     @property
     def has_key(self) -> bool:
@@ -130,6 +135,7 @@ class Case(NamedTuple):
         return (
             self.mode != ("full" if self.follows_log else "continuous")
             and not (self.kind == "file" and self.scope == "all-tables")
+            and not (self.has_endpoints and self.route == "site")
             and (self.route != "targets" or (self.sink in GROUP_SINKS and not self.follows_log))
             and (self.scope != "many-tables" or self.copies_in_groups)
             and (self.has_key or SOURCES[self.source].key_column == "id")

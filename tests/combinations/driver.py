@@ -12,7 +12,7 @@ from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
 from tests.combinations.cases import Case
 from tests.combinations.mesh import Mesh, poll
 from tests.combinations.sinks import SITE, TARGET, TWIN
-from tests.combinations.sources import SOURCES
+from tests.combinations.sources import SOURCES, TABLE
 from tests.combinations.transforms import TRANSFORMS
 
 
@@ -30,10 +30,12 @@ def build_spec(case: Case, source: dict[str, Any], sink: dict[str, Any], key: st
         sink["mode"] = "upsert"
     elif case.has_cursor:
         sink["mode"] = "append"
-    if key and (case.key != "primary-key" or case.kind == "file"):
+    if key and (case.key != "primary-key" or case.kind in ("file", "api")):
         sink["key"] = [key]
     elif case.scope == "many-tables" and sink.get("mode") == "upsert":
         spec["streams"] = {"other*": {"mode": "replace"}}  # they have no primary key
+    if case.has_endpoints:
+        spec["streams"] = {TABLE: {"source": {"url": f"/{TABLE}"}}}
     if case.on_delete != "default":
         sink["on_delete"] = case.on_delete
     if case.route == "site":

@@ -81,8 +81,8 @@ class Model:
         """)
         self._remove_rows(reads_all=reads_all)
         # A repair writes no row that is right, so such a row keeps the value of a dropped column.
-        # Documents have no columns to drop: a field that they lack must be NULL in the sink.
-        if reads_all and not self._has_documents:
+        # Documents and APIs have no columns to drop: a field that they lack must be NULL in the sink.
+        if reads_all and not self._has_documents and case.kind != "api":
             is_right = "key = input.key AND has_values(row, input.row) AND NOT is_deleted"
             self.db.execute(f"DELETE FROM input WHERE EXISTS (SELECT * FROM copy WHERE {is_right})")
         self.db.execute("REPLACE INTO copy (key, row) SELECT key, row FROM input WHERE is_selected AND NOT is_bad")
@@ -157,6 +157,11 @@ class Model:
         case = self._case
         if case.sink != "mongodb" or case.follows_log or not case.has_key:
             self.db.execute("DELETE FROM copy")
+        elif case.route == "site":  # its new load is complete, so `on_delete` applies to the rows that it lacks
+            if case.on_delete == "delete":
+                self.db.execute("DELETE FROM copy")
+            elif case.on_delete == "soft_delete":
+                self.db.execute("UPDATE copy SET is_deleted = true")
         self.cursor = 0
 
     def read_copy(self) -> list[Record]:

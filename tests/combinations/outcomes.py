@@ -72,11 +72,16 @@ STOPS = (
         lambda case: case.transform in ("mask", "keep"),
         "email",
     ),
-    Stop("the task names the table", "rename_table", lambda case: case.scope == "one-table", "items"),
     Stop(
-        "an empty file does not replace rows",
+        "the task names the table",
+        "rename_table",
+        lambda case: case.scope == "one-table" or case.has_endpoints,
+        "items",
+    ),
+    Stop(
+        "an empty file or answer does not replace rows",
         "truncate",
-        lambda case: case.kind == "file" and case.deleted_rows != "keep",
+        lambda case: case.kind in ("file", "api") and case.deleted_rows != "keep",
         "earlier result stays",
     ),
 )

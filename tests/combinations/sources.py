@@ -16,6 +16,7 @@ import pyarrow.parquet as pq
 from pymongo import MongoClient
 
 from collect_node.plugin import Record
+from tests.combinations import api
 from tests.plugins.databases import ScratchDatabase
 
 TABLE = "items"
@@ -132,6 +133,28 @@ class FunctionFiles(Files):
 
     def locate_table(self) -> dict[str, Any]:
         return {"plugin": "python", "function": READER, "config": {"folder": f"{self._setup.folder}/input/{TABLE}"}}
+
+
+class Endpoint(SourceTable):
+    """A list that the server of `api` returns in pages."""
+
+    def locate_table(self) -> dict[str, Any]:
+        url = f"{self._setup.server}{self._setup.folder}"
+        if not self._setup.reads_all_tables:
+            url += f"/{TABLE}"
+        params = {"since": "{since}"} if self._setup.is_incremental else {}
+        return {"plugin": self._plugin, "url": url, "params": params}
+
+    def apply_change(self, statements: Sequence[str], rows: Sequence[Record]) -> None:
+        draft = self._setup.folder / "draft"
+        draft.write_text(json.dumps(rows))
+        draft.rename(self._locate_file(TABLE))
+
+    def rename_table(self, old: str, new: str) -> None:
+        self._locate_file(old).rename(self._locate_file(new))
+
+    def _locate_file(self, name: str) -> Path:
+        return self._setup.folder / f"{name}{api.SUFFIX}"
 
 
 def _format_create(setup: Setup) -> str:
@@ -269,7 +292,7 @@ class Collection(SourceTable):
 class Source:
     """`server`: the name of its fixture. `key_column`: the primary key."""
 
-    kind: Literal["file", "table", "collection", "changes"]
+    kind: Literal["file", "api", "table", "collection", "changes"]
     plugin: str
     create_table: Callable[[str, Setup], SourceTable]
     server: str = ""
@@ -280,6 +303,7 @@ SOURCES = {
     "jsonl": Source("file", "jsonl", Files),
     "parquet": Source("file", "parquet", Files),
     "python": Source("file", "python", FunctionFiles),
+    "http": Source("api", "http", Endpoint, "rest_api"),
     "postgresql": Source("table", "sql", ServerTable, "postgresql"),
     "sqlite": Source("table", "sql", SqliteTable),
     "mongodb": Source("collection", "mongodb", Collection, "mongodb", "_id"),

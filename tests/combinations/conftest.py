@@ -1,0 +1,13 @@
+"""The servers that only the test of combinations needs."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.combinations.api import serve_api
+
+
+@pytest.fixture
+def rest_api() -> Iterator[str]:
+    with serve_api() as url:
+        yield url
