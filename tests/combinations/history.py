@@ -329,11 +329,12 @@ class History:
         with self._rename_column("email", "mail"):
             self._touch_rows()
             new_rows = sum(row["version"] > self._model.cursor for row in self._model.read_source())
-            if not self._run():
-                self._source.withdraw_last_file()  # no run gets past it
-            elif self.case.has_cursor and TRANSFORMS[self.case.transform].hides:
+            goes_on = self._run()
+            if goes_on and self.case.has_cursor and TRANSFORMS[self.case.transform].hides:
                 self._check_rename_warning(new_rows)
             self._check_secrecy()
+        if not goes_on:
+            self._source.withdraw_last_file()  # no run gets past it
         self._touch_rows()
         self._wait_for_restart()
         if not self._run():
@@ -343,9 +344,9 @@ class History:
         """A mask holds the new column back. With `keep`, a run goes on only if each shard has one record."""
         is_kept = self.case.transform == "keep"
         assert not (is_kept and self.case.kind == "file" and new_rows > 1), "it goes on, although a name has no match"
-        wanted = "has a new field instead" if is_kept else "held back: mail"
+        wanted = "has a new field instead" if is_kept else "held back: (contact, )?mail"
         warnings = self._task.fetch_task().warnings
-        assert any(wanted in text for text in warnings), f"it goes on without the right warning: {warnings}"
+        assert re.search(wanted, "\n".join(warnings)), f"it goes on without the right warning: {warnings}"
 
     def _confirm_rename(self) -> None:
         """The task has seen the column under a name that `keep` hides, so the way back may expose hidden values.
