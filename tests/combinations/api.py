@@ -41,7 +41,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def serve_api() -> Iterator[str]:
+def serve_endpoint_files() -> Iterator[str]:
     """Run the server, and yield its URL."""
     with ThreadingHTTPServer(("127.0.0.1", 0), _Handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()

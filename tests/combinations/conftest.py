@@ -4,10 +4,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.combinations.api import serve_api
+from tests.combinations.api import serve_endpoint_files
 
 
 @pytest.fixture
 def rest_api() -> Iterator[str]:
-    with serve_api() as url:
+    with serve_endpoint_files() as url:
         yield url

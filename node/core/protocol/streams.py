@@ -39,10 +39,11 @@ def _narrow_positions(positions: dict[str, Any], stream: StreamPlan) -> dict[str
     if stream.refreshes or publish_key not in positions:
         return None
 
-    # Each of thousands of streams looks at the keys of all, so only the likely ones are split.
+    # Splitting all keys for each of thousands of streams is slow, so filter them first. The filter alone is not enough,
+    # because the keys of the stream "a/b" also contain the prefix of "a".
     prefix = make_shard_key(stream.name, "")
-    likely_keys = [key for key in positions if prefix in key and key != publish_key]
-    shards = ((*split_shard_key(key), positions[key]) for key in likely_keys)
+    candidates = [key for key in positions if prefix in key and key != publish_key]
+    shards = ((*split_shard_key(key), positions[key]) for key in candidates)
     return {key: position for name, key, position in shards if name == stream.name}
 
 

@@ -556,6 +556,7 @@ class JobPlugins:
             cache=cache,
             programs=host.programs,
             functions=host.functions,
+            # Few plugins have code, so the others do not pay for a copy of their table.
             sent_code=host.code.read_task_code(dict(table), job.tenant) if "code" in table else b"",
             # A pooled connection would pass the test although a new firewall rule or password refuses the next one.
             shared=None if self.facts.job.key.shard == CONNECTION_TEST else host.shared,

@@ -51,6 +51,10 @@ class _Output:
 
     def close(self) -> None: ...
 
+    def detach(self) -> None:
+        """Release the `write` function. Later writes only report their length, and go nowhere."""
+        self.write = len
+
 
 class TableWriter:
     """Writes one Parquet file through `write`. Tables are buffered until they fill a row group.
@@ -83,11 +87,11 @@ class TableWriter:
         self.flush()
         self._ensure_writer().close()
         # `write` may lead back to this object. The garbage collector cannot see a cycle that passes through Arrow.
-        self._output.write = len
+        self._output.detach()
 
     def discard(self) -> None:
         """Make sure that nothing more is written. Arrow would write the footer when it frees the writer."""
-        self._output.write = len
+        self._output.detach()
         if self._writer is not None:
             self._writer.close()
 

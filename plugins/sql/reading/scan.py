@@ -108,7 +108,8 @@ class KeysetScan:
         self._where = where
         self._keep = keep
         self.guard_page: PageGuard = functools.partial(db.transaction, read_only=True)
-        if relation.primary_key and not relation.keyless:  # no view or query has one
+        is_stored_table = relation.primary_key and not relation.keyless  # no view or query has a primary key
+        if is_stored_table:
             self.guard_page = db.guard_table_page
         self.single_page = False
         self.expects_many_rows = False
