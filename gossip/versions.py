@@ -23,16 +23,14 @@ Rules for changing a format that is sent or stored:
 7.  Rules 1 and 3 also hold on disk. Any other change raises `node.files.FORMAT` or the version in the file's
     header. An older program then refuses the file, says why and changes nothing.
 
-Only neighbouring versions share a mesh. This version speaks protocol 6, and protocol 5 with version 3.1.0, which cannot
-read a task without a source or with a manual schedule. Version 3.0.0 speaks
-protocol 4: it would ignore parts of a task, such as its targets, and cannot read an encrypted checkpoint. Such a node
-stops when it joins and sees our `oldest`, and so does this node when it joins a mesh that has one
-(`node.runtime.health.StopConditions`). Still earlier versions fail at the join protocol
+Only neighbouring versions share a mesh. This version speaks protocol 7, and protocol 6 with version 3.2.0. An older
+node stops when it joins and sees our `oldest`, and so does this node when it joins a mesh that has one
+(`node.runtime.health.StopConditions`). Versions before 3.0.0 fail at the join protocol
 (`node.membership.join_server.VERSION`).
 
 A feature that the previous version would mishandle raises `PROTOCOL`, `node.files.FORMAT` and `FORMAT_PROTOCOL`, and is
 refused while `SpecContext.outdated_nodes` names a node.
 """
 
-PROTOCOL = 6
-OLDEST_PROTOCOL = 5
+PROTOCOL = 7
+OLDEST_PROTOCOL = 6

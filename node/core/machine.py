@@ -20,7 +20,6 @@ from node.core.protocol.effects import Effect
 from node.core.protocol.jobs import BundleReport, JobReport
 from node.core.protocol.leases import LeaseToken
 from node.core.protocol.messages import ReplicaMessage
-from node.core.protocol.run_notes import remove_notes
 from node.core.quorum.permit import RunPermits
 from node.core.quorum.quorum import LeaseConfig, QuorumLeases
 from node.core.quorum.request import LeaseResult
@@ -336,7 +335,7 @@ class Core:
         self._set_time(now, wall_ms)
         for report in reports:
             if isinstance(report, JobReport):
-                self.executor.handle_report(remove_notes(report) if self.scheduler.outdated_nodes else report, now)
+                self.executor.handle_report(report, now)
                 continue
             for success in self.executor.handle_bundle_report(report, now):
                 self.steward.results.handle_bundle_success(self.me, success)

@@ -24,7 +24,13 @@ from node.logs import get_logger
 from node.problems import Refused, build_not_found, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import Service, ServiceHost
-from node.spec.functions import CODE_OFFER, explain_code_refusal, extract_code_ids, list_allowed_functions
+from node.spec.functions import (
+    ACCEPT_REMEDY,
+    CODE_OFFER,
+    NO_NODE_ACCEPTS_CODE,
+    extract_code_ids,
+    list_allowed_functions,
+)
 from node.spec.tenant_grants import DEFAULT, UPSTREAM
 from plugins.transforms.sent_code import check_bundle
 
@@ -87,8 +93,8 @@ class CodeService(Service):
         The id is the SHA-256 digest of the body as compact JSON in UTF-8 with sorted keys. A task names it as `code`.
         """
         bundle, _ = await read_typed_body(request.clone(client_max_size=MAX_CODE_BODY), CodeBundle)
-        if refusal := explain_code_refusal(self.host.health.build_spec_context()):
-            raise build_refusal(409, "not-allowed", "; ".join(refusal))
+        if CODE_OFFER not in self.host.health.build_spec_context().programs:
+            raise build_refusal(409, "not-allowed", f"{NO_NODE_ACCEPTS_CODE}; {ACCEPT_REMEDY}")
         self._check_upload(code_id, bundle)
         sent = {"function": bundle.function, "tenant": bundle.tenant, "digest": bundle.digest}
         record_change(request, None, sent)

@@ -26,7 +26,6 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     target_templates  fills the untrusted values of a target into a source
     target_rules checks a task with `[targets]`
     kept_history lets a reload remove the rows that version 3.1.0 has kept despite `on_delete`
-    mixed_versions    refuses a new task that version 3.1.0 runs differently
     write_modes  decides whether a job may write to a destination that has rows
     steps        checks `[[steps]]`
     dependencies orders tasks by their `after`, and finds cycles

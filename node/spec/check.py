@@ -493,7 +493,7 @@ def _check_source(
         return _check_source_options(single, plugins, own, placed=placed)[0]
 
     if has_endpoints(spec):
-        source = endpoint_rules.check_endpoints(spec, plugins.context, problems, check_endpoint)
+        source = endpoint_rules.check_endpoints(spec, problems, check_endpoint)
     else:
         endpoint_rules.refuse_stream_options(spec, problems)
         source, spec = _check_source_options(spec, plugins, problems, placed=placed)

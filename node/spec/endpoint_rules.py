@@ -12,9 +12,7 @@ from collect_node.schema.spec import StreamSpec, TaskSpec
 from collect_node.schema.tasks import ProblemItem
 from node.spec.connections import CONNECTION_KEYS
 from node.spec.credentials import refuse_url_credentials
-from node.spec.model import SpecContext
 from node.spec.problems import IGNORED_OPTION, SpecProblems, escape_pointer
-from node.spec.rules import require_upgraded_mesh
 from node.spec.stream_sources import list_endpoint_names, merge_stream_options
 from node.spec.streams import narrow_to_endpoint
 from node.spec.tenant_grants import UPSTREAM
@@ -39,11 +37,8 @@ def refuse_endpoints_at_sites(spec: TaskSpec, problems: SpecProblems) -> None:
         problems.raise_if_invalid()
 
 
-def check_endpoints(
-    spec: TaskSpec, context: SpecContext, problems: SpecProblems, check_source: CheckSource
-) -> type[Source] | None:
+def check_endpoints(spec: TaskSpec, problems: SpecProblems, check_source: CheckSource) -> type[Source] | None:
     """Check a task that `has_endpoints`. Returns the class of its source; None if an endpoint is invalid."""
-    require_upgraded_mesh("a task with several endpoints", "/streams", context, problems)
     known = len(problems.items)
     _check_shared_settings(spec, problems)
     _check_stream_tables(spec, problems)

@@ -24,6 +24,7 @@ from plugins.traits import get_traits
 DIGEST_MARK = "#"
 CODE_OFFER = f"{DIGEST_MARK}accept-code"
 """The offer of each node that accepts code."""
+NO_NODE_ACCEPTS_CODE = "no live node accepts code"
 ACCEPT_REMEDY = "start the nodes with --accept-code, or set accept_code = true in [exec] of their node.toml"
 SEND_REMEDY = "an admin sends it with `collect task apply`, from a task file without `digest` and `code`"
 _SENT_OFFER = re.compile(rf"{DIGEST_MARK}.*/({CODE_ID_PATTERN})\Z")
@@ -87,18 +88,6 @@ def list_sent_offers(spec: TaskSpec) -> list[str]:
     return sorted(filter(is_sent_offer, list_function_offers(spec)))
 
 
-def explain_code_refusal(context: SpecContext) -> tuple[str, str] | None:
-    """Return the message and the remedy if the mesh takes no code now."""
-    if CODE_OFFER not in context.programs:
-        return "no live node accepts code", ACCEPT_REMEDY
-    if context.outdated_nodes:
-        return (
-            "code cannot be sent while a node runs an earlier version",
-            f"upgrade {', '.join(context.outdated_nodes)}",
-        )
-    return None
-
-
 def _check_sent_code(
     code_id: str, context: SpecContext, pointer: str, problems: SpecProblems, *, at_sites: bool
 ) -> None:
@@ -109,9 +98,8 @@ def _check_sent_code(
         problems.add(pointer, "only a node runs code that was sent", remedy="remove it to use the file on this host")
     elif not re.fullmatch(CODE_ID_PATTERN, code_id):
         problems.add(pointer, "is not the id of any code", value=code_id, remedy=SEND_REMEDY)
-    elif refusal := explain_code_refusal(context):
-        message, remedy = refusal
-        problems.add(pointer, message, remedy=remedy)
+    elif CODE_OFFER not in context.programs:
+        problems.add(pointer, NO_NODE_ACCEPTS_CODE, remedy=ACCEPT_REMEDY)
 
 
 def pin_function(

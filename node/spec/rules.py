@@ -12,7 +12,6 @@ import msgspec
 from collect_node.plugin import ordering
 from collect_node.plugin.spelling import has_time_of_day
 from collect_node.schema.spec import (
-    DISMISS_REJECTED,
     MANUAL,
     DiffSpec,
     IncrementalSpec,
@@ -39,7 +38,7 @@ MIN_PAUSE_REPLICAS = 3
 def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
     """Check everything except plugins."""
     if spec.schedule == MANUAL:
-        _check_manual_schedule(spec, context(), problems)
+        _check_manual_schedule(spec, problems)
     if spec.schedule is not None or spec.timezone != "UTC" or spec.spread:
         _check_schedule(spec, problems)
     _check_mode(spec, problems)
@@ -51,7 +50,6 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
     if is_companion_name(spec.name):
         problems.add("/name", "is reserved for the comparisons of a task", value=spec.name, remedy="choose another")
 
-    _check_new_keys(spec, context, problems)
     if spec.diff is not None:
         _check_diff(spec, spec.diff, problems)
     if spec.range is not None:
@@ -73,15 +71,7 @@ def require_upgraded_mesh(feature: str, pointer: str, context: SpecContext, prob
         problems.add(pointer, f"{feature} needs this version on all nodes", remedy=f"upgrade {names}")
 
 
-def _check_new_keys(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
-    if spec.project is not None:  # version 3.1.0 lists a task without its project, so pruning would miss it
-        require_upgraded_mesh("a project", "/project", context(), problems)
-    if DISMISS_REJECTED in spec.expect.dismiss:  # version 3.1.0 cannot decode such a task
-        require_upgraded_mesh(f'"{DISMISS_REJECTED}"', "/expect/dismiss", context(), problems)
-
-
-def _check_manual_schedule(spec: TaskSpec, context: SpecContext, problems: SpecProblems) -> None:
-    require_upgraded_mesh("a manual schedule", "/schedule", context, problems)
+def _check_manual_schedule(spec: TaskSpec, problems: SpecProblems) -> None:
     if spec.after:
         remedy = "remove one of them; `collect run` also starts a task that has `after`"
         problems.add("/after", 'starts runs unasked, which schedule = "manual" forbids', remedy=remedy)

@@ -7,7 +7,6 @@ from node.spec.connections import make_connection_key
 from node.spec.model import SpecContext, split_path
 from node.spec.plugins import PluginChecker, escapes_root
 from node.spec.problems import SpecProblems
-from node.spec.rules import require_upgraded_mesh
 from plugins.bridges.step import ProgramStep
 from plugins.capabilities import RunsSql
 from plugins.registry import PluginRegistry
@@ -54,7 +53,6 @@ def check_task_of_steps(spec: TaskSpec, context: SpecContext, problems: SpecProb
         problems.add("/source", "a task of steps alone has no rows to read", remedy="run it with `collect submit`")
     if not spec.steps and not problems.has_error_at("/steps"):
         problems.add("/steps", "a task without a source needs steps", remedy="add [[steps]], or [source] and [sink]")
-    require_upgraded_mesh("a task of steps alone", "/steps", context, problems)
 
     default = TaskSpec()
     unused = [key for key in _ROW_KEYS if getattr(spec, key) != getattr(default, key)]

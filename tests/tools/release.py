@@ -23,18 +23,9 @@ import pytest
 from node.backup.objects import generate_keys
 from tests.docs.blocks import DEPLOY_README, INSTALL_PAGES, read_blocks, read_commands
 from tests.plugins.databases import ScratchDatabase
-from tests.plugins.http.rotating_api import serve_rotating_api
 from tests.scenarios.continuity import EventsApi, Shop, ShopTasks, SlowCopies, TargetsTask, run_task, select_rows
 from tests.scenarios.load import Load, check_nodes
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, submit_task, wait_for_end, wait_until
-from tests.scenarios.new_features import (
-    LOAD,
-    PREVIOUS_VERSION,
-    build_differing_tasks,
-    prepare_new_features,
-    serve_numbered_pages,
-    write_task,
-)
 from tests.scenarios.versions import build_later_version
 from tests.tools.wheel import SOURCE, run_command
 
@@ -143,11 +134,6 @@ async def finish_upgrade(mesh: Mesh, last: Node, program: Path) -> None:
         return all(read_format(node) != old_format for node in mesh.nodes)
 
     await wait_until(has_finished_upgrade, "all nodes have raised their format")
-
-
-async def require_previous_version(node: Node) -> None:
-    if (await fetch_cluster(node)).nodes[0].version != PREVIOUS_VERSION:
-        pytest.skip(f"these features are new only to version {PREVIOUS_VERSION}")
 
 
 async def check_other_clients(first: Node, second: Node) -> None:
@@ -280,78 +266,6 @@ async def test_upgrade_during_sql_runs(pair: Mesh, programs: tuple[Path, Path], 
     for program in (new, old):
         async with copies.keep_running():
             await replace_program(pair, b, program)
-
-
-async def test_upgrade_unlocks_new_features(
-    pair: Mesh, programs: tuple[Path, Path], api: EventsApi, postgresql_logical: str
-) -> None:
-    a, b = pair.nodes
-    await require_previous_version(a)
-    targets = TargetsTask(postgresql_logical, pinned_to=b)
-    await targets.check_progress()
-    await run_collect(a, f"connections add dwh {api.sink.url} --allow-sql")
-    lines = await prepare_new_features(a, b, api, targets)
-
-    a.place = a.place._replace(flags=["--accept-code"])
-    await replace_program(pair, a, programs[1])
-    for line in lines:
-        with pytest.raises(AssertionError, match=r"upgrade b\b"):
-            await run_collect(a, line)
-    assert "upgrade b" in str(await rotate_token(a))
-
-    await finish_upgrade(pair, b, programs[1])
-    for line in lines:
-        await run_collect(a, line)
-    assert not await rotate_token(a)
-
-
-async def test_upgrade_refuses_only_new_tasks_that_would_differ(
-    pair: Mesh, programs: tuple[Path, Path], postgresql_logical: str
-) -> None:
-    """Version 3.1.0 succeeds without a warning, although it reads only one page or keeps a deleted row."""
-    a, b = pair.nodes
-    await require_previous_version(a)
-    shop = Shop(postgresql_logical)
-    shop.add_rows()
-    sink = ScratchDatabase(postgresql_logical)
-    async with serve_numbered_pages(rows=250, page_size=100) as url:
-        old_tasks = build_differing_tasks("old", url, shop.url, sink.url, pinned_to=b)
-        new_tasks = build_differing_tasks("new", url, shop.url, sink.url, pinned_to=b)
-        for spec in old_tasks:
-            await run_task(a, spec)
-        await run_task(a, LOAD | {"name": "edited"})
-        await replace_program(pair, a, programs[1])
-
-        shop.run("DELETE FROM orders WHERE id = (SELECT min(id) FROM orders)")
-        for spec in old_tasks:
-            await run_task(a, spec)
-            await run_collect(a, f"task apply {write_task('same', spec)}")
-            await run_collect(a, f"task apply {write_task('urgent', spec | {'priority': 7})}")
-        assert len(sink.fetch_rows("TABLE old_pages")) == 100
-        assert len(select_rows(sink.url, "old_orders")) == len(select_rows(shop.url, "orders")) + 1
-
-        for spec in new_tasks:
-            files = write_task("new", spec), write_task("edited", spec | {"name": "edited"})
-            for line in (f"submit {files[0]}", *(f"task apply {file} --yes" for file in files)):
-                with pytest.raises(AssertionError, match="upgrade b, or"):
-                    await run_collect(a, line)
-
-        await finish_upgrade(pair, b, programs[1])
-        for spec in new_tasks:
-            await run_task(a, spec)
-        assert len(sink.fetch_rows("TABLE new_pages")) == 250
-
-
-async def rotate_token(node: Node) -> list[str]:
-    """Return the warnings of a run whose API replaces its refresh token. A submit cannot know that it will."""
-    async with serve_rotating_api() as api, node.open_client() as client:
-        await client.store_secret("REFRESH", api.authorize(), hosts=["127.0.0.1"])
-        source = {"plugin": "http", "url": f"{api.url}/items", "auth": api.build_auth()}
-        spec = {"source": source, "sink": {"plugin": "discard"}, "placement": {"nodes": [node.name]}}
-        task = await wait_for_end(node, (await client.submit_task(spec)).id)
-    assert task.run is not None
-    assert task.state == "succeeded", task
-    return task.run.warnings
 
 
 @pytest.mark.parametrize("keeps_state", [True, False])

@@ -10,12 +10,9 @@ lists in `Job.known`, and do not report them again.
 
 import json
 
-from msgspec.structs import replace
-
 from collect_node.grouping import group_pairs
 from collect_node.plugin.remedies import Phrase, SetOption
 from collect_node.plurals import abbreviate_names
-from node.core.protocol.jobs import JobReport
 from state.facts import Fields
 
 EMPTY = "\0empty"
@@ -31,17 +28,6 @@ MAX_NAMES = 50
 def select_source_fields(fields: Fields) -> Fields:
     """Return only the fields that the transforms have found, without the parts of notes."""
     return {stream: names for stream, names in fields.items() if not stream.endswith(_SUFFIXES)}
-
-
-def remove_notes(report: JobReport) -> JobReport:
-    """Return a report without the parts of notes. Nodes of version 3.1.0 would report them as new fields."""
-    plans = list(report.stream_plans)
-    for index, plan in enumerate(plans):
-        if plan.copied is not None:
-            plans[index] = replace(plan, copied=replace(plan.copied, fields=select_source_fields(plan.copied.fields)))
-
-    counts = replace(report.counts, fields=select_source_fields(report.counts.fields))
-    return replace(report, counts=counts, stream_plans=tuple(plans))
 
 
 def list_notes(fields: Fields) -> list[str]:

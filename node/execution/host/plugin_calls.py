@@ -169,11 +169,8 @@ class ReadRotation(Call[RotationRecord | None], name="rotation.read"):
     key: bytes
 
 
-class StoreRotation(Call[list[str]], name="rotation.store"):
-    """Write the successor of a credential to the disk of this node, and send it to all others.
-
-    Answer: the names of the nodes whose version is too old to use it.
-    """
+class StoreRotation(Call[None], name="rotation.store"):
+    """Write the successor of a credential to the disk of this node, and send it to all others."""
 
     record: RotationRecord
 

@@ -137,14 +137,11 @@ class JobRotation:
 
     async def _share_record(self, ask: Ask, record: RotationRecord) -> None:
         try:
-            outdated = await ask(StoreRotation(record))
+            await ask(StoreRotation(record))
         except Refused as refused:
             text = f"{_REPLACED}, and the mesh cannot keep the new one: {refused}; you may have to state another"
             self._notices.warn(text)
             await self._notices.raise_alert(text, critical=True)
-            return
-        if outdated:
-            self._notices.warn(f"{_REPLACED}, and older nodes cannot use the new one; upgrade {', '.join(outdated)}")
 
 
 async def _lock_file(stack: contextlib.AsyncExitStack, file: RotationFile) -> None:

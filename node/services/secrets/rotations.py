@@ -53,7 +53,7 @@ class RotationKeeper:
         return pick_newest([self._records.get(call.key), *(file.read() for file in files)])
 
     @handles
-    async def _store_record(self, call: StoreRotation) -> list[str]:
+    async def _store_record(self, call: StoreRotation) -> None:
         record = call.record
         others = (other for other in self._records.list_records(time.time()) if other.key != record.key)
         if sum(len(other.sealed) for other in others if other.tenant == record.tenant) > MAX_BYTES_PER_TENANT:
@@ -62,7 +62,6 @@ class RotationKeeper:
             await self._host.share_records(self._records, record)
         except BadRoster as error:
             raise build_refusal(507, "not-durable", str(error)) from None
-        return self._host.core.scheduler.outdated_nodes
 
     async def update_files_forever(self) -> None:
         """Pass the rotations of other nodes on to the commands on this host, such as `collect try`."""

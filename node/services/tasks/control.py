@@ -69,7 +69,7 @@ from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.site_commands import build_site_command, build_site_refusal, require_same_kind
 from node.services.tasks.store import TaskStore, describe_changed_task, explain_acceptance, name_run
 from node.services.tasks.submit import TaskSubmits, refuse_invalid_spec
-from node.services.tasks.target_commands import CheckTargets, check_target_action, require_target_reloads
+from node.services.tasks.target_commands import CheckTargets, check_target_action
 from node.sites.protocol.service_calls import CheckSiteRunsTask, ListSites
 from node.source_slots import SourceReleases
 from node.spec import credentials
@@ -346,7 +346,6 @@ class TaskControls:
         """Replace the task's spec."""
         task_file = decode_task(change.request, await read_body(change.request))
         spec = await self._submits.check_replacement(task_file, caller.tenant)
-        spec = await self._submits.check_older_nodes(spec, change.task)
         self._submits.require_sent_code([spec])
         async with self._submits.upstream.check_dependencies([spec]) as warnings:
             choice = await self._submits.homes.choose_home([spec], reserve=True)
@@ -704,7 +703,7 @@ class TaskChanger:
         require_confirmation([*listed, *losses.list_buffer_losses(undelivered)], confirmed=False)
 
     def _plan_home_change(self, reader: TaskReader, options: ControlOptions) -> HomeChange:
-        if options.home is None:  # the action is no edit, or comes from a node of version 3.1.0
+        if options.home is None:  # the action is no edit
             return HomeChange()
         return self._locator.plan_change(reader, decode_spec(options.spec), options.home)
 
@@ -729,8 +728,6 @@ class TaskChanger:
         options = call.arguments
         state = reader.get_state()[0]
         check_target_action(reader.effective.spec, call.action, options)
-        if options.targets and options.reload:
-            require_target_reloads(self._store.health.build_spec_context().outdated_nodes)
         if options.spec:
             _require_comparable_rules(reader.effective.spec, decode_spec(options.spec), self._registry)
 

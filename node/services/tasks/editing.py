@@ -58,7 +58,6 @@ class TaskEdits:
         task_file = decode_task(request, await read_body(request))
         current = await self.replicas.read_about(task, ReadTask)
         checked = await self.submits.check_replacement(task_file, caller.tenant)
-        checked = await self.submits.check_older_nodes(checked, task)
         before = msgspec.convert(current.spec, TaskSpec)
         after = decode_spec(checked.data)
         if (after.name, after.tenant) != (current.name, current.tenant):

@@ -139,25 +139,17 @@ class PathLocator:
         """Decide the home of a task that gets a new spec. Its paths stay where they are if the placement allows that.
 
         `proposed`: the home that a new task with this spec would get.
-        Raises Refused if the paths must leave their host, and no other is known or a node is outdated.
+        Raises Refused if the paths must leave their host, and no other is known.
         """
         current = reader.home
         before = [path for path in self.locate_paths(reader.effective.spec, current) if path.host]
         home = self._choose_next_home(before, spec, current, proposed)
         move = self._describe_move(before, self.locate_paths(spec, home))
-        if move or home.node != current.node:
-            self._require_upgraded_mesh()
 
         # An open run keeps its spec, and so needs the folders that the new one no longer names.
         if not move and reader.get_state()[0] in ("running", "paused"):
             home = Home(current.roots | home.roots, home.node)
         return HomeChange([] if home == current else [SetHome(home.roots, home.node)], move)
-
-    def _require_upgraded_mesh(self) -> None:
-        """Version 3.1.0 ignores `SetHome`, so its stewards would go on using the folders of the previous host."""
-        if names := ", ".join(sorted(self.core.scheduler.outdated_nodes)):
-            problem = "placement: giving a local path another host needs this version on all nodes"
-            raise build_refusal(409, "no-node", f"{problem}; upgrade {names}")
 
     def _choose_next_home(self, before: list[LocalPath], spec: TaskSpec, current: Home, proposed: Home) -> Home:
         added = self.build_home(NodeId(current.node), proposed.roots).roots

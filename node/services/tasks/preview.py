@@ -71,7 +71,6 @@ class TaskPreviews:
         specs = await self._submits.check_task_file(decode_task(request, await read_body(request)), caller.tenant)
         await self._submits.admit_tasks(specs)
         await self._check_name_conflict(specs[0])
-        specs = [await self._submits.check_older_nodes(checked) for checked in specs]
         async with self._submits.upstream.check_dependencies(specs) as warnings:
             plans = [await self._plan_task(checked, force=force) for checked in specs]
         for plan, checked in zip(plans, specs, strict=True):

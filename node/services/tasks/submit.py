@@ -35,7 +35,7 @@ from node.services.tasks.home_region import HomeRegions, get_pinned_region
 from node.services.tasks.local_paths import PathLocator
 from node.services.tasks.losses import TaskLosses, should_keep_rows
 from node.services.tasks.path_index import MAX_BATCH_TASKS
-from node.services.tasks.replicas import ReadTask, Replicas, TaskRef
+from node.services.tasks.replicas import ReadTask, Replicas
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run, require_disks
 from node.spec.check import CheckedSpec, CheckQueue, SpecCache, SpecChecker
 from node.spec.connections import strip_connection_url
@@ -43,7 +43,6 @@ from node.spec.effective import cache_checked_spec, decode_spec
 from node.spec.endpoints import describe_endpoint
 from node.spec.functions import DIGEST_MARK, SEND_REMEDY, list_sent_offers
 from node.spec.masks import may_hide_values
-from node.spec.mixed_versions import check_differences, list_differences
 from node.spec.problems import InvalidSpec, diff_specs, redact_value
 from plugins.registry import Registry
 from sharding.ids import TaskId, derive_batch_name, parse_task_id
@@ -235,28 +234,6 @@ class TaskSubmits:
             message = f"no live node has this code for {function} and the tenant {specs[0].tenant}"
             raise build_validation_error([ProblemItem(pointer="", message=message, remedy=SEND_REMEDY)])
 
-    async def check_older_nodes(self, checked: CheckedSpec, edited: TaskRef | None = None) -> CheckedSpec:
-        """Return the task with the warnings of `check_differences`. Raises Refused.
-
-        The node that takes the request decides, because the replicas of the task may be the older nodes.
-        """
-        outdated_nodes = self._host.core.scheduler.outdated_nodes
-        registry = self._host.registry
-        if not (outdated_nodes and list_differences(checked.spec, registry)):
-            return checked
-
-        existing = None
-        if edited:
-            existing = await self._replicas.read_about(edited, ReadTask)
-        elif checked.name:
-            named = await self._replicas.read_named_task(checked.name, checked.tenant, ReadTask)
-            existing = named[1] if named else None
-
-        before = msgspec.convert(existing.spec, TaskSpec) if existing else None
-        with refuse_invalid_spec():
-            warnings = check_differences(checked.spec, before, outdated_nodes, registry)
-        return msgspec.structs.replace(checked, hints=(*checked.hints, *warnings))
-
     async def fetch_undelete_losses(self, checked: CheckedSpec) -> list[Loss]:
         """List what a new task would replace of the copy that a deleted task of its name has left in this region."""
         config = self._host.core.config
@@ -297,8 +274,6 @@ class TaskSubmits:
         self, specs: Sequence[CheckedSpec], *, key: str | None, durability: int | None, force: bool, confirmed: bool
     ) -> Submitted:
         self.require_sent_code(specs)
-        if self._host.core.scheduler.outdated_nodes:  # an ordinary bulk submit needs no call for each task
-            specs = [await self.check_older_nodes(checked) for checked in specs]
         canonical = await self.admit_tasks(specs)
         if len(specs) == 1:
             cache_checked_spec(canonical[0], specs[0].spec)

@@ -1,8 +1,5 @@
 """Refuses the actions that do not go together with targets."""
 
-from collections.abc import Sequence
-
-from collect_node.plurals import abbreviate_names
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import explain_reload
 from node.calls import Call
@@ -17,13 +14,6 @@ class CheckTargets(Call[None], name="check-targets"):
 
     task: str
     targets: list[str]
-
-
-def require_target_reloads(outdated_nodes: Sequence[str]) -> None:
-    """Raise Refused while a node of version 3.1.0 is a member. It would run a single target without reloading it."""
-    if outdated_nodes:
-        remedy = f"upgrade {abbreviate_names(outdated_nodes)}, or leave out --target"
-        raise build_refusal(409, "no-reload", f"older nodes cannot reload a single target; {remedy}")
 
 
 def check_target_action(spec: TaskSpec, action: str, options: ControlOptions) -> None:

@@ -50,13 +50,6 @@ def test_a_mistake_is_refused_at_its_field(task: dict[str, Any], pointers: list[
     assert sorted(item.pointer for item in refused.value.items) == pointers
 
 
-@pytest.mark.parametrize("task", [STEPS, MANUAL, LOAD | {"expect": {"dismiss": ["rewind", "rejected"]}}])
-def test_an_outdated_node_is_named(task: dict[str, Any]) -> None:
-    with pytest.raises(InvalidSpec) as refused:
-        check_task(task, outdated_nodes=["berlin"])
-    assert [item.remedy for item in refused.value.items] == ["upgrade berlin"]
-
-
 def test_a_database_file_must_lie_in_its_root() -> None:
     def check_url(url: str) -> None:
         info = ConnectionInfo(name="dwh", tenant="default", url=url, plugin="sql", allow_sql=True)

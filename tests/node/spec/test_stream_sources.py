@@ -122,7 +122,6 @@ def test_no_url_leads_to_another_origin(source: dict[str, Any]) -> None:
         ({"url": "/x"}, {"source": API | {"url": "https://{stream}.test"}}, "in its host"),
         ({"url": "/x"}, {"source": {"plugin": "sql", "url": "postgresql://db/a"}}, "only for the endpoints"),
         ({"url": "/x"}, {"sites": {}}, "/sites: cannot be used"),
-        ({"url": "/x"}, {"context": {"outdated_nodes": frozenset(["old"])}}, "needs this version on all nodes"),
     ],
 )
 def test_a_wrong_endpoint_is_refused(options: dict[str, Any], more: dict[str, Any], expected: str) -> None:

@@ -358,45 +358,6 @@ async def test_a_refresh_by_pattern_spares_a_removed_endpoint(api: Tracker, node
             await client.control_task("tracker", "run", refresh)
 
 
-async def test_a_run_has_no_notes_that_an_older_node_would_misread(
-    api: Tracker, node: RunningNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    source = {"plugin": "http", "url": f"{api.url}/a/labels"}
-    async with AsyncClient(node.url) as client:
-
-        async def read_notes() -> list[str]:
-            sink = {"plugin": "sql", "path": "o.db", "table": "labels"}
-            await client.submit({"name": "labels", "source": source, "sink": sink})
-            task = await wait_for_task(client, "labels")
-            assert task.run is not None
-            assert task.state == "succeeded"
-            return list(task.run.notes)
-
-        assert await read_notes() == ["pages: link:next"]
-        monkeypatch.setattr(node.app.health, "_list_outdated_nodes", lambda _: ["old"])
-        node.app.core.scheduler.outdated_nodes = ["old"]
-        assert await read_notes() == []
-
-
-async def test_automatic_paging_waits_for_older_nodes(
-    api: Tracker, node: RunningNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    source = {"plugin": "http", "url": f"{api.url}/a/labels"}
-    task: dict[str, Any] = {"source": source, "sink": {"plugin": "discard"}}
-    async with AsyncClient(node.url) as client:
-        assert "upgrade" not in str((await client.submit_task(task)).warnings)  # the node caches this check
-        monkeypatch.setattr(node.app.health, "_list_outdated_nodes", lambda _: ["old"])
-        node.app.core.scheduler.outdated_nodes = ["old"]
-        assert "upgrade old" in str((await client.submit_task(task)).warnings)
-
-        task["name"] = "labels"
-        with pytest.raises(ProblemError, match="older nodes"):
-            await client.submit_task(task)
-        await client.submit_task(task | {"source": source | {"next": "link:next"}})
-        with pytest.raises(ProblemError, match="older nodes"):
-            await client.replace_task("labels", task, yes=True)
-
-
 async def test_a_saved_task_continues_the_command(
     api: Tracker, node: RunningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
