@@ -106,6 +106,8 @@ def refuse_crawl_credentials(table: PluginTable, pointer: str, problems: SpecPro
 def _find_credentials(value: Any, location: str) -> Iterator[tuple[str, str]]:
     """Yield the location of each credential, and what to write instead."""
     if isinstance(value, dict):
+        if value.keys() == {"secret"} and isinstance(value["secret"], str):  # it only names a secret
+            return
         in_request = location.endswith((".headers", ".params"))
         has_free_names = in_request or location.endswith(_FREE_TABLES) or ".config." in f"{location}."
         for key, inner in value.items():

@@ -53,12 +53,15 @@ def is_triggered_run(run: str) -> bool:
     return _TRIGGERED in run
 
 
+def find_creation_revision(facts: TaskFacts) -> int:
+    """Return the revision at which a deleted task was last created again under its name, or 0."""
+    # An undelete without arguments creates a deleted task again. One with arguments only restores it.
+    return max((fact.revision for fact in facts.commands if fact.kind == "undelete" and not fact.arguments), default=0)
+
+
 def list_current_runs(group: TaskGroup, facts: TaskFacts) -> list[tuple[str, RunFact | None]]:
     """List the runs of a named task since it was last created, the newest first. A bulk outcome has no fact."""
-    # An undelete without arguments creates a deleted task again. One with arguments only restores it.
-    created = max(
-        (fact.revision for fact in facts.commands if fact.kind == "undelete" and not fact.arguments), default=0
-    )
+    created = find_creation_revision(facts)
     known = ((name, merge.pick_run_fact(facts.runs[name].facts)) for name in sorted(facts.runs, reverse=True))
     runs: list[tuple[str, RunFact | None]] = [(name, fact) for name, fact in known if fact and fact.revision >= created]
     return [*runs, (FIRST_RUN, None)] if group.done and not created else runs

@@ -2,10 +2,14 @@
 
 deltalake fills each missing storage option from the environment, also from a variable without the prefix `AWS_`.
 asyncpg reads the variables of libpq. Neither can be told not to.
+
+The node's secrets are hidden too. A task's code could print them, and its log masks only the secrets that it names.
 """
 
 import os
 import re
+
+from node.execution.host.secrets import VARIABLE_PREFIX
 
 _READ_BY_LIBRARIES = re.compile(
     r"(AWS|AZURE|MSI|IDENTITY|FABRIC)_.*|PG(PASS|HOST|PORT|USER|DATABASE|SERVICE|SSL|GSS|KRB|TARGET|OPTIONS).*"
@@ -25,8 +29,9 @@ _original: dict[str, str] = {}
 def hide_credential_variables() -> None:
     """Remove these variables from the process. Call it before any thread starts."""
     _original.update(os.environ)
-    for name in filter(_READ_BY_LIBRARIES.fullmatch, _original):
-        del os.environ[name]
+    for name in _original:
+        if name.startswith(VARIABLE_PREFIX) or _READ_BY_LIBRARIES.fullmatch(name):
+            del os.environ[name]
     os.environ.update(_NO_DEFAULTS)
 
 

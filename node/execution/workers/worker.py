@@ -23,7 +23,7 @@ from collect_node.platform.sockets import inherit_socket
 from collect_node.plugin.remedies import TASK_WORDING, wording
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.execution.host.code_store import CodeStore
-from node.execution.host.environment import hide_credential_variables
+from node.execution.host.environment import hide_credential_variables, read_original_variables
 from node.execution.host.grants import Grants
 from node.execution.host.loop import StopReason
 from node.execution.host.plugin_context import PluginCounters
@@ -111,7 +111,11 @@ class NodeConnection(asyncio.Protocol):
 
         self._host = PluginHost(
             registry=operator.attrgetter(factory)(importlib.import_module(module))(),
-            secrets=Secrets(Path(setup.secrets) if setup.secrets else None, cipher=Cipher(setup.data_keys)),
+            secrets=Secrets(
+                Path(setup.secrets) if setup.secrets else None,
+                read_original_variables(),
+                cipher=Cipher(setup.data_keys),
+            ),
             roots=roots,
             sandboxes=Sandboxes(roots, rules),
             metrics=self._counters.get_metrics,

@@ -8,7 +8,7 @@ import msgspec
 
 from collect_node.plugin.times import parse_instant
 from collect_node.schema.spec import TaskSpec
-from collect_node.schema.tasks import LogEntry, Task
+from collect_node.schema.tasks import ErrorEntry, LogEntry, Task
 from node.api.response import JSON, NDJSON
 from node.api.route import get
 from node.api.signature import Param
@@ -86,9 +86,10 @@ class LogReads:
         entries = await self.replicas.read_about(task, lambda task_id: ReadTimeline(task_id, run))
         if full:
             about = await self.reads.fetch_task(task, run)
-            errors = await self.replicas.read_about(task, ReadErrors)
-            lines, warnings = await self._fetch_lines(about, run, since_ms)
-            entries = merge_logs(entries, lines, errors, [*about.warnings, *warnings])
+            deleted_ms = await self._fetch_deletion_time(about)
+            errors, current = await self._fetch_problems(about, format_timestamp(deleted_ms))
+            lines, warnings = await self._fetch_lines(about, ReadNodeLog(about.id, run, since_ms, deleted_ms))
+            entries = merge_logs(entries, lines, errors, [*current, *warnings])
         earliest = format_timestamp(since_ms)
         return [entry for entry in entries if _is_selected(entry, run, earliest)]
 
@@ -102,9 +103,17 @@ class LogReads:
             raise build_refusal(404, "no-such-run", f'task {about.name or about.id} has no run in progress; try "last"')
         return about.run.id if is_latest else run
 
-    async def _fetch_lines(self, task: Task, run: str | None, since_ms: int) -> tuple[list[LogEntry], list[str]]:
+    async def _fetch_problems(self, task: Task, deleted_at: str) -> tuple[list[ErrorEntry], list[str]]:
+        """Return the errors and the warnings of a task, without those of a deleted task with its name."""
+        errors = await self.replicas.read_about(TaskRef(task.id), ReadErrors)
+        warnings = task.warnings
+        if task.run and task.run.started_at and task.run.started_at < deleted_at:
+            errors = [error for error in errors if error.run != task.run.id]
+            warnings = [warning for warning in warnings if warning not in task.run.warnings]
+        return [error for error in errors if error.at > deleted_at], warnings
+
+    async def _fetch_lines(self, task: Task, call: ReadNodeLog) -> tuple[list[LogEntry], list[str]]:
         """Return the lines of all nodes, and warnings about those that are missing."""
-        call = ReadNodeLog(task.id, run, since_ms, await self._fetch_deletion_time(task))
         lines: list[LogEntry] = []
         warnings = []
         for name, answer in await self.host.collect_outcomes(call, within=CALL_TIMEOUT):
@@ -115,7 +124,7 @@ class LogReads:
             else:
                 lines += [entry for entry in answer if entry.at]
                 warnings += [entry.text for entry in answer if not entry.at]
-                if run and any(entry.at and entry.run is None for entry in answer):
+                if call.run and any(entry.at and entry.run is None for entry in answer):
                     warnings.append(f"node {name} has an earlier version, whose lines are shown only without --run")
         for name in self.host.list_down_nodes(only_expected=True):
             warnings.append(f"node {name} is down, so its lines are missing")

@@ -8,11 +8,13 @@ import msgspec
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import ErrorEntry, LogEntry, LogLevel
 from gossip.identity import NodeId
+from node.core.scheduling.dependencies import find_creation_revision
 from node.core.task_view import TaskReader, format_timestamp
 from node.spec.edits import apply_spec_changes
 from node.spec.problems import diff_specs
 from state import merge
 from state.commands import Command, CommandSites, SetHome, decode_command
+from state.facts import FIRST_RUN
 
 MAX_ENTRIES = 200
 HIDDEN_SECTIONS = ("/source", "/sink", "/transform", "/streams", "/steps")
@@ -34,12 +36,29 @@ COMMAND_TEXTS = {
 
 
 def build_timeline(reader: TaskReader, run: str | None = None) -> list[LogEntry]:
-    """List the events of a task, or of one of its runs, newest first."""
-    created = LogEntry(format_timestamp(reader.group.created_ms), "submitted")
-    entries = [created, *_list_changes(reader), *_list_handovers(reader), *_list_run_events(reader, run)]
+    """List the events of a task, or of one of its runs, newest first.
+
+    A deleted task of the same name has left its facts under the same id. Its events are left out.
+    """
+    revision = find_creation_revision(reader.facts)
+    resubmits = (fact.at_ms for fact in reader.facts.commands if fact.revision == revision)
+    created = LogEntry(format_timestamp(min(resubmits, default=reader.group.created_ms)), "submitted")
+    entries = [created, *_list_changes(reader, revision), *_list_handovers(reader), *_list_run_events(reader, run)]
+
+    earlier = _list_earlier_runs(reader)
+    entries = [entry for entry in entries if entry.run not in earlier]
     if run:
         entries = [entry for entry in entries if entry.run == run]
     return sorted(entries, key=lambda entry: entry.at)[::-1][:MAX_ENTRIES]
+
+
+def _list_earlier_runs(reader: TaskReader) -> set[str]:
+    """List the runs of a deleted task with the same name."""
+    revision = find_creation_revision(reader.facts)
+    if not revision:
+        return set()
+    facts = {name: merge.pick_run_fact(run.facts) for name, run in reader.facts.runs.items()}
+    return {FIRST_RUN, *(name for name, fact in facts.items() if fact and fact.revision < revision)}
 
 
 def merge_logs(
@@ -64,7 +83,8 @@ def merge_logs(
     return [*(LogEntry("", text, "warning") for text in warnings), *reversed(ordered)]
 
 
-def _list_changes(reader: TaskReader) -> Iterator[LogEntry]:
+def _list_changes(reader: TaskReader, created: int) -> Iterator[LogEntry]:
+    """List the commands of users after the revision at which the task was `created`."""
     shown = (command for command in reader.facts.commands if command.kind != SetHome.kind)  # it is part of an edit
     commands = sorted(shown, key=lambda command: (command.revision, command.at_ms))
 
@@ -72,6 +92,8 @@ def _list_changes(reader: TaskReader) -> Iterator[LogEntry]:
         return msgspec.to_builtins(apply_spec_changes(reader.raw_spec, merge.merge_commands(commands[:count])).current)
 
     for index, command in list(enumerate(commands))[-MAX_ENTRIES:]:
+        if command.revision <= created:
+            continue
         text = COMMAND_TEXTS.get(command.kind) or _describe_site_command(decode_command(command))
         edit = "" if text else _describe_change(get_spec_after(index), get_spec_after(index + 1))
         yield LogEntry(format_timestamp(command.at_ms), text or edit or command.kind, kind="edit" if edit else "")

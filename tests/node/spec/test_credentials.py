@@ -26,6 +26,7 @@ from node.spec.credentials import list_credential_warnings
             ({"url": f"https://x.org/?{name}=abc123"}, "source.url", "in params")
             for name in ("clientSecret", "access_key", "refreshToken", "Ocp-Apim-Subscription-Key")
         ),
+        ({"config": {"app": {"id": 1, "secret": "abc123"}}}, "source.config.app.secret", '{secret = "NAME"}'),
         ({"dsn": "postgresql://ann:abc123@db/shop"}, "source.dsn", 'password = {secret = "NAME"}'),
     ],
 )
@@ -45,6 +46,7 @@ def test_a_plain_credential_is_warned_of_and_not_repeated(options: dict[str, Any
     "options",
     [
         {"headers": {"Authorization": {"secret": "NAME"}, "X-Team": "data"}},
+        {"config": {"token": {"secret": "API_TOKEN"}, "accounts": [{"password": {"secret": "SHOP_2024_PASSWORD"}}]}},
         {"params": {"page_token": "{cursor}", "sort": "key", "limit": 50}},
         {"url": "https://x.org/keys?page=2&token={cursor}", "next": "meta.token"},
         {"url": "mongodb://a,b:27017/shop", "key": ["id"], "query": "SELECT '://[', token FROM t"},

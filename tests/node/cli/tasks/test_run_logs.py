@@ -77,6 +77,11 @@ def spawn(config):
     contextvars.Context().run(print, "a line of the worker", file=sys.stderr)
     yield {"id": 1}
 
+def dump(config):
+    print([name for name in os.environ if "SECRET" in name and "COLLECT" in name], len(config["key"]))
+    print("very-secret" in subprocess.check_output("/usr/bin/env", text=True))
+    yield {"id": 1}
+
 def crash():
     print("last words")
     os._exit(1)
@@ -91,7 +96,7 @@ MASK = {"plugin": "fields", "mask": {"who": "redact"}}
 
 def start_node(folder: Path, monkeypatch: pytest.MonkeyPatch, config: str = "") -> RunningNode:
     (folder / "feed.py").write_text(FUNCTIONS)
-    functions = [f"feed.py:{name}" for name in ("read", "flood", "crash", "clean", "serve", "send", "spawn")]
+    functions = [f"feed.py:{name}" for name in ("read", "flood", "crash", "clean", "serve", "send", "spawn", "dump")]
     (folder / "node.toml").write_text(f"exec.functions = {functions}\n{config}")
     node = RunningNode(folder, "home")
     monkeypatch.setenv("COLLECT_URL", node.url)
@@ -183,6 +188,28 @@ def test_runs_are_selected_encrypted_and_pruned_after_a_restart(
         run_cli(capsys, "config", "set", "retention.default", '{runs = "1s"}')
         block_until(lambda: "feed" in run_cli(capsys, "cluster", "retention")[0])
         block_until(lambda: read_output(capsys, "feed") == second)
+
+
+@pytest.mark.usefixtures("home")
+def test_a_function_gets_its_secret_but_finds_no_variable(capsys: Capture) -> None:
+    source = {"plugin": "python", "function": "feed.py:dump", "config": {"key": {"secret": "KEY"}}}
+    assert "plain text" not in run_cli(capsys, "submit", write_task("dump", source=source), "--wait")[1]
+    assert [entry["text"] for entry in read_output(capsys, "dump")] == ["dump: [] 11", "dump: False"]
+
+
+def test_the_log_shows_nothing_of_an_earlier_task_with_the_name(home: RunningNode, capsys: Capture) -> None:
+    (home.root / "in.jsonl").write_text('{"id": 1}\nbroken\n')
+    run_cli(capsys, "submit", write_task("feed", source={"plugin": "jsonl", "path": "in.jsonl"}), "--wait", code=3)
+    run_cli(capsys, "task", "set", "feed", "priority=9")
+    assert "dead letter" in run_cli(capsys, "logs", "feed")[0]
+    run_cli(capsys, "task", "delete", "feed", "--yes")
+
+    run_cli(capsys, "submit", write_feed("feed", {"who": "ada"}, schedule="manual"))
+    entries = json.loads(run_cli(capsys, "logs", "feed", "-o", "json")[0])
+    assert [entry["text"] for entry in entries] == ["submitted"]
+    run_cli(capsys, "run", "feed", "--wait")
+    assert run_cli(capsys, "logs", "feed")[0].count(" ended: ") == 1
+    assert len(read_output(capsys, "feed")) == 6
 
 
 def test_a_stopped_node_is_named(home: RunningNode, capsys: Capture) -> None:
