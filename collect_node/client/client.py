@@ -14,7 +14,7 @@ import msgspec
 from collect_node.client import runs
 from collect_node.client.connection import NDJSON, Connection, Query, QueryValue, RequestOptions, T
 from collect_node.client.errors import InvalidInput, ProblemError, RunFailed, Unconfirmed, Unreachable, WaitTimeout
-from collect_node.client.task_files import TaskInput, keep_project, list_sink_tasks, load_tasks
+from collect_node.client.task_files import TaskInput, keep_project, list_project_losses, list_sink_tasks, load_tasks
 from collect_node.schema.access import (
     AccessToken,
     AuditCheck,
@@ -369,7 +369,8 @@ class AsyncClient(Connection):
         losses: list[Loss] = []
         for spec in specs:
             if task := await self.find_task_by_spec(spec):
-                losses += (await self.plan_edit(task.id, spec, reload=reload)).losses
+                edit = await self.plan_edit(task.id, keep_project(spec, task.spec), reload=reload)
+                losses += [*edit.losses, *list_project_losses(spec, task.spec, edit.changes)]
         return losses
 
     async def check_removed_sinks(self, spec: dict[str, Any], label: str = "the task file") -> list[str]:

@@ -3,7 +3,7 @@
 import datetime as dt
 import os
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +11,7 @@ import msgspec
 
 from collect_node.client.errors import InvalidInput
 from collect_node.client.variables import fill_variables
+from collect_node.schema.losses import Loss
 from collect_node.schema.spec import TaskSpec
 
 FORMATS = {".toml": "TOML", ".yaml": "YAML", ".yml": "YAML", ".json": "JSON"}
@@ -98,6 +99,18 @@ def parse_task_file(name: str, text: str) -> list[dict[str, Any]]:
 def keep_project(spec: dict[str, Any], stored: dict[str, Any]) -> dict[str, Any]:
     """Return the spec with the project of the `stored` spec, unless it names one itself."""
     return {"project": stored["project"], **spec} if "project" in stored else spec
+
+
+def list_project_losses(spec: dict[str, Any], stored: dict[str, Any], changes: Collection[str]) -> list[Loss]:
+    """Return a question if `spec` changes the `stored` task of a project that it does not name itself.
+
+    `changes`: JSON pointers. A move to another project overwrites nothing, unless it comes with other changes.
+    """
+    owner = stored.get("project")
+    if set(changes) <= {"/project"} or owner in (None, spec.get("project")):
+        return []
+    effect = f"{spec['name']} belongs to project {owner}, and its definition would be overwritten"
+    return [Loss(effect=effect, rows=0, alternative="if this is another task, give it another name")]
 
 
 def list_sink_tasks(table: dict[str, Any]) -> list[dict[str, Any]]:

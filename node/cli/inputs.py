@@ -36,10 +36,18 @@ def load_node_config(file: Path | None, data_dir: Path | None = None) -> "Config
 
 
 def confirm_losses(losses: Sequence[Loss], *, yes: bool) -> None:
-    """Say what would be destroyed, and ask, unless the user gave --yes. Raises CommandError as `ask_confirmation`."""
-    if losses and not yes:
-        lines = map(sanitize_text, describe_losses(losses).split("\n"))
+    """Say what would be destroyed, and ask unless the user gave --yes. Raises CommandError as `ask_confirmation`."""
+    if not losses:
+        return
+    lines = map(sanitize_text, describe_losses(losses).split("\n"))
+    if yes:
+        print("\n".join(f"confirmed: {line}" for line in lines), file=sys.stderr)
+    else:
         ask_confirmation("\n".join(lines), prompt="\nContinue?")
+
+
+def has_terminal() -> bool:
+    return sys.stdin is not None and sys.stdin.isatty()
 
 
 def ask_confirmation(text: str, *, prompt: str = "") -> None:
@@ -47,7 +55,7 @@ def ask_confirmation(text: str, *, prompt: str = "") -> None:
 
     `prompt`: the question that follows a `text` which is a statement. It is shown only to somebody who can answer.
     """
-    if sys.stdin is None or not sys.stdin.isatty():
+    if not has_terminal():
         raise UsageError(f"{text} There is no terminal to ask on; add --yes to confirm".lstrip())
     print(f"{text}{prompt} [y/N] ", end="", file=sys.stderr, flush=True)
     if _read_answer().strip().lower() not in ("y", "yes"):

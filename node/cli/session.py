@@ -147,6 +147,11 @@ def call_mesh(endpoint: Endpoint, action: Callable[[AsyncClient], Awaitable[T]],
         raise UsageError(f"{error.object[:80]!a} is not {error.encoding.upper()}; set your terminal to UTF-8") from None
 
 
+def fetch_token_tenant(endpoint: Endpoint) -> str | None:
+    """Ask the mesh for the tenant of the token; None if it is for the whole mesh. Raises as `call_mesh` does."""
+    return call_mesh(endpoint, lambda client: client.get_cluster()).tenant
+
+
 def parse_duration_flag(flag: str, text: str) -> float:
     """Parse an option that takes a duration, or a number of seconds. Raises CommandError."""
     from node.spec.units import parse_duration
@@ -174,13 +179,14 @@ def combine_exit_codes(failures: Sequence[object], total: int) -> int:
     return USAGE if invalid else FAILED
 
 
-async def send_confirmed(send: Callable[..., Awaitable[T]], *, yes: bool) -> T:
+async def send_confirmed(send: Callable[..., Awaitable[T]], *, yes: bool, prints_losses: bool = True) -> T:
     """Call a method of the client with its keyword `yes`. If the node says that data would be lost, ask and repeat.
 
-    Raises CommandError as `ask_confirmation` does.
+    With `yes`, the losses are printed instead. A node names them only to an unconfirmed request, so turn
+    `prints_losses` off if that request is costly or has another effect. Raises CommandError as `ask_confirmation` does.
     """
     try:
-        return await send(yes=yes)
+        return await send(yes=yes and not prints_losses)
     except Unconfirmed as refusal:
-        confirm_losses(refusal.losses, yes=False)
+        confirm_losses(refusal.losses, yes=yes)
     return await send(yes=True)

@@ -72,7 +72,21 @@ def _sort_by_dependencies(specs: Specs) -> Specs:
     return sorted(specs, key=lambda item: ranks.get((get_tenant(item[1]), _list_task_names(item[1])[0]), 0))
 
 
+def assign_tenant(specs: Specs, token_tenant: str | None) -> Specs:
+    """Give the tenant of the token to the tasks that name no other, as the node will. None: a token for the whole mesh.
+
+    Call it before the files are compared with stored tasks. Returns the tasks, upstream tasks first.
+    """
+    if token_tenant is None:
+        return specs
+    for _, spec in specs:
+        if get_tenant(spec) == "default":
+            spec["tenant"] = token_tenant
+    return _sort_by_dependencies(specs)
+
+
 def get_tenant(spec: dict[str, Any]) -> str:
+    """Return the tenant of a task. With a tenant's token, that is right only after `assign_tenant`."""
     return str(spec.get("tenant", "default"))
 
 

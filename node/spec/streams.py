@@ -472,6 +472,18 @@ def find_time_filter(stream: str, steps: Sequence[_Step]) -> int | None:
     return None
 
 
+def has_time_filter(spec: TaskSpec, stream: str, registry: PluginRegistry) -> bool:
+    """Check whether a filter of the stream moves with the time. Its copy may then have rows that no run would bring."""
+    try:
+        steps = [
+            bind_transform(registry, table) for table in (*spec.transform, *merge_stream_rules(spec, stream).transform)
+        ]
+        label = stream or get_stream_label(spec.source, registry.get_source(spec.source["plugin"]))
+    except CollectError:  # only other nodes have a plugin, so any filter may be one
+        return any(table.get("where") for table in list_all_transforms(spec))
+    return find_time_filter(label, steps) is not None
+
+
 def choose_sink_key(
     table: PluginTable, key: list[str], stream: Stream, rule: StreamSpec, steps: Sequence[_Step], *, several: bool
 ) -> list[str]:

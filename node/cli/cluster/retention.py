@@ -75,7 +75,7 @@ def erase_records(
         report = call_mesh(
             endpoint,
             lambda client: send_confirmed(
-                partial(client.erase_target, field, target, tenant=tenant, plan=plan), yes=yes
+                partial(client.erase_target, field, target, tenant=tenant, plan=plan), yes=yes, prints_losses=False
             ),
             timeout=SWEEP_TIMEOUT,
         )
@@ -86,7 +86,9 @@ def erase_records(
     reports = call_mesh(
         endpoint,
         lambda client: send_confirmed(
-            partial(client.erase_records, field, values, task=task, tenant=tenant, plan=plan), yes=yes
+            partial(client.erase_records, field, values, task=task, tenant=tenant, plan=plan),
+            yes=yes,
+            prints_losses=False,
         ),
         timeout=SWEEP_TIMEOUT,
     )

@@ -115,7 +115,9 @@ def compare_task(
         tasks = await client.find_tasks(ref, tenant=tenant)
         if last:
             return [await client.get_diff(task.id) for task in tasks]
-        return [await send_confirmed(partial(_run_diff, client, task.id, options), yes=yes) for task in tasks]
+        # A repair reports its changes, and an unconfirmed one would compare all rows a second time.
+        send = partial(send_confirmed, yes=yes, prints_losses=False)
+        return [await send(partial(_run_diff, client, task.id, options)) for task in tasks]
 
     return print_results(call_mesh(endpoint, compare_sinks), output)
 

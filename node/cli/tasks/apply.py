@@ -1,8 +1,13 @@
 """`collect task apply`: makes the tasks of a mesh match task files.
 
 All tasks are checked, and the user is asked about all losses, before the first task is changed.
+
+A deployment applies a folder as a project. Its --yes stands in a script, and was written before anybody knew of today's
+losses. So it confirms deleted and renamed tasks, but no loss of rows.
 """
 
+import re
+import shlex
 import sys
 from functools import partial
 from typing import Annotated, Any, Literal
@@ -11,13 +16,13 @@ import msgspec
 from cyclopts import Parameter
 
 from collect_node import AsyncClient, ProblemError
-from collect_node.client.task_files import keep_project
+from collect_node.client.task_files import keep_project, list_project_losses
 from collect_node.plurals import abbreviate_names
 from collect_node.schema.losses import Loss, describe_losses
 from collect_node.schema.tasks import Task, explain_ended_schedule
 from collect_node.site_status import format_summary
 from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError, build_refusal_error, sanitize_text
-from node.cli.inputs import confirm_losses
+from node.cli.inputs import confirm_losses, has_terminal
 from node.cli.output import format_changes, print_items, print_warning, print_warnings
 from node.cli.session import (
     DEFAULT_ENDPOINT,
@@ -26,10 +31,11 @@ from node.cli.session import (
     Output,
     Yes,
     call_mesh,
+    fetch_token_tenant,
     report_refusals,
     send_confirmed,
 )
-from node.cli.spec_files import Specs, get_tenant, is_folder, read_spec_files
+from node.cli.spec_files import Specs, assign_tenant, get_tenant, is_folder, read_spec_files
 from node.cli.tasks.change import expand_sinks, print_task_changes, print_task_warnings, send_each_spec
 from node.cli.tasks.code import Bundles, list_unsent_functions, pin_code, send_bundles
 from node.cli.tasks.projects import assign_project, list_named_tasks
@@ -80,20 +86,26 @@ def apply_files(
     Args:
         files: Task files, or folders of them. Each task needs a name. Use - for standard input.
         project: Mark the tasks as part of the project with this name. Tasks of another project are refused.
+            Without it, you are asked before a task of a project is changed.
         prune: Ask, then delete the tasks of the project that have no file, in the tenants that the files name.
             Their rows stay. A renamed task takes over the table or folder of the deleted one.
         plan: Show what would change, and change nothing. Exit code 1: a change would need --yes.
         check: As --plan, but with exit code 3 if the mesh differs from the files, or a schedule is cancelled.
         reload: Instead of starting over, read all rows again and update them by key. Other rows stay as they are.
+        yes: Do not ask. For a folder with --project, it confirms deleted and renamed tasks, but no loss of rows;
+            to confirm that, apply the task's file alone.
     """
     if output != "table" and not (plan or check):
         raise UsageError(f"--output {output} prints a plan; add --plan, or leave it out")
     if prune and not project:
         raise UsageError("--prune deletes only tasks of one project; name it with --project, such as --project shop")
-    if prune and not any(map(is_folder, files)):
+    has_folder = any(map(is_folder, files))
+    if prune and not has_folder:
         raise UsageError("--prune deletes the project's tasks that you do not give; name the folder with all its files")
 
     specs = read_spec_files(files, "task apply", refuse_broken_links=prune)
+    _list_named_tasks(specs)  # it refuses faulty files, even if no node answers
+    specs = assign_tenant(specs, fetch_token_tenant(endpoint))
     unsent = pin_code(specs, files, endpoint)
     tasks = _list_named_tasks(specs)
     stored: list[Task] = []
@@ -113,21 +125,28 @@ def apply_files(
     if prune and project:
         planner = partial(plan_deletions, tasks=tasks, project=project, stored=stored, restarted=lossy)
         deletions = call_mesh(endpoint, planner)
-        plans += map(_describe_deletion, deletions)
+
+    is_deployment = project is not None and has_folder
+    obstacles = _list_obstacles(deletions)
+    is_unattended = yes or not (plan or check or has_terminal())
+    if is_deployment and is_unattended:
+        obstacles += _explain_row_losses(plans, tasks, deletions)
+    plans += map(_describe_deletion, deletions)
 
     if plan or check:
         _print_plans(plans, output)
-        _refuse_obstacles(deletions)
+        _refuse_obstacles(obstacles)
         code = _judge_plans(plans, yes=yes, check=check)
     else:
-        _refuse_obstacles(deletions)
+        _refuse_obstacles(obstacles)
         _confirm_plans(plans, yes=yes)
         send_bundles(unsent, endpoint)
-        apply = partial(_apply_tasks, tasks=tasks, deletions=deletions, confirmed=lossy, reload=reload, yes=yes)
-        code = report_refusals(call_mesh(endpoint, apply), len(plans))
+        apply = partial(_apply_tasks, tasks=tasks, deletions=deletions, confirmed=lossy, reload=reload)
+        refused = call_mesh(endpoint, partial(apply, yes=yes, is_deployment=is_deployment))
+        code = report_refusals(refused, len(plans))
 
     if not prune:
-        call_mesh(endpoint, lambda client: _report_other_tasks(client, specs, has_folder=any(map(is_folder, files))))
+        call_mesh(endpoint, lambda client: _report_other_tasks(client, specs, has_folder=has_folder))
     return code
 
 
@@ -141,10 +160,35 @@ def _describe_deletion(deletion: Deletion) -> TaskPlan:
     )
 
 
-def _refuse_obstacles(deletions: list[Deletion]) -> None:
-    lines = [
-        f"{deletion.task.name} has no file, but {deletion.obstacle}" for deletion in deletions if deletion.obstacle
-    ]
+def _list_obstacles(deletions: list[Deletion]) -> list[str]:
+    return [f"{deletion.task.name} has no file, but {deletion.obstacle}" for deletion in deletions if deletion.obstacle]
+
+
+def _explain_row_losses(plans: list[TaskPlan], tasks: Specs, deletions: list[Deletion]) -> list[str]:
+    """Describe the rows that a deployment would lose, each time with the command that confirms it.
+
+    `plans`: one for each of the `tasks`.
+    """
+    commands = [(task.losses, f"apply {_name_file(label)}") for task, (label, _) in zip(plans, tasks, strict=True)]
+    for deletion in deletions:
+        task = deletion.task
+        tenant = "" if task.tenant == "default" else f" --tenant {task.tenant}"
+        commands.append((deletion.losses, f"delete {task.name}{tenant}"))
+
+    lines = []
+    for losses, command in commands:
+        if losses:
+            lines += describe_losses(losses).split("\n")
+            lines.append(f"  a deployment does not confirm this; to accept it, run `collect task {command} --yes`")
+    return lines
+
+
+def _name_file(label: str) -> str:
+    """Return the file of a task for a shell. Its label may add a position in the file, and the name of a sink."""
+    return shlex.quote(re.sub(r"(\[\d+\])?(: \S+)?$", "", label))
+
+
+def _refuse_obstacles(lines: list[str]) -> None:
     if lines:
         raise CommandError("\n".join([*map(sanitize_text, lines), "nothing was changed"]))
 
@@ -207,7 +251,8 @@ async def _plan_task(client: AsyncClient, spec: dict[str, Any], earlier: list[Ta
             losses=new.losses,
         )
 
-    spec = keep_project(spec, stored.spec)
+    written = spec
+    spec = keep_project(written, stored.spec)
     if "after" in spec and any(pointer.startswith("/after") for task in earlier for pointer in task.changes):
         # A reversed link would look like a cycle. The files have none, and the change itself is checked again.
         unlinked = {key: value for key, value in spec.items() if key != "after"}
@@ -228,7 +273,7 @@ async def _plan_task(client: AsyncClient, spec: dict[str, Any], earlier: list[Ta
         effects=edit.effects,
         warnings=[*edit.warnings, ended] if ended else edit.warnings,
         cancelled=bool(ended),
-        losses=edit.losses,
+        losses=[*edit.losses, *list_project_losses(written, stored.spec, edit.changes)],
         lost_sites=[site.name for site in sites if not spec["sites"].items() <= site.labels.items()],
     )
 
@@ -278,8 +323,12 @@ async def _apply_tasks(
     confirmed: set[tuple[str, str]],
     reload: bool,
     yes: bool,
+    is_deployment: bool,
 ) -> list[CommandError]:
-    """Apply the tasks, and prune only if the mesh has accepted all of them. Returns the refusals."""
+    """Apply the tasks, and prune only if the mesh has accepted all of them. Returns the refusals.
+
+    `confirmed`: the tenants and names of the tasks whose losses the user has accepted.
+    """
     waiting = {
         _identify_task(deletion.rename.spec): deletion.rename.build_waiting_spec()
         for deletion in deletions
@@ -288,7 +337,12 @@ async def _apply_tasks(
 
     async def apply_task(spec: dict[str, Any]) -> None:
         send = partial(client.apply_task, waiting.get(_identify_task(spec), spec), reload=reload)
-        before, after = await send_confirmed(send, yes=yes or _identify_task(spec) in confirmed)
+        is_confirmed = _identify_task(spec) in confirmed
+        if is_confirmed or is_deployment:  # the node refuses a deployment a loss that has arisen since the plan
+            before, after = await send(yes=is_confirmed)
+        else:
+            before, after = await send_confirmed(send, yes=yes)
+
         await fetch_site_summaries(client, [after])
         name = sanitize_text(after.name or after.id)
         if before:
@@ -301,7 +355,7 @@ async def _apply_tasks(
 
     _, refused = await send_each_spec(tasks, apply_task)
     if not refused:
-        return await prune_tasks(client, deletions, yes=yes)
+        return await prune_tasks(client, deletions)
     if deletions:
         print("no task was deleted or renamed; correct the following, and apply again with --prune", file=sys.stderr)
     return refused

@@ -14,7 +14,7 @@ from collect_node.schema.code import CodeBundle, FunctionList
 from node.cli.failures import CommandError, UsageError, sanitize_text
 from node.cli.output import print_warning
 from node.cli.session import Endpoint, call_mesh
-from node.cli.spec_files import Specs, is_folder
+from node.cli.spec_files import Specs, get_tenant, is_folder
 from node.spec.functions import list_function_tables
 from plugins.transforms.function_code import REFERENCE, FunctionCode, has_function_file
 from plugins.transforms.sent_code import check_bundle
@@ -48,7 +48,7 @@ def pin_code(specs: Specs, arguments: Sequence[str], endpoint: Endpoint) -> Bund
             continue  # the node decides, and words any refusal
 
         try:
-            bundle = build_bundle(reference, str(spec.get("tenant", "default")), _list_folders(label, arguments))
+            bundle = build_bundle(reference, get_tenant(spec), _list_folders(label, arguments))
         except (InvalidFunction, OSError) as error:
             raise UsageError(sanitize_text(f"{label}: function {reference}: {error}")) from None
         table.update(digest=bundle.digest, code=bundle.compute_id())

@@ -5,6 +5,7 @@ anything.
 """
 
 import sys
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -30,6 +31,7 @@ from node.cli.session import (
     Ids,
     Output,
     RepeatedOption,
+    T,
     Yes,
     call_mesh,
     parse_duration_flag,
@@ -371,7 +373,7 @@ async def _apply_action(client: AsyncClient, ref: str, request: ControlRequest) 
     if request.action == "run" and request.deadline is not None:
         timeout = request.deadline - monotonic()
         start = partial(client.start_run, ref, **request.arguments, tenant=request.selection.tenant, timeout=timeout)
-        return await send_confirmed(start, yes=request.selection.yes)
+        return await _send_action(start, request)
 
     done: dict[str, Task] = {}
     refused: ProblemError | None = None
@@ -379,13 +381,19 @@ async def _apply_action(client: AsyncClient, ref: str, request: ControlRequest) 
         for arguments in _split_arguments(request.arguments):
             try:
                 send = partial(client.control_task, task.id, request.action, arguments, site=request.site)
-                done[task.id] = await send_confirmed(send, yes=request.selection.yes)
+                done[task.id] = await _send_action(send, request)
             except ProblemError as error:
                 refused = error
 
     if refused is not None and (not done or refused.problem.status != CONFLICT):
         raise refused
     return list(done.values())
+
+
+async def _send_action(send: Callable[..., Awaitable[T]], request: ControlRequest) -> T:
+    # Only a confirmed full refresh takes over the table of a deleted task, so it is not tried unconfirmed first.
+    is_refresh = bool(request.arguments.get("full_refresh"))
+    return await send_confirmed(send, yes=request.selection.yes, prints_losses=not is_refresh)
 
 
 def _split_arguments(arguments: dict[str, Any]) -> list[dict[str, Any]]:
@@ -419,7 +427,7 @@ def _control_by_filter(request: ControlRequest) -> int:
         send = partial(
             client.control_tasks, action, request.arguments, **filters, all=selection.all, on_warning=print_warning
         )
-        return await send_confirmed(send, yes=selection.yes)
+        return await _send_action(send, request)
 
     count = call_mesh(request.endpoint, apply_to_matches)
     print(f"{action}: applied to {format_count(count, 'task')}")

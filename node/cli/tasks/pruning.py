@@ -1,7 +1,6 @@
 """Plans and carries out the deletions of `collect task apply --prune`."""
 
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any
 
 from collect_node import AsyncClient, ProblemError
@@ -9,7 +8,6 @@ from collect_node.schema.losses import Loss
 from collect_node.schema.tasks import Task
 from collect_node.site_status import list_backlog_losses
 from node.cli.failures import CommandError, build_refusal_error
-from node.cli.session import send_confirmed
 from node.cli.spec_files import Specs, get_tenant
 from node.cli.tasks.change import print_task_warnings
 from node.cli.tasks.projects import explain_waiting_tasks, list_obsolete_tasks
@@ -87,12 +85,12 @@ async def _find_successor(
         return
 
 
-async def prune_tasks(client: AsyncClient, deletions: list[Deletion], *, yes: bool) -> list[CommandError]:
+async def prune_tasks(client: AsyncClient, deletions: list[Deletion]) -> list[CommandError]:
     """Carry out confirmed deletions, and return the refusals. A refusal does not stop the others."""
     refused = []
     for deletion in deletions:
         try:
-            await _prune_task(client, deletion, yes=yes)
+            await _prune_task(client, deletion)
         except ProblemError as error:
             refused.append(build_refusal_error(deletion.task.name or "", error.problem))
         except CommandError as error:
@@ -100,14 +98,14 @@ async def prune_tasks(client: AsyncClient, deletions: list[Deletion], *, yes: bo
     return refused
 
 
-async def _prune_task(client: AsyncClient, deletion: Deletion, *, yes: bool) -> None:
+async def _prune_task(client: AsyncClient, deletion: Deletion) -> None:
     task = await client.get_task(deletion.task.id)
     if task.spec.get("project") != deletion.task.spec["project"]:
         raise CommandError(f"{task.name} was not deleted, because it has just left the project")
     if deletion.rename:
         await deletion.rename.pass_cursor(client)
 
-    deleted = await send_confirmed(partial(client.delete_task, task.id), yes=yes or bool(deletion.losses))
+    deleted = await client.delete_task(task.id, yes=bool(deletion.losses))  # losses that are new are refused
     print(f"{task.name}: deleted")
     print_task_warnings(deleted)
 

@@ -2,7 +2,7 @@
 
 The id of a task derives from its name, so a rename makes a new task. How it continues depends on the table:
 
-    a full copy, or a mirror     a full refresh takes it over, which loses nothing
+    a full copy, or a mirror     a full refresh takes it over, which loses nothing; see `_explain_history`
     an upsert, or a full append  the new task joins the table, and all rows stay
     an incremental append        the new task also gets the cursor, so that no row is stored twice
 
@@ -24,8 +24,11 @@ from collect_node.schema.tasks import EditPlan, StreamDetail, Task
 from node.cli.failures import CommandError, sanitize_text
 from node.spec.endpoints import describe_endpoint
 from node.spec.sinks import DESTINATION_OPTIONS
-from node.spec.streams import has_placeholder
+from node.spec.streams import has_placeholder, has_time_filter, list_all_transforms
 from node.spec.write_modes import find_stated_mode
+from plugins.capabilities import DeletesByKey, ListsKeys
+from plugins.registry import Registry
+from plugins.traits import get_traits
 
 _TIMING_KEYS = ("after", "timezone", "spread", "overlap", "catch_up", "diff")
 _PLACE_OPTIONS = frozenset({"plugin", "connection", "database", "topic", *DESTINATION_OPTIONS})
@@ -56,11 +59,15 @@ class Rename:
         """The copies without a history: each run replaces them, or deletes the rows that the source has lost."""
         if any(sink.get("replace_by") for sink in self.old.spec["sink"]):
             return []
-        if self._on_delete == {"delete"} and not any("append" in stream.write_modes for stream in self.streams):
+        if self._deletes_rows:
             return [stream.name for stream in self.streams]
         return [
             stream.name for stream in self.streams if stream.mode == "full" and set(stream.write_modes) == {"replace"}
         ]
+
+    @property
+    def _deletes_rows(self) -> bool:
+        return self._on_delete == {"delete"} and not any("append" in stream.write_modes for stream in self.streams)
 
     @property
     def _on_delete(self) -> set[str | None]:
@@ -79,6 +86,10 @@ class Rename:
     @property
     def _needs_cursor(self) -> bool:
         return any(stream.mode != "full" and set(stream.write_modes) != {"upsert"} for stream in self.streams)
+
+    @property
+    def _has_succeeded(self) -> bool:
+        return self.old.run is not None and self.old.run.state == "succeeded"
 
     def describe_takeover(self) -> Loss:
         """Say what the user confirms."""
@@ -106,7 +117,7 @@ class Rename:
         if self._replaces_all and self._may_reach_other_tables:
             return "an edit of `sink` or `streams` may replace other tables; first apply and run it under the old name"
         if self._replaces_all:
-            return ""
+            return self._explain_replacement_obstacle(by_hand)
 
         if self._on_delete & {"delete", "soft_delete"}:
             return f"`on_delete` would miss the rows that the old task has written; {by_hand}"
@@ -117,8 +128,36 @@ class Rename:
         has_other_rules = any(pointer.startswith(("/streams", "/transform")) for pointer in self.edit.changes)
         if self.edit.starts_over or has_other_rules or any(stream.status == "outdated" for stream in self.streams):
             return "an edit may also make the copy start over; first apply and run that edit under the old name"
-        if self._needs_cursor and not (old.run and old.run.state == "succeeded"):  # rows may lie beyond the cursor
+        if self._needs_cursor and not self._has_succeeded:  # rows may lie beyond the cursor
             return f"it appends, and its last run is open or has failed; first run `collect run {old.name} --wait`"
+        return ""
+
+    def _explain_replacement_obstacle(self, by_hand: str) -> str:
+        """Say why a full run of the new task could lose rows; "" if it cannot."""
+        if self._deletes_rows and (history := self._explain_history()):
+            return f"a new full copy could drop rows, because {history}; {by_hand}"
+        if self._deletes_rows and not self._has_succeeded:  # only a finished run says which rows it has kept
+            return f"its last run is open or has failed; first run `collect run {self.old.name} --wait`"
+        if self.edit.losses:
+            return "its other changes would drop rows; first apply and run them under the old name"
+        return ""
+
+    def _explain_history(self) -> str:
+        """Say why a copy with `on_delete` may have rows that a full run does not bring; "" for a plain mirror."""
+        spec = msgspec.convert(self.old.spec, TaskSpec)
+        registry = Registry.from_entry_points()
+
+        # The cursor never returns to a row that has since left a filter, such as a window of seven days.
+        has_window = any(has_time_filter(spec, stream.name, registry) for stream in self.streams)
+        may_filter_in_code = not all(get_traits(table).is_declarative for table in list_all_transforms(spec))
+        has_start = spec.incremental is not None and spec.incremental.start is not None
+        if has_window or may_filter_in_code or has_start or spec.source.get("filter"):
+            return "the table may have rows that its filter, transforms or `incremental.start` no longer select"
+
+        if any(stream.mode != "full" for stream in self.streams) and not _can_compare_keys(spec, registry):
+            return "its incremental runs cannot find deleted rows, so the table keeps them"
+        if self.old.run and self.old.run.warnings:
+            return f"its last run may have kept rows on purpose; see the warnings of `collect show {self.old.name}`"
         return ""
 
     def build_waiting_spec(self) -> dict[str, Any]:
@@ -176,6 +215,17 @@ class Rename:
         task = await client.control_task(self.spec["name"], "run", options, tenant=self.old.tenant, yes=True)
         await client.wait(task, check=False)
         return await client.get_task(task.id)
+
+
+def _can_compare_keys(spec: TaskSpec, registry: Registry) -> bool:
+    """Check whether a run with a cursor can list the keys of its source, and delete the others in each sink."""
+    source = registry.find_source(spec.source["plugin"])
+    if source is None or not issubclass(source, ListsKeys) or spec.source.get("query") or spec.combine_streams:
+        return False
+    if any("placement" in table for table in (spec.source, *spec.sink)):  # the sink may run on another node
+        return False
+    sinks = [registry.find_plugin("sink", table["plugin"]) for table in spec.sink]
+    return all(sink is not None and issubclass(sink, DeletesByKey) for sink in sinks)
 
 
 def has_fixed_table(sink: dict[str, Any]) -> bool:

@@ -25,10 +25,11 @@ from node.cli.session import (
     Yes,
     call_mesh,
     combine_exit_codes,
+    fetch_token_tenant,
     report_refusals,
     send_confirmed,
 )
-from node.cli.spec_files import Specs, read_spec_files
+from node.cli.spec_files import Specs, assign_tenant, read_spec_files
 from node.cli.tasks.change import expand_sinks, print_task_warnings, send_each_spec
 from node.cli.tasks.code import pin_code, send_bundles
 from node.cli.tasks.show import print_tasks
@@ -95,6 +96,8 @@ def submit_tasks(
         return _submit_bulk_file(bulk, durability, output, endpoint, force=force, yes=yes)
 
     specs = read_spec_files(files, "submit")
+    if any(spec.get("after") for _, spec in specs):  # only the order of the files depends on their tenants
+        specs = assign_tenant(specs, fetch_token_tenant(endpoint))
     unsent = pin_code(specs, files, endpoint)
     if plan:
         return _show_plans(specs, output, endpoint, force=force)

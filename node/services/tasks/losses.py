@@ -439,7 +439,23 @@ class TaskLosses:
         if taken:
             effect = f"{self._name} would take over its sink, and replace any rows that others wrote there"
             losses.append(Loss(effect=effect, tables=self._name_tables(taken, self._spec)))
+        if rereads and not is_reload:
+            unasked = [stream for stream in known if not any(stream in chosen for chosen in asked.values())]
+            losses += self._list_window_losses(unasked, after)
         return losses
+
+    def _list_window_losses(self, reread: Sequence[StreamDetail], after: TaskSpec) -> list[Loss]:
+        """List the upserts that would delete their older rows: read again, those no longer pass a filter by time."""
+        windowed = [
+            stream
+            for stream in reread
+            if stream.mode == "incremental"
+            and self._has_written(stream)
+            and "upsert" in self._list_write_modes(stream)
+            and streams.has_time_filter(after, stream.name, self._registry)
+        ]
+        effect = f"{self._name} would read all rows again, and delete those that are now too old for its filter"
+        return [Loss(effect=effect, tables=self._name_tables(windowed, self._spec))] if windowed else []
 
     def _list_affected_streams(self, patterns: Sequence[str], after: TaskSpec) -> list[StreamDetail]:
         """List the streams to judge: those of the task, or stand-ins if only its sites or targets know them."""

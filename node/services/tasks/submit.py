@@ -595,12 +595,30 @@ class TaskCreator:
 def _build_undelete_commands(
     reader: TaskReader, spec: bytes, registry: Registry, *, moves: bool = False
 ) -> list[Command]:
-    """Build the commands that restore a deleted task. It reads its source from the beginning.
+    """Build the commands that restore a deleted task. Unless it can continue, it reads its source from the beginning.
 
     `moves`: its local paths are now on another host.
     """
-    keeps_rows = not moves and should_keep_rows(reader.effective.spec, decode_spec(spec), registry)
+    submitted = decode_spec(spec)
+    if not moves and _can_continue(reader, submitted, registry):
+        return [Undelete(), ReplaceSpec(spec)]
+
+    keeps_rows = not moves and should_keep_rows(reader.effective.spec, submitted, registry)
     return [Undelete(), ReplaceSpec(spec, cursor=None) if keeps_rows else ReplaceSpec(spec, added_generations=1)]
+
+
+def _can_continue(reader: TaskReader, submitted: TaskSpec, registry: Registry) -> bool:
+    """Check whether a task that was pruned from its project returns as the same upsert, and still has its cursor.
+
+    An append does not continue: it may have been renamed, and its successor has then stored the next rows.
+    """
+    before = reader.effective.spec
+    returns_to_project = before.project is not None and submitted.project == before.project
+    if not (returns_to_project and before.mode == "incremental" and reader.facts.runs):
+        return False
+    keys = ("source", "transform", "incremental", "isolated")
+    is_same_copy = all(getattr(before, key) == getattr(submitted, key) for key in keys)
+    return is_same_copy and not TaskLosses(reader, registry).explain_reload_obstacle(submitted)
 
 
 def _refuse_conflict(submission: Submission) -> Refused:

@@ -1,9 +1,11 @@
 """The command line speaks to one real node."""
 
+import uuid
 from pathlib import Path
 
 import pytest
 
+from collect_node import Client
 from tests.node.running import RunningNode, node
 
 __all__ = ["node"]
@@ -31,3 +33,18 @@ def mesh(node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> RunningNode:
     """The node. The command line finds its URL in the environment."""
     monkeypatch.setenv("COLLECT_URL", node.url)
     return node
+
+
+@pytest.fixture(params=["mesh-token", "tenant-token"])
+def task_folder(request: pytest.FixtureRequest, mesh: RunningNode, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The folder of the tasks' relative paths. The test runs with the token of the mesh, and with that of a tenant."""
+    if request.param == "mesh-token":
+        return mesh.root
+
+    tenant = f"t{uuid.uuid4().hex[:8]}"
+    with Client([mesh.url]) as client:
+        client.create_tenant(tenant, {})
+        monkeypatch.setenv("COLLECT_TOKEN", client.create_access_token(tenant, role="operator", tenant=tenant).token)
+    folder = mesh.root / "tenants" / tenant
+    folder.mkdir(parents=True, exist_ok=True)
+    return folder

@@ -71,7 +71,7 @@ def test_a_saved_task_is_read_as_it_was(text: str) -> None:
 
 @pytest.mark.costly
 def test_one_folder_serves_two_environments(
-    mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+    mesh: RunningNode, task_folder: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_tasks("tasks", load={"name": "${STAGE}-load", **YEARLY})
     write_tasks("tasks/more", after={"name": "${STAGE}-after", "after": ["${STAGE}-load"]})
@@ -86,7 +86,9 @@ def test_one_folder_serves_two_environments(
         run_cli(capsys, "task", "apply", "tasks", "--check", code=3)
         assert run_cli(capsys, "task", "apply", "tasks")[0] == f"{stage}-load: submitted\n{stage}-after: submitted\n"
         run_cli(capsys, "task", "apply", "tasks", "--check")
-    assert "without a file here, and left alone" in run_cli(capsys, "task", "apply", "tasks")[1]
+    others = run_cli(capsys, "task", "apply", "tasks")[1]
+    assert "without a file here, and left alone" in others
+    assert "prod-" not in others
     with Client([mesh.url]) as client:
         assert [task.name for task in client.apply("tasks/load.json")] == ["prod-load"]
 
@@ -98,7 +100,7 @@ def test_one_folder_serves_two_environments(
 
 
 @pytest.mark.costly
-def test_one_faulty_file_changes_nothing(mesh: RunningNode, capsys: Capture) -> None:
+def test_one_faulty_file_changes_nothing(task_folder: Path, capsys: Capture) -> None:
     write_tasks("tasks", a=YEARLY)
     run_cli(capsys, "task", "apply", "tasks")
     write_tasks("tasks", a={"priority": 7, **YEARLY}, b=YEARLY, c={"mode": "fll"}, d={"priority": 99})
@@ -115,7 +117,7 @@ def test_one_faulty_file_changes_nothing(mesh: RunningNode, capsys: Capture) -> 
 
 
 @pytest.mark.costly
-def test_a_link_between_two_tasks_can_be_reversed(mesh: RunningNode, capsys: Capture) -> None:
+def test_a_link_between_two_tasks_can_be_reversed(task_folder: Path, capsys: Capture) -> None:
     write_tasks("tasks", up=YEARLY, down={"after": ["git-up"]})
     run_cli(capsys, "task", "apply", "tasks")
     write_tasks("tasks", up={"after": ["git-down"]}, down=YEARLY)
@@ -125,7 +127,7 @@ def test_a_link_between_two_tasks_can_be_reversed(mesh: RunningNode, capsys: Cap
 
 
 @pytest.mark.costly
-def test_a_plan_warns_only_of_upstream_tasks_without_a_file(mesh: RunningNode, capsys: Capture) -> None:
+def test_a_plan_warns_only_of_upstream_tasks_without_a_file(task_folder: Path, capsys: Capture) -> None:
     write_tasks("tasks", head=YEARLY, tail={"after": ["git-head", "git-absent"]})
     printed = "".join(run_cli(capsys, "task", "apply", "tasks", "--plan"))
     assert "git-absent, which does not exist" in printed
@@ -133,8 +135,8 @@ def test_a_plan_warns_only_of_upstream_tasks_without_a_file(mesh: RunningNode, c
 
 
 @pytest.mark.costly
-def test_a_plan_fails_if_it_would_destroy_rows(mesh: RunningNode, capsys: Capture) -> None:
-    (mesh.root / "git.jsonl").write_text('{"n": 1, "m": 1}\n')
+def test_a_plan_fails_if_it_would_destroy_rows(task_folder: Path, capsys: Capture) -> None:
+    (task_folder / "git.jsonl").write_text('{"n": 1, "m": 1}\n')
     task = {"source": {"plugin": "jsonl", "path": "git.jsonl"}, "sink": {"plugin": "jsonl", "path": "git"}}
     write_tasks("tasks", rows={**task, "mode": "incremental", "incremental": {"field": "n"}})
     run_cli(capsys, "submit", "tasks", "--wait")

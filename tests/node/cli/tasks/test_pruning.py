@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from collect_node import AsyncClient, Client
+from collect_node import AsyncClient, Client, Unconfirmed
 from node.cli.tasks.renames import has_fixed_table
 from node.services.tasks.listing import TaskLists
 from tests.node.cli.test_commands import YEARLY, Capture, make_spec, run_cli, show_task
@@ -20,6 +20,8 @@ from tests.plugins.sample_data import read_published_jsonl
 pytestmark = pytest.mark.costly
 
 INCREMENTAL = {"mode": "incremental", "incremental": {"field": "id"}}
+SINKS_AND_TOKENS = [("sql", "tenant-token"), ("jsonl", "mesh-token")]
+"""For tests with many cases, which would take too long with each token for each sink."""
 
 
 @dataclass
@@ -27,6 +29,7 @@ class Project:
     """The folder `tasks`. The node is shared, so the names of the tasks and files begin with that of the project."""
 
     mesh: RunningNode
+    root: Path
     capsys: Capture
     name: str
 
@@ -53,7 +56,7 @@ class Project:
         for table in ("t", "u"):
             script = [f"CREATE TABLE IF NOT EXISTS {table} (id INTEGER PRIMARY KEY)", f"DELETE FROM {table}"]
             script += [f"INSERT INTO {table} VALUES ({key})" for key in keys]
-            query_sqlite(self.mesh.root / f"{self.name}-in.db", "; ".join(script))
+            query_sqlite(self.root / f"{self.name}-in.db", "; ".join(script))
 
     def make_copy(self, sink: str, **selection: str) -> dict[str, Any]:
         place = {"path": f"{self.name}.db", "table": "{stream}"} if sink == "sql" else {"path": self.name + "/{stream}"}
@@ -64,15 +67,16 @@ class Project:
 
     def read_keys(self, sink: str, table: str = "t") -> list[int]:
         if sink == "jsonl":
-            return sorted(row["id"] for row in read_published_jsonl(self.mesh.root / self.name / table))
-        return sorted(key for (key,) in query_sqlite(self.mesh.root / f"{self.name}.db", f"SELECT id FROM {table}"))
+            return sorted(row["id"] for row in read_published_jsonl(self.root / self.name / table))
+        return sorted(key for (key,) in query_sqlite(self.root / f"{self.name}.db", f"SELECT id FROM {table}"))
 
 
 @pytest.fixture
-def project(mesh: RunningNode, capsys: Capture) -> Project:
-    return Project(mesh, capsys, f"p{uuid.uuid4().hex[:8]}")
+def project(mesh: RunningNode, task_folder: Path, capsys: Capture) -> Project:
+    return Project(mesh, task_folder, capsys, f"p{uuid.uuid4().hex[:8]}")
 
 
+@pytest.mark.parametrize("task_folder", ["mesh-token"], indirect=True)  # its files name two tenants
 def test_only_tasks_of_the_project_and_tenant_are_deleted(project: Project) -> None:
     project.write(free={}, other={"project": "other"}, far={"project": project.name, "tenant": "sales"})
     project.apply()
@@ -94,6 +98,151 @@ def test_only_tasks_of_the_project_and_tenant_are_deleted(project: Project) -> N
     assert "belongs to project other" in project.prune("--yes", code=2)
     project.write(a={}, c={}, other={"project": project.name})
     project.prune()
+
+
+@pytest.mark.core
+def test_a_second_deployment_deletes_only_the_task_without_a_file(project: Project) -> None:
+    project.write(a={}, b={"tenant": "default"}, c={})
+    project.prune("--yes")
+    project.prune("--check")
+
+    project.write(a={}, b={"tenant": "default"})
+    assert "confirmed: c would be deleted" in project.prune("--yes")
+    assert project.list_names() == ["a", "b"]
+
+
+def test_the_task_of_a_project_is_not_overwritten_unasked(project: Project) -> None:
+    project.write(a={})
+    project.prune()
+
+    project.write(a={"priority": 7})
+    assert f"belongs to project {project.name}" in project.apply("--project", "other", "--yes", code=2)
+    assert f"belongs to project {project.name}" in project.apply(code=2)
+    with Client([project.mesh.url]) as client, pytest.raises(Unconfirmed, match="belongs to project"):
+        client.apply("tasks/a.json")
+    project.write(a={"priority": 7, "project": "other"})
+    assert "apply tasks/a.json --yes" in project.apply("--project", "other", "--yes", code=1)
+    assert show_task(project.capsys, f"{project.name}-a")["revision"] == 0
+
+    project.write(a={"priority": 7})
+    assert "confirmed: a belongs to project" in project.apply("--yes")
+    project.prune("--check")
+
+
+@pytest.mark.parametrize("cause", ["edit", "return"])
+def test_a_deployment_confirms_no_loss_of_rows(project: Project, cause: str) -> None:
+    task = project.make_copy("sql", table="t") | INCREMENTAL
+    task["sink"]["mode"] = "append"
+    project.fill_source(1)
+    project.write(a=task, b={})
+    project.prune()
+    project.run("a")
+    project.fill_source(2)
+    if cause == "return":
+        project.write(b={})
+        project.prune("--yes")
+    else:
+        task["incremental"] = {"field": "id", "start": 0}
+
+    project.write(a=task, c={})
+    for flags in ([], ["--yes"], ["--plan", "--yes"]):
+        assert "`collect task apply tasks/a.json --yes`" in project.prune(*flags, code=1)
+    project.apply("--project", project.name, "--yes", code=1)
+    assert project.list_names() == (["b"] if cause == "return" else ["a", "b"])
+    assert project.read_keys("sql") == [1]
+
+    printed = run_cli(project.capsys, "task", "apply", "tasks/a.json", "--yes")[1]
+    assert f"confirmed: {project.name}-a would start over" in printed
+    project.prune("--yes")
+    project.run("a")
+    assert project.read_keys("sql") == [2]
+
+
+def test_a_deployment_deletes_no_dead_letters(project: Project) -> None:
+    (project.root / f"{project.name}.jsonl").write_text('{"id": 1}\nbroken\n')
+    project.write(a={"source": {"plugin": "jsonl", "path": f"{project.name}.jsonl"}}, b={})
+    project.prune()
+    run_cli(project.capsys, "run", f"{project.name}-a", "--wait", code=3)
+
+    project.write(b={})
+    assert "`collect task delete a " in project.prune("--yes", code=1)
+    assert project.list_names() == ["a", "b"]
+    assert "confirmed: dead letters" in run_cli(project.capsys, "task", "delete", f"{project.name}-a", "--yes")[1]
+
+
+def make_history(project: Project, sink: dict[str, str], *, has_window: bool) -> dict[str, Any]:
+    """Deploy and run the upsert `old`. Its table gets the rows 1 and 2, and then a full run would bring only row 2."""
+    source = project.root / f"{project.name}-in.db"
+    query_sqlite(source, "CREATE TABLE t (id INTEGER PRIMARY KEY, at DATETIME)")
+    query_sqlite(source, "INSERT INTO t VALUES (1, datetime()), (2, datetime())")
+    task = project.make_copy("sql", table="t") | INCREMENTAL
+    task["sink"] |= sink
+    if has_window:
+        task["transform"] = [{"plugin": "fields", "where": '"at" > now() - INTERVAL 7 DAY'}]
+    project.write(old=task, other={})
+    project.prune()
+    project.run("old")
+
+    query_sqlite(
+        source, "UPDATE t SET at = '2001-01-01 00:00:00' WHERE id = 1" if has_window else "DELETE FROM t WHERE id = 1"
+    )
+    project.run("old")
+    assert project.read_keys("sql") == [1, 2]
+    return task
+
+
+HISTORIES = [({}, False), ({"mode": "upsert"}, True), ({"mode": "upsert", "on_delete": "delete"}, True)]
+
+
+@pytest.mark.parametrize(("sink", "has_window"), HISTORIES)
+def test_an_upsert_that_returns_keeps_its_history(project: Project, sink: dict[str, str], *, has_window: bool) -> None:
+    task = make_history(project, sink, has_window=has_window)
+    project.write(other={})
+    project.prune("--yes")
+
+    query_sqlite(project.root / f"{project.name}-in.db", "INSERT INTO t VALUES (3, datetime())")
+    project.write(old=task, other={})
+    project.prune("--yes")
+    project.run("old")
+    assert project.read_keys("sql") == [1, 2, 3]
+
+
+def test_a_deployment_does_not_read_a_moving_window_again(project: Project) -> None:
+    task = make_history(project, {"mode": "upsert"}, has_window=True)
+    task["transform"][0]["compute"] = {"twice": "id * 2"}
+    for _ in ("edited", "returns"):
+        project.write(old=task, other={})
+        assert "too old for its filter" in project.prune("--yes", code=1)
+        project.write(other={})
+        project.prune("--yes")
+    assert project.read_keys("sql") == [1, 2]
+
+
+@pytest.mark.parametrize(("sink", "has_window"), HISTORIES)
+def test_a_renamed_upsert_keeps_its_history(project: Project, sink: dict[str, str], *, has_window: bool) -> None:
+    project.write(new=make_history(project, sink, has_window=has_window), other={})
+    if "on_delete" in sink:
+        assert "could drop rows" in project.prune("--yes", code=1)
+        assert project.list_names() == ["old", "other"]
+    else:
+        project.prune("--yes")
+        project.run("new")
+    assert project.read_keys("sql") == [1, 2]
+
+
+def test_a_mirror_that_cannot_list_keys_is_not_replaced_by_a_rename(project: Project) -> None:
+    task = project.make_copy("sql", query="SELECT id FROM t") | INCREMENTAL
+    task["sink"] |= {"table": "t", "key": ["id"], "on_delete": "delete"}
+    project.fill_source()
+    project.write(old=task)
+    project.prune()
+    for key in (1, 2):
+        project.fill_source(key)
+        project.run("old")
+
+    project.write(new=task)
+    assert "cannot find deleted rows" in project.prune("--yes", code=1)
+    assert project.read_keys("sql") == [1, 2]
 
 
 def test_a_faulty_folder_or_an_incomplete_list_prunes_nothing(
@@ -201,7 +350,7 @@ def test_a_task_joins_a_project_with_its_cursor_and_stays_there(project: Project
     assert project.read_keys("jsonl") == [1, 2]
 
 
-@pytest.mark.parametrize("sink", ["sql", "jsonl"])
+@pytest.mark.parametrize(("sink", "task_folder"), SINKS_AND_TOKENS, indirect=["task_folder"])
 @pytest.mark.parametrize("schedule", [YEARLY["schedule"], None])
 @pytest.mark.parametrize(("mode", "keys"), [({}, [2, 3]), (INCREMENTAL, [1, 2, 3])])
 def test_a_renamed_task_continues(project: Project, sink: str, schedule: Any, mode: Any, keys: list[int]) -> None:
@@ -222,11 +371,11 @@ def test_a_renamed_task_continues(project: Project, sink: str, schedule: Any, mo
     assert not show_task(project.capsys, f"{project.name}-new")["run"]["warnings"]
 
 
-@pytest.mark.parametrize("sink", ["sql", "jsonl"])
+@pytest.mark.parametrize(("sink", "task_folder"), SINKS_AND_TOKENS, indirect=["task_folder"])
 @pytest.mark.parametrize("selection", [{"table": "t"}, {}])
 @pytest.mark.parametrize("transform", [[], [{"plugin": "fields", "drop": ["n"]}]])
 def test_a_renamed_append_stores_each_row_once(project: Project, sink: str, selection: Any, transform: Any) -> None:
-    source = project.mesh.root / f"{project.name}-in.db"
+    source = project.root / f"{project.name}-in.db"
     query_sqlite(source, "CREATE TABLE t (id INTEGER PRIMARY KEY, n INTEGER); INSERT INTO t VALUES (1, NULL), (2, 5)")
     task = project.make_copy(sink, **selection) | INCREMENTAL | {"incremental": {"field": "n"}, "transform": transform}
     task["sink"]["mode"] = "append"
@@ -279,6 +428,8 @@ def test_a_rename_that_would_harm_a_history_is_refused(project: Project, on_dele
         ({}, {}, "aba", [3]),
         (INCREMENTAL, {"mode": "append"}, "abc", [1, 2, 3]),
         (INCREMENTAL, {}, "abc", [1, 2, 3]),
+        (INCREMENTAL, {}, "aba", [1, 2, 3]),
+        (INCREMENTAL, {"on_delete": "delete"}, "aba", [3]),
         (INCREMENTAL, {"on_delete": "delete"}, "abc", [3]),
     ],
 )
