@@ -798,7 +798,7 @@ def _explain_missing_lease(core: Core, slot: int) -> str | None:
         return "paused: an unreachable node may still run a part of it; it continues when that node must have stopped"
 
     last = leases.slot_leases.get_last_result(slot)
-    # This node has not asked the voters yet, or may not ask until it has heard from all members.
+    # This node has not asked the voters yet, or may not ask until it has heard from one of them.
     if last is None or not last.ready:
         return "waiting for the lease of its slot"
     # All voters have answered, and another node holds the lease. `silent` lists the voters that have not answered.

@@ -1,7 +1,8 @@
 """All hosts of a mesh are replaced, each stopped with SIGTERM, while clients submit tasks and compete for locks.
 
 Always: no lock has two holders, and its epochs grow (I3). Without faults: each stop ends before its timeout, and a
-holder that renews its lock keeps it. In the end the new hosts alone have all tasks, and grant locks in every slot.
+holder that renews its lock keeps it. While one host is dead, new hosts cost no lock, and can take locks themselves.
+In the end the new hosts alone have all tasks, and grant locks in every slot.
 """
 
 import functools
@@ -51,7 +52,7 @@ class LockClients:
         return slot in self.holders and self._world.clock.now < self.holders[slot][1]
 
     def _propose_lease(self, kind: str, slot: int, token: LeaseToken) -> None:
-        if nodes := [node for node in self._world.members if node.up and node.core.leases.electorates.settled]:
+        if nodes := [node for node in self._world.members if node.up and node.core.leases.electorates.for_requests]:
             node = self._world.rng.choice(nodes)
             done = functools.partial(self._check_result, slot)
             node.core.leases.propose_lease(kind, f"{LOCK_PREFIX}{slot}", slot, token, done, ttl=LOCK_TTL, now=node.now)
@@ -146,6 +147,40 @@ class Replacement:
         self._add_hosts([node for node in self.new if not node.up])
         self.stop_nodes(self.old)
 
+    def replace_dead_host(self) -> None:
+        """Kill a host, add all new hosts, and only then forget the dead one. The other old hosts stop in good order."""
+        world = self.world
+        dead, *rest = self.old
+        dead.crash()
+        world.members.remove(dead)
+        world.wait_until(30.0, lambda _: self._check_is_shown_as_dead(dead))
+        for node in self.new:
+            self.start_nodes([node])
+            world.wait_until(30.0, lambda _: self._check_is_shown_as_dead(dead))
+            world.clock.run_for(3 * node.core.config.leases.stable_after)
+            self.check_all_take_locks()
+
+        for node in world.members:
+            node.core.leases.forget_nodes(frozenset([dead.name]))
+        world.wait_until(30.0, checkers.voters_agree)
+        self.stop_nodes(rest)
+
+    def _check_is_shown_as_dead(self, dead: SimNode) -> None:
+        for node in self.world.members:
+            assert node.core.leases.live == {other.name for other in self.world.members}, f"{dead.name} seems alive"
+
+    def check_all_take_locks(self) -> None:
+        """Check that every running node gets a free lock in every slot."""
+        for node in self.world.members:
+            results: list[LeaseResult] = []
+            for slot in range(SLOTS):
+                name = f"{LOCK_PREFIX}{node.name}/{slot}/{node.now}"
+                node.core.leases.propose_lease("take", name, slot, (0, "new", 0), results.append, ttl=1, now=node.now)
+            node.flush()
+            self.world.clock.run_for(0.5)
+            won = sum(result.won for result in results)
+            assert won == SLOTS, f"{node.name} gets only {won} of {SLOTS} locks"
+
     def _add_hosts(self, nodes: Sequence[SimNode]) -> None:
         """Wait only until they are members: they may have neither data nor a vote yet."""
         self.start_nodes(nodes)
@@ -192,14 +227,20 @@ PLANS: dict[str, tuple[Callable[[Replacement], None], ...]] = {
     "stopping first": (Replacement.replace_stopping_first,),
     "at once": (Replacement.restart_mesh, Replacement.replace_at_once),
     "after partitions": (Replacement.inject_faults, Replacement.replace_at_once),
+    "while one is dead": (Replacement.replace_dead_host,),
 }
 
 
 def simulate_replacement(seed: int) -> Counter[str]:
-    """Replace three or four hosts by the plan that the seed selects. Then the first one returns with its old disk."""
+    """Replace three or four hosts by the plan that the seed selects."""
     variant, index = divmod(seed, len(PLANS))
-    name, (*preparations, replace) = list(PLANS.items())[index]
-    mesh = Replacement(seed, size=3 + variant % 2)
+    return run_plan(list(PLANS)[index], seed=seed, size=3 + variant % 2)
+
+
+def run_plan(name: str, *, seed: int, size: int) -> Counter[str]:
+    """Replace all hosts by one of the `PLANS`. Then the first one returns with its old disk."""
+    *preparations, replace = PLANS[name]
+    mesh = Replacement(seed, size)
     world = mesh.world
     for prepare in preparations:
         prepare(mesh)

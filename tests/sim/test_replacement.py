@@ -6,17 +6,60 @@ from msgspec import structs
 from node.core.protocol.leases import LOCK_PREFIX, LeaseToken, Promise
 from node.core.protocol.messages import ElectorateSync
 from node.core.quorum.request import LeaseResult
+from node.services.cluster.health import list_vote_concerns
 from tests.sim import checkers
 from tests.sim.patching import replace_method
-from tests.sim.replacement import LOCK_TTL, PLANS, SLOTS, Replacement, simulate_replacement
+from tests.sim.replacement import LOCK_TTL, PLANS, SLOTS, Replacement, run_plan, simulate_replacement
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
 
 
-@pytest.mark.parametrize("seed", [*range(len(PLANS)), 57])
+@pytest.mark.parametrize("seed", range(len(PLANS)))
 def test_tasks_and_locks_outlive_all_hosts(seed: int) -> None:
-    """57: a new node builds its first electorate before it hears who has resigned."""
     simulate_replacement(seed)
+
+
+def test_a_new_node_builds_its_first_electorate_before_it_hears_who_has_resigned() -> None:
+    run_plan("stopping first", seed=57, size=3)
+
+
+def test_health_names_the_nodes_that_wait_for_a_vote_and_a_drain_admits_none() -> None:
+    mesh = Replacement(1, size=5)
+    world = mesh.world
+    dead, drained, *_ = mesh.old
+    dead.crash()
+    world.members.remove(dead)
+    world.clock.run_for(10.0)
+    mesh.start_nodes(mesh.new[:2])
+    world.clock.run_for(10.0)
+    drained.set_weight(0.0)
+    world.clock.run_for(10.0)
+    mesh.check_all_take_locks()
+    waiting = ", ".join(sorted(node.name for node in mesh.new[:2]))
+    for node in world.members:
+        (concern,) = list_vote_concerns(node.core)
+        assert concern.what == f"nodes {waiting} wait for a vote on locks, which {dead.name} must confirm"
+
+    mesh.start_nodes([dead])
+    world.wait_until(30.0, checkers.voters_agree)
+    assert not any(list_vote_concerns(node.core) for node in world.members)
+
+
+@pytest.mark.parametrize("older", [0, 1, 3])
+def test_locks_stay_safe_beside_a_node_that_admits_members_at_once(older: int) -> None:
+    """Nodes of 3.2.0 do that. The lock clients check I3 throughout."""
+    mesh = Replacement(older, size=3)
+    world = mesh.world
+    mesh.locks.always_competes = True
+    dead = mesh.old[2]
+    dead.crash()
+    world.clock.run_for(10.0)
+    mesh.start_nodes(mesh.new[:1])
+    replace_method(world.members[older].core.leases.electorates, "_find_absent_nodes", lambda *_: frozenset())
+    world.clock.run_for(2 * LOCK_TTL)
+    mesh.start_nodes([dead])
+    mesh.locks.always_competes = False
+    mesh.wait_until_settled()
 
 
 def test_resigning_nodes_that_are_a_majority_must_confirm() -> None:
@@ -49,7 +92,8 @@ def test_an_old_resignation_takes_no_vote_from_a_node_that_is_back() -> None:
     world.network.split([node.name for node in returned], [node.name for node in stale + rest])
     mesh.start_nodes(stale)
     world.clock.run_for(2 * LOCK_TTL)
-    assert all(len(node.core.leases.electorates.newest_members) == 6 for node in rest)
+    voters = {node.name for node in returned + rest}  # the stale node is not admitted while they are absent
+    assert all(node.core.leases.electorates.newest_members == voters for node in rest)
 
 
 @pytest.mark.parametrize("obstacle", ["dead member", "older version"])

@@ -53,9 +53,23 @@ Electorates
   because every other majority includes one of the nodes that made them. This fails if a majority of a slot's voters
   is forgotten before they have answered. Then nobody votes for the length of a slot lease, and everything else that
   these voters had granted or promised is lost.
-- A node that is new or has lost its file neither votes nor asks until it has heard from all other members. At least one
-  of them must have voted before. If no member has ever voted, all begin when they have heard from each other and no new
-  member has appeared for a while. The node that founds a mesh begins at once.
+- A node that is new or has lost its file is *unsettled*: it does not vote until it has heard from all other members.
+  At least one of them must have voted before. If no member has ever voted, all begin when they have heard from each
+  other and no new member has appeared for a while. The node that founds a mesh begins at once.
+
+Adding a node while another is absent
+- A change cannot be confirmed while a member is dead, suspected or stopped. New members would count toward the
+  majorities of the new electorate, but could not vote. So a settled node admits no member until the absent ones are
+  back or forgotten. Drains and resignations still add electorates, without the new members.
+- This is safe whatever gossip says, because I3 does not depend on which electorates are added, or when. It depends on
+  how old ones are dropped. For the same reason, nodes of 3.2.0 may admit a member earlier than others.
+- An unsettled node asks with the electorates that a settled member sent it last. This is as safe as a delayed request
+  of that member. A proposer keeps no promises, and only settled voters grant. If an electorate has been replaced,
+  each of its majorities includes a voter that names a later one, and the request then needs a majority there too.
+- A voter omits its electorates if the request has their hashes. So a request has the hashes of the electorates that
+  its round counts, never those that its node has built.
+- If a member dies during the second or so that a change takes, the new electorate stays in force. Slots whose voters
+  include both that member and a new one have no majority until it is back or forgotten.
 
 Resignations
 - A node that announces `Meta.stopping` is *resigning*. All nodes add an electorate without it at once, if its region

@@ -50,7 +50,7 @@ class Electorate:
 
 
 class Electorates:
-    """The electorates in force at this node. `active`: oldest first. `settled`: this node may vote and ask."""
+    """The electorates in force at this node. `active`: oldest first. `settled`: this node may vote."""
 
     def __init__(self, me: NodeId, *, replicas: int, slots: int) -> None:
         self.me = me
@@ -62,6 +62,12 @@ class Electorates:
         self.resignations = Resignations()
         self.accepts_resignations = True
         """False while a member runs a version that would not follow them."""
+        self.borrowed: list[Electorate] = []
+        """The electorates that a settled member sent last. This node asks with them until it is settled itself."""
+        self.suspected: frozenset[NodeId] = frozenset()
+        """Live members that gossip suspects to be dead."""
+        self.absent: frozenset[NodeId] = frozenset()
+        """Nodes that would have to confirm the admission of a new member, but are dead, suspected or stopped."""
         self._alive: frozenset[NodeId] = frozenset()
         self._reported_members: dict[NodeId, Candidate] = {}
         self._acks: dict[NodeId, bool] = {}
@@ -77,6 +83,11 @@ class Electorates:
     def version(self) -> bytes:
         """The hashes of all electorates in force."""
         return b"".join(electorate.version for electorate in self.active)
+
+    @property
+    def for_requests(self) -> list[Electorate]:
+        """The electorates with which a request of this node begins. Empty if it cannot ask yet."""
+        return self.active if self.settled else self.borrowed
 
     @property
     def members(self) -> frozenset[NodeId]:
@@ -153,6 +164,11 @@ class Electorates:
             self._stable_since = now
 
         wanted = tuple(sorted(staying + self._list_kept_voters([c for c in eligible if c.id in resigning])))
+        self.absent = self._find_absent_nodes(wanted, present)
+        if self.absent and self.settled:
+            # The change could not be confirmed, so new members would count toward majorities without voting.
+            voters = self.newest_members
+            wanted = tuple(candidate for candidate in wanted if candidate.id in voters)
         if not wanted or (self.active and wanted == self.active[-1].candidates):
             return False
         is_node_stopping = self.accepts_resignations and resigning & alive
@@ -166,6 +182,14 @@ class Electorates:
         self.active.append(Electorate(wanted, replicas=self._replicas, slots=self._slots))
         self._discard_confirmations()
         return True
+
+    def _find_absent_nodes(self, wanted: Iterable[Candidate], present: Mapping[NodeId, Candidate]) -> frozenset[NodeId]:
+        """Return the nodes that would have to confirm an electorate of the `wanted` members, but do not answer."""
+        members = self.members
+        # A node that is known only from another node's report is left out: an operator could not see or forget it.
+        needed = {candidate.id for candidate in wanted if candidate.id in present or candidate.id in members}
+        needed |= members - self.removed - self.resignations.resigning
+        return frozenset(needed - (self._alive - self.suspected) - {self.me})
 
     def _list_kept_voters(self, resigning: list[Candidate]) -> list[Candidate]:
         """Return the resigning nodes that belong in the next electorate. A new node begins with all of them, because

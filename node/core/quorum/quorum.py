@@ -106,7 +106,8 @@ class QuorumLeases:
         self._batch = self._saved_batch = 0
 
         self._outbox: list[Send] = []
-        self._vote_requests: dict[NodeId, list[VoteRequest]] = {}
+        self._vote_requests: dict[tuple[NodeId, bytes], list[VoteRequest]] = {}
+        """Requests to send, by voter and by the version of their round."""
         self._replies: list[Send] = []
         self._deferred_replies: list[tuple[int, Send]] = []
 
@@ -137,6 +138,7 @@ class QuorumLeases:
         """Apply the member list from gossip. Members that are dead or have left count until they are forgotten."""
         self.now = now
         self.live = frozenset(n for n, m in members.items() if m.state in LIVE)
+        self.electorates.suspected = frozenset(n for n, m in members.items() if m.state is MemberState.SUSPECT)
         self._present = {
             node: Candidate(node, member.meta.weight, member.meta.zone, member.meta.region)
             for node, member in members.items()
@@ -175,6 +177,15 @@ class QuorumLeases:
         if self.me in electorates.active[-1].members or self.now < self._settled_at + 2 * EXCHANGE_INTERVAL:
             return True  # other nodes may still ask for its promises
         return len(electorates.active) > 1 and not self.live.isdisjoint(electorates.list_unconfirmed_members())
+
+    def list_waiting_members(self) -> list[NodeId]:
+        """List the live members that should vote but do not yet, as far as this node knows."""
+        electorates = self.electorates
+        waiting = set() if electorates.settled else {self.me}
+        if electorates.for_requests:
+            waiting |= self.live - electorates.for_requests[0].members
+        waiting -= electorates.resignations.resigning | electorates.removed
+        return sorted(node for node in waiting & self.live if self._present[node].weight)
 
     @property
     def is_handing_over(self) -> bool:
@@ -252,7 +263,7 @@ class QuorumLeases:
         """
         if now is not None:
             self.now = now
-        if not self.electorates.settled:
+        if not self.electorates.for_requests:
             done(LeaseResult(won=False, token=token, ready=False))
             return
 
@@ -262,7 +273,7 @@ class QuorumLeases:
         )
         if kind == "take":
             request.token = (self._next_epoch(name), *token[1:])
-        request.add_electorates(self.electorates.active)
+        request.add_electorates(self.electorates.for_requests)
         self._rounds[request.number] = request
         self._send_round(request)
 
@@ -288,7 +299,15 @@ class QuorumLeases:
 
     def _send_round(self, request: VotingRound) -> None:
         for node, vote_request in request.take_requests():
-            self._vote_requests.setdefault(node, []).append(vote_request)
+            self._queue_request(node, request.version, vote_request)
+
+    def _queue_request(self, voter: NodeId, version: bytes, request: VoteRequest) -> None:
+        """Queue a request for the next flush.
+
+        A voter does not name its electorates if they have this `version`. So it must be the version of the round,
+        which can differ from that of this node.
+        """
+        self._vote_requests.setdefault((voter, version), []).append(request)
 
     def _handle_votes(self, sender: NodeId, items: list[VoteReply], electorates: list[Electorate]) -> None:
         for reply in items:
@@ -331,9 +350,7 @@ class QuorumLeases:
         granted = request.list_granting_voters()
         self._failed_takes[request.number] = (request.name, request.token, self.now + request.ttl, set(granted))
         for node in granted:
-            self._vote_requests.setdefault(node, []).append(
-                VoteRequest(request.number, "undo", request.name, request.token)
-            )
+            self._queue_request(node, request.version, VoteRequest(request.number, "undo", request.name, request.token))
 
     def _handle_late_vote(self, sender: NodeId, reply: VoteReply) -> None:
         """Handle a reply that arrives after its round. If it grants a take that failed, ask the voter to undo it.
@@ -346,7 +363,7 @@ class QuorumLeases:
             if sender in undone:  # the answer to the undo
                 return
             undone.add(sender)
-            self._vote_requests.setdefault(sender, []).append(VoteRequest(reply.round, "undo", name, token))
+            self._queue_request(sender, self.electorates.version, VoteRequest(reply.round, "undo", name, token))
 
     def _propose_slot_lease(self, kind: str, slot: int, token: LeaseToken, done: Callable[[LeaseResult], None]) -> None:
         self.propose_lease(kind, f"slot/{slot:03x}", slot, token, done, ttl=self.config.ttl, note=f"node {self.me}")
@@ -396,6 +413,9 @@ class QuorumLeases:
     def _handle_sync(self, sender: NodeId, message: messages.ElectorateSync) -> None:
         """Merge what another node knows about the electorates. Then answer its query, or record its confirmation."""
         electorates = [self.electorates.build_electorate(plain) for plain in message.maps]
+        if message.settled and electorates and not self.electorates.settled:
+            self.electorates.borrowed = electorates
+
         before = len(self.electorates.forgotten)
         self.electorates.merge_peer_view(electorates, {NodeId(node) for node in message.forgotten} - self.live)
         self._dirty |= len(self.electorates.forgotten) != before
@@ -450,5 +470,5 @@ class QuorumLeases:
         self._outbox = []
         requests = self._vote_requests
         self._vote_requests = {}
-        out += [Send(node, messages.VoteRequests(self.electorates.version, items)) for node, items in requests.items()]
+        out += [Send(node, messages.VoteRequests(version, items)) for (node, version), items in requests.items()]
         return out

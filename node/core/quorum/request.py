@@ -20,7 +20,7 @@ class LeaseResult(msgspec.Struct, frozen=True, kw_only=True):
     `grant`: the token that holds the lease, for at most `left` more seconds. Except in a read, it is never the
     request's own token. `note`: a human-readable description of its holder.
     `silent`: the voters that did not answer.
-    `ready` False: this node may not ask yet, because it has not heard from all members.
+    `ready` False: this node may not ask yet, because it has not heard from a node that votes.
     """
 
     won: bool
@@ -60,6 +60,11 @@ class VotingRound:
         """Require a majority in each of these electorates too."""
         for electorate in electorates:
             self.electorates.setdefault(electorate.version, electorate)
+
+    @property
+    def version(self) -> bytes:
+        """The hashes of the electorates in which this round needs a majority."""
+        return b"".join(self.electorates)
 
     def take_requests(self) -> list[tuple[NodeId, VoteRequest]]:
         """Return the requests for voters that have not been asked yet."""

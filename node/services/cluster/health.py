@@ -72,6 +72,7 @@ class HealthReport:
             *self._check_members(answers),
             *self._check_mesh(),
             *list_absence_concerns(self._core),
+            *list_vote_concerns(self._core),
             *list_shortage_concerns(self._core, [answer.short for answer in answers.values() if answer]),
         ]
 
@@ -183,6 +184,28 @@ def list_absence_concerns(core: Core) -> list[Concern]:
             f"`collect cluster drain {format_node_ref(core, node)} --forget`",
         )
         for node in list_absent_nodes(core)
+    ]
+
+
+def list_vote_concerns(core: Core) -> list[Concern]:
+    """Report the nodes that wait for their vote on locks, and for which absent nodes they wait."""
+    leases = core.leases
+    waiting = leases.list_waiting_members()
+    absent = sorted(leases.electorates.absent - leases.live)
+    if not (waiting and absent):
+        return []
+
+    waiting_names = ", ".join(sorted(_get_node_name(core, node) for node in waiting))
+    absent_names = ", ".join(sorted(_get_node_name(core, node) for node in absent))
+    subject = f"node {waiting_names} waits" if len(waiting) == 1 else f"nodes {waiting_names} wait"
+    commands = ", ".join(f"`collect cluster drain {format_node_ref(core, node)} --forget`" for node in absent)
+    return [
+        Concern(
+            id="votes",
+            what=f"{subject} for a vote on locks, which {absent_names} must confirm",
+            effect="locks still depend on a majority of the earlier nodes",
+            remedy=f"start {absent_names} again, or if gone for good: {commands}",
+        )
     ]
 
 

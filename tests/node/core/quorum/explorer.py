@@ -7,6 +7,8 @@ import random
 from collections import Counter
 from collections.abc import Callable
 
+import msgspec
+
 from gossip.identity import Boot, NodeId
 from gossip.member import Member, MemberState, Meta
 from node.core.protocol import messages
@@ -50,6 +52,8 @@ class SimulatedNode:
         self.up = self.frozen = False
         self.held_back: list[Callable[[], None]] = []
         self.view: dict[NodeId, Member] = {}
+        self.states: dict[NodeId, MemberState] = {}
+        """What this node's failure detector says of other nodes; alive by default."""
         self.holds: dict[str, HeldLease] = {}
         self.asking: set[str] = set()
         self.leases: QuorumLeases
@@ -105,8 +109,15 @@ class SimulatedNode:
         self.world.clock.call_later(0.1, lambda: self.tick(boot))
 
     def see(self, view: dict[NodeId, Member]) -> None:
-        self.view = view
-        self.run(lambda: self.leases.update_members(view, self.local_time))
+        self.view = {
+            name: msgspec.structs.replace(member, state=self.states.get(name, MemberState.ALIVE))
+            for name, member in view.items()
+        }
+        self.run(lambda: self.leases.update_members(self.view, self.local_time))
+
+    def see_state(self, name: NodeId, state: MemberState) -> None:
+        self.states[name] = state
+        self.see(self.view)
 
     def receive(self, sender: NodeId, payload: bytes) -> None:
         self.run(lambda: self.leases.handle_message(sender, messages.decode_message(payload), self.local_time))
@@ -161,6 +172,7 @@ class SimulatedNode:
             self.asking.discard(name)
             self.world.seen[f"{kind} {'won' if result.won else 'lost'}"] += 1
             if kind != "release" and result.won:
+                self.world.seen["won without a vote"] += not self.leases.electorates.settled
                 self.world.check_grant(self, name, result)
 
         self.leases.propose_lease(kind, name, slot, token, done, ttl=ttl)
@@ -248,7 +260,7 @@ class LeaseSimulation:
         changes = 0
         while self.clock.now < self.seconds:
             self.clock.run_for(self.rng.uniform(0.2, 4))
-            kind = self.rng.choice(("crash", "freeze", "cut", "heal", "map", "forget", "none"))
+            kind = self.rng.choice(("crash", "freeze", "cut", "heal", "map", "forget", "die", "accuse", "none"))
             if kind == "map":
                 changes += 1
                 if changes > 2:
@@ -267,6 +279,35 @@ class LeaseSimulation:
             self.seen["unsynced"] += bool(peer.unsynced)
             peer.crash()
             self.clock.call_later(self.rng.choice((0.1, self.rng.uniform(0.1, 5))), peer.start)
+
+    def die(self) -> None:
+        """A node is down for long, and the others show it as dead. Often a new node joins meanwhile."""
+        peer = self.rng.choice(list(self.peers.values()))
+        if not peer.up:
+            return
+        seconds = self.rng.uniform(5, 20)
+        peer.crash()
+        self.clock.call_later(seconds, peer.start)
+        self.show_as_dead(peer.name, list(self.peers.values()), seconds)
+        if self.spare and self.rng.random() < 0.7:
+            self.seen["replacement"] += 1
+            self.clock.run_for(self.rng.uniform(0, 3))
+            self.add_node(self.spare.pop(0))
+            self.spread_members()
+
+    def accuse(self) -> None:
+        """Some nodes show a node as dead although it runs."""
+        peers = list(self.peers.values())
+        observers = self.rng.sample(peers, self.rng.randint(1, len(peers)))
+        self.show_as_dead(self.rng.choice(peers).name, observers, self.rng.uniform(2, 10))
+
+    def show_as_dead(self, name: NodeId, observers: list[SimulatedNode], seconds: float) -> None:
+        """Each observer suspects the node, declares it dead, and sees it alive after `seconds`, at its own times."""
+        steps = ((0, MemberState.SUSPECT), (1, MemberState.DEAD), (seconds, MemberState.ALIVE))
+        for peer in observers:
+            if peer.name != name:
+                for delay, state in steps:
+                    self.clock.call_later(delay + self.rng.random(), functools.partial(peer.see_state, name, state))
 
     def freeze(self) -> None:
         peer = self.rng.choice(list(self.peers.values()))
@@ -304,6 +345,9 @@ class LeaseSimulation:
         else:
             name = self.rng.choice(list(self.members))
             self.members[name] = self.make_member(name, self.rng.choice((0.02, 50.0)))
+        self.spread_members()
+
+    def spread_members(self) -> None:
         longest = self.rng.choice((1, 8))
         for peer in self.peers.values():
             view = dict(self.members)

@@ -38,5 +38,8 @@ def test_i3_no_two_nodes_hold_the_same_lease(size: int) -> None:
             "cut",
             "map",
             "forgotten",
+            "accuse",
+            "replacement",
+            "won without a vote",
         ):
             assert seen[path] > 0, f"{path} never happened: {seen}"

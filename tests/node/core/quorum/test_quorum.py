@@ -146,6 +146,38 @@ def test_a_grant_that_arrives_after_the_refusals_is_released() -> None:
     assert not proposal.leases.flush(), "what answers the undo is no grant"
 
 
+def start_leases(me: str, state: ElectorateState) -> QuorumLeases:
+    leases = QuorumLeases(NodeId(me), Boot(1), LeaseConfig(ttl=TTL), replicas=3, slots=1, rng=random.Random(1))
+    leases.load_record(msgspec.msgpack.encode(state))
+    leases.start(100.0)
+    return leases
+
+
+def list_sent_messages(leases: QuorumLeases) -> list[Send]:
+    leases.on_promises_saved(1_000)
+    return [effect for effect in leases.flush() if isinstance(effect, Send)]
+
+
+def test_a_node_without_a_vote_needs_a_majority_in_the_electorate_that_has_replaced_the_borrowed_one() -> None:
+    """The voters have moved on to the very electorate that the new node has built, but does not ask with."""
+    old, new = make_plain_map("abc"), make_plain_map("def")
+    newcomer = start_leases("d", ElectorateState([new], settled=False))
+    results: list[LeaseResult] = []
+    for settled in (False, True):
+        sync = messages.ElectorateSync(1, asks=False, maps=[old], settled=settled)
+        newcomer.handle_message(NodeId("a"), sync, 100.0)
+        newcomer.propose_lease("take", "x", 0, (0, "d", 1), results.append, ttl=TTL)
+    assert [result.ready for result in results] == [False], "only a settled member lends its electorates"
+
+    for request in list_sent_messages(newcomer):
+        voter = start_leases(request.to, ElectorateState([new], settled=True))
+        voter.handle_message(newcomer.me, request.message, 100.0)
+        (reply,) = list_sent_messages(voter)
+        newcomer.handle_message(voter.me, reply.message, 100.1)
+    assert len(results) == 1, "all former voters have granted it, but that is not enough"
+    assert sorted(request.to for request in list_sent_messages(newcomer)) == ["d", "e", "f"]
+
+
 def test_a_majority_is_needed_in_each_map_that_a_voter_knows() -> None:
     proposal = Proposal("abc")
     assert sorted(proposal.asked) == ["a", "b", "c"]
