@@ -34,6 +34,7 @@ from node.logs import get_logger
 from node.membership.bootstrap import StartDecision
 from node.membership.clone_guard import CloneGuard
 from node.membership.clones import ORIGINS_FILE, load_addresses, refuse_clone
+from node.membership.founding import remove_founder_mark
 from node.membership.hints import NetworkHints
 from node.membership.join_client import enroll_with_token
 from node.membership.mdns import MdnsAdvert, MdnsDiscovery
@@ -128,6 +129,7 @@ class NodeApp(LocalNode):
         self.host = self._build_host(start, runner)
         await self._start_serving(stack, self.host, web)
         self._start_discovery(start)
+        remove_founder_mark(self._data.path)
         return start
 
     # ---- parts

@@ -33,6 +33,11 @@ def read_machine_id() -> str:
     return _read_text(Path("/etc/machine-id"))
 
 
+def read_boot_id() -> str:
+    """Return the random id that Linux chooses at each boot of the host; "" on other systems."""
+    return _read_text(Path("/proc/sys/kernel/random/boot_id"))
+
+
 def list_card_addresses() -> frozenset[str]:
     """Return the permanent addresses of the physical network cards. Only Linux tells them."""
     cards = [device.parent for device in Path("/sys/class/net").glob("*/device")]

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.platform.files import open_descriptor
+from collect_node.platform.files import open_descriptor, path_exists
 from node.config.config import KEYS, ConfigError, load_config, read_example_config
 
 JOIN_VARIABLE = "COLLECT_JOIN"
@@ -19,7 +19,7 @@ UPSTREAM_VARIABLE = "COLLECT_UPSTREAM__TOKEN"
 class NodeFlags(msgspec.Struct, frozen=True, kw_only=True):
     """The parsed flags. `settings`: "section.key" -> value, for `node.config.config.load_config`.
 
-    `init`, `check`, `verify` and `new_key`: call `run_setup` and exit instead of starting a node.
+    `init`, `check`, `verify`, `new_key` and `found`: call `run_setup` and exit instead of starting a node.
     """
 
     config: Path | None = None
@@ -30,6 +30,7 @@ class NodeFlags(msgspec.Struct, frozen=True, kw_only=True):
     check: bool = False
     verify: bool = False
     new_key: Path | None = None
+    found: bool = False
     salvage: bool = False
 
 
@@ -62,17 +63,14 @@ def strip_join_token(command: Sequence[str]) -> list[str]:
 
 
 def run_setup(flags: NodeFlags, environ: Mapping[str, str]) -> int:
-    """Carry out `--init`, `--new-key`, `--verify` or `--check`, print every error, and return the exit code."""
+    """Carry out `--init`, `--new-key`, `--found`, `--verify` or `--check`. Print errors, and return the exit code."""
     if flags.init:
         path = flags.config or Path("node.toml")
         return _write_new_file(
             path, read_example_config(), f"edit it, then check it with: collect-node --config {path} --check"
         )
     if flags.new_key:
-        from node.security.keys import generate_cluster_key
-
-        remedy = f"start each node of the new mesh with: collect-node --key-file {flags.new_key} --seed HOST"
-        return _write_new_file(flags.new_key, generate_cluster_key().to_text() + "\n", remedy, mode=0o600)
+        return _write_new_key(flags.new_key)
 
     try:
         config = load_config(flags.config, environ, flags.settings)
@@ -81,6 +79,8 @@ def run_setup(flags: NodeFlags, environ: Mapping[str, str]) -> int:
         return 1
     if flags.verify:
         return _verify_data_dir(config.node.data_dir)
+    if flags.found:
+        return _appoint_founder(config.node.data_dir)
 
     from node.check import find_startup_problems
 
@@ -88,6 +88,45 @@ def run_setup(flags: NodeFlags, environ: Mapping[str, str]) -> int:
     verdict = _format_mistake_count(len(problems)) if problems else "ok"
     print(*problems, f"{config.source or 'configuration (no file)'}: {verdict}", sep="\n")
     return 1 if problems else 0
+
+
+def _write_new_key(path: Path) -> int:
+    from node.membership.founding import mark_new_key
+    from node.security.keys import generate_cluster_key
+
+    key = generate_cluster_key()
+    next_step = (
+        f"start the first node on this host with: collect-node --key-file {path}\n"
+        f"then copy the key to the other hosts, and start them with: collect-node --key-file {path} --seed HOST"
+    )
+    if status := _write_new_file(path, key.to_text() + "\n", next_step, mode=0o600):
+        return status
+    try:
+        mark_new_key(path, key)
+    except OSError as error:
+        print(f"the key cannot be marked as new: {error.strerror}; a lone node then needs `collect-node --found`")
+    return 0
+
+
+def _appoint_founder(data: Path) -> int:
+    """Let the node of this data directory found its mesh at its next start."""
+    from node.membership.founding import FoundingReason, has_met_members, write_founder_mark
+    from node.security.keys import CLUSTER_KEY_FILE
+    from node.security.roster import BadRoster
+
+    try:
+        if not path_exists(data / CLUSTER_KEY_FILE):
+            print(f"no node has started in {data}: give the node's --data-dir or --config, or start it once first")
+            return 1
+        if has_met_members(data):
+            print(f"the node in {data} has met other nodes, so its mesh exists; `collect cluster` says what it lacks")
+            return 1
+        write_founder_mark(data, FoundingReason.OPERATOR)
+    except (OSError, BadRoster) as error:
+        print(f"{data} cannot be changed: {error}")
+        return 1
+    print(f"the node in {data} founds its mesh at its next start; restart it without --found")
+    return 0
 
 
 def _verify_data_dir(data: Path) -> int:
@@ -168,6 +207,7 @@ def build_parser() -> argparse.ArgumentParser:
     add("--check", action="store_true", help="list every mistake in the configuration and exit")
     add("--verify", action="store_true", help="look for damage in log and archive and exit; needs no key")
     add("--new-key", type=Path, metavar="FILE", help="write a key for a new mesh and exit")
+    add("--found", action="store_true", help="let a lone node found its mesh at its next start, and exit")
     add("--salvage", action="store_true", help="start with the readable part of a damaged log or archive")
     add("--version", action=_VersionAction, nargs=0, default=argparse.SUPPRESS, help="show the version and exit")
     return parser

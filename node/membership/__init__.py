@@ -6,6 +6,7 @@
     roster_sync.py   keeps roster, shared records and cluster key equal on all members
     enrollment.py    an operator's actions: tokens, revocations, rotation of the cluster key
     bootstrap.py     decides at startup whether to found a mesh, join one, resume or refuse
+    founding.py      the marks that let a node with a key file found its mesh
     clones.py        searches for another process with a copy of this node's data directory
     clone_guard.py   decides which of two such processes goes on
     unused.py        lets a node that was never used change its mesh

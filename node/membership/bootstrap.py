@@ -6,7 +6,8 @@
     --join and --key-file      Both must name the same mesh. The token is used.
     --join TOKEN               Try the token's addresses. Keep the key in the token. For a one-time token, keep the
                                key that a member sends.
-    --key-file FILE            Keep that key.
+    --key-file FILE            Keep that key. Found the mesh if the key is new, and nothing points to another node:
+                               no seed, no token, no advert by mDNS. See `founding`.
     --seed only                Refuse: there is a mesh, but no key for it.
     none of these              Refuse if the directory has a roster: it belongs to a mesh and has lost its key.
                                Otherwise search for a mesh by mDNS. If there is one, refuse and say how to join it.
@@ -21,6 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from collect_node.platform.files import path_exists
+from node.membership.founding import FoundingReason, read_founder_mark, take_key_mark, write_founder_mark
 from node.security.join_tokens import OneTimeToken, parse_token
 from node.security.keys import (
     CLUSTER_KEY_FILE,
@@ -118,7 +120,26 @@ async def decide_startup(
 
     if stored is None:
         return await _decide_keyless_startup(data_dir, options, finder)
-    return StartDecision(stored, addresses=addresses)
+
+    # A node that joins also uses up the mark: from now on the mesh may exist.
+    if options.key_file and file_key and take_key_mark(options.key_file, file_key):
+        write_founder_mark(data_dir, FoundingReason.NEW_KEY)
+    founded = await _is_founder(data_dir, stored, options, finder)
+    return StartDecision(stored, founded=founded, addresses=addresses)
+
+
+async def _is_founder(data_dir: Path, cluster: ClusterKey, options: JoinOptions, finder: Finder) -> bool:
+    reason = read_founder_mark(data_dir)
+    if reason is None:
+        return False
+    if reason is FoundingReason.OPERATOR:
+        return True
+
+    # Hosts with a copy of the new key may have started first, and this node may be cut off from them.
+    if options.join is not None or options.seeds:
+        return False
+    adverts = await finder(MDNS_SEARCH_SECONDS) if options.mdns else []
+    return all(advert.mesh != cluster.mesh_id for advert in adverts)
 
 
 async def _decide_keyless_startup(

@@ -11,8 +11,9 @@ from pathlib import Path
 
 from collect_node.platform.files import path_exists, replace_path, sync_folder
 from node.logs import get_logger
+from node.membership.founding import FOUNDER_FILE, has_met_members
 from node.security.keys import CLUSTER_KEY_FILE, NODE_KEY_FILE
-from node.security.roster import ROSTER_FILE, Roster
+from node.security.roster import ROSTER_FILE
 from state.storage.check import has_stored_state
 
 SIGNS_OF_USE = {
@@ -34,6 +35,7 @@ MESH_FILES = (
     "join_tokens",
     "site-authority",
     "leases.log",
+    FOUNDER_FILE,
     ROSTER_FILE,
     NODE_KEY_FILE,
     CLUSTER_KEY_FILE,
@@ -46,7 +48,7 @@ log = get_logger(__name__)
 def list_uses(data_dir: Path) -> list[str]:
     """List what ties the directory to its mesh, such as "tasks". Raises BadRoster, OSError."""
     uses = {use for name, use in SIGNS_OF_USE.items() if _has_content(data_dir / name)}
-    if len(Roster.load(data_dir / ROSTER_FILE).list_entries()) > 1:
+    if has_met_members(data_dir):
         uses.add("other members")
     if has_stored_state(data_dir / "log", data_dir / "archive.sqlite"):
         uses.add("tasks")

@@ -9,6 +9,7 @@ from node.calls import handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.machine import Core
 from node.core.protocol.leases import LOCK_PREFIX, LeaseToken
+from node.core.quorum.quorum import ALONE_REMEDY
 from node.core.quorum.request import LeaseResult
 from node.execution.host.plugin_calls import AcquireLock, ReleaseLock, RenewLock
 from node.problems import Refused, build_refusal
@@ -118,8 +119,10 @@ class Locks:
 
     def _build_no_majority_error(self, result: LeaseResult) -> Refused:
         """Build the error for a request that no majority of the voters answered, or that this node cannot make yet."""
-        if not result.ready:
-            detail = "this node has not heard from every other node yet, which it needs before it deals with locks"
+        if self._core.leases.waits_alone:
+            detail = f"this node is alone, and waits for other nodes before it grants locks; {ALONE_REMEDY}"
+        elif not result.ready:
+            detail = "this node has not heard from a node that votes on locks yet; `collect cluster` shows the nodes"
         else:
             members = self._core.ownership.members
             names = [members[node].meta.name if node in members else node for node in result.silent]

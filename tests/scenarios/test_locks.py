@@ -8,6 +8,8 @@ import pytest
 
 from collect_node import ProblemError
 from collect_node.schema.cluster import Lock
+from node.cli.node_flags import parse_flags, run_setup
+from node.membership.founding import FOUNDER_FILE
 from tests.scenarios.mesh import Mesh, Node, wait_until
 from tests.support.waiting import NEVER
 
@@ -31,7 +33,7 @@ async def wait_for_lock(node: Node, name: str, holder: str, ttl: float = TTL) ->
 
 
 async def wait_until_voting(*nodes: Node) -> None:
-    """Every one of them has heard all others, and deals with locks."""
+    """Every one of them deals with locks."""
     for node in nodes:
 
         async def is_answering(node: Node = node) -> bool:
@@ -40,6 +42,41 @@ async def wait_until_voting(*nodes: Node) -> None:
             return True
 
         await wait_until(is_answering, f"node {node.name} deals with locks")
+
+
+async def list_concerns(node: Node) -> list[str]:
+    async with node.open_client() as client:
+        return [concern.what for concern in (await client.get_cluster()).health.concerns]
+
+
+async def test_a_lone_node_grants_locks_only_if_it_has_founded_the_mesh(tmp_path: Path) -> None:
+    """The two nodes have the same key, but cannot find each other."""
+    key = tmp_path / "cluster.key"
+    assert run_setup(parse_flags(["--new-key", str(key)]), {}) == 0
+    mesh = Mesh(tmp_path, names=("first", "second"))
+    first, second = mesh.nodes
+    try:
+        for node in mesh.nodes:
+            await node.start("--key-file", str(key))
+        await wait_for_lock(first, "x", "one")
+        assert not (first.data / FOUNDER_FILE).exists()
+        assert not any("alone" in what for what in await list_concerns(first))
+
+        async def has_logged_remedy() -> bool:
+            return "--found" in second.log.read_text()
+
+        await wait_until(has_logged_remedy, "the second node says how to found a mesh")
+        assert "this node is alone, and waits for other nodes" in await list_concerns(second)
+        with pytest.raises(ProblemError, match="--found"):
+            await hold_lock(second, "x", "two")
+
+        await first.kill()
+        assert (await second.start_and_fail("--key-file", str(key), "--found"))[0] == 0
+        await second.kill()
+        await second.start("--key-file", str(key))
+        await wait_for_lock(second, "x", "two")
+    finally:
+        mesh.destroy_nodes(failed=False)
 
 
 def get_status(caught: "pytest.ExceptionInfo[ProblemError]") -> int:

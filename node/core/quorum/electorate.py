@@ -130,8 +130,8 @@ class Electorates:
         return ElectorateState(maps, self.settled, sorted(self.forgotten), self.resignations.statuses)
 
     def bootstrap_mesh(self) -> bool:
-        """Start a new mesh with this node as the only member. False if it knows an electorate already."""
-        if self.active or self.settled:
+        """Start a new mesh with this node as the only member. False if it votes already, or knows other voters."""
+        if self.settled or self.members - {self.me}:
             return False
         self.active = [self.build_electorate([(str(self.me), 1.0, "")])]
         self.settled = True

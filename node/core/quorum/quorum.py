@@ -36,6 +36,11 @@ FORGET_AFTER = 3600.0
 """Seconds between two searches for unused locks, and for which a lock must be unused to be forgotten."""
 MAX_TRIES = 8
 """How often one request is repeated with a larger epoch."""
+ALONE_REMEDY = (
+    "start another node of the mesh, or name a running one with `--seed HOST`; if this is the only node, found the "
+    "mesh: run its `collect-node` command once with `--found` added, then restart it"
+)
+"""What an operator can do while `QuorumLeases.waits_alone` is true."""
 
 
 class LeaseConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -177,6 +182,12 @@ class QuorumLeases:
         if self.me in electorates.active[-1].members or self.now < self._settled_at + 2 * EXCHANGE_INTERVAL:
             return True  # other nodes may still ask for its promises
         return len(electorates.active) > 1 and not self.live.isdisjoint(electorates.list_unconfirmed_members())
+
+    @property
+    def waits_alone(self) -> bool:
+        """Whether this node knows no other node, and has not founded the mesh. Then it grants no leases."""
+        known = self._present.keys() | self.electorates.members
+        return not self.electorates.for_requests and known <= {self.me}
 
     def list_waiting_members(self) -> list[NodeId]:
         """List the live members that should vote but do not yet, as far as this node knows."""
@@ -371,7 +382,9 @@ class QuorumLeases:
     # ---- electorates
 
     def _update_electorates(self) -> None:
-        self._dirty |= self.founded and self.electorates.bootstrap_mesh()
+        if self.founded:
+            self.founded = False  # only at the start: later, a node without an electorate may know of voters
+            self._dirty |= self.electorates.bootstrap_mesh()
         self._dirty |= self.electorates.add_electorate_if_stable(
             self._present, self.live, self.now, self.config.stable_after
         )

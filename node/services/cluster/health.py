@@ -15,6 +15,7 @@ from gossip.identity import NodeId
 from gossip.member import MemberState, negotiate_protocol
 from node.clock import read_wall_ms
 from node.core.machine import Core
+from node.core.quorum.quorum import ALONE_REMEDY
 from node.core.task_view import format_timestamp
 from node.error_summary import normalize_error
 from node.logs import get_logger
@@ -190,6 +191,16 @@ def list_absence_concerns(core: Core) -> list[Concern]:
 def list_vote_concerns(core: Core) -> list[Concern]:
     """Report the nodes that wait for their vote on locks, and for which absent nodes they wait."""
     leases = core.leases
+    if leases.waits_alone:
+        return [
+            Concern(
+                id="votes alone",
+                what="this node is alone, and waits for other nodes",
+                effect="it grants no locks and no shared rates",
+                remedy=ALONE_REMEDY,
+            )
+        ]
+
     waiting = leases.list_waiting_members()
     absent = sorted(leases.electorates.absent - leases.live)
     if not (waiting and absent):
@@ -198,12 +209,16 @@ def list_vote_concerns(core: Core) -> list[Concern]:
     waiting_names = ", ".join(sorted(_get_node_name(core, node) for node in waiting))
     absent_names = ", ".join(sorted(_get_node_name(core, node) for node in absent))
     subject = f"node {waiting_names} waits" if len(waiting) == 1 else f"nodes {waiting_names} wait"
+    if leases.electorates.for_requests:
+        effect = "locks still depend on a majority of the earlier nodes"
+    else:
+        effect = "this node grants no locks and no shared rates"
     commands = ", ".join(f"`collect cluster drain {format_node_ref(core, node)} --forget`" for node in absent)
     return [
         Concern(
             id="votes",
             what=f"{subject} for a vote on locks, which {absent_names} must confirm",
-            effect="locks still depend on a majority of the earlier nodes",
+            effect=effect,
             remedy=f"start {absent_names} again, or if gone for good: {commands}",
         )
     ]
@@ -257,6 +272,21 @@ class CopyWatch:
         if self._checks >= CHECKS_BEFORE_WARNING:
             log.info("all slots have their copies again")
         self._checks = 0
+
+
+class VoteWatch:
+    """Logs when nodes wait for their vote on locks for longer than a join takes."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._checks = Counter[str]()
+
+    def check(self) -> None:
+        concerns = list_vote_concerns(self._core)
+        self._checks = Counter({concern.what: self._checks[concern.what] + 1 for concern in concerns})
+        for concern in concerns:
+            if self._checks[concern.what] == CHECKS_BEFORE_WARNING:
+                log.warning(concern.what, effect=concern.effect, remedy=concern.remedy)
 
 
 def _describe_lost_copies(core: Core, node: NodeId, count: int) -> str:

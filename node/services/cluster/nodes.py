@@ -22,7 +22,7 @@ from node.logs import get_logger
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
-from node.services.cluster.health import CopyWatch, NodeStatus, format_node_ref, list_absent_nodes
+from node.services.cluster.health import CopyWatch, NodeStatus, VoteWatch, format_node_ref, list_absent_nodes
 from node.services.cluster.overview import ClusterOverview, ReadNodeStatus
 from node.spec.model import RequestBody
 from state.storage.durable import replace_file
@@ -158,12 +158,14 @@ class NodeControl:
         self._core = host.core
         self._drain = DrainControl(host.data, host.core)
         self._copies = CopyWatch(host.core)
+        self._votes = VoteWatch(host.core)
         self.overview = ClusterOverview(host, self._drain.measure_progress)
 
     def run_checks(self) -> None:
         """Log state changes, and record the history. Call it every few seconds."""
         self._drain.log_completion()
         self._copies.check()
+        self._votes.check()
         self.overview.record_sample()
 
     @post(
