@@ -48,7 +48,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         os.environ.update(given)
         replace_process(strip_join_token(sys.orig_argv), os.environ)
 
-    if flags.init or flags.check or flags.verify or flags.new_key or flags.found:  # these flags start no node
+    if flags.init or flags.check or flags.verify or flags.new_key or flags.found_mesh:  # these flags start no node
         sys.exit(run_setup(flags, os.environ))
 
     try:

@@ -19,7 +19,7 @@ UPSTREAM_VARIABLE = "COLLECT_UPSTREAM__TOKEN"
 class NodeFlags(msgspec.Struct, frozen=True, kw_only=True):
     """The parsed flags. `settings`: "section.key" -> value, for `node.config.config.load_config`.
 
-    `init`, `check`, `verify`, `new_key` and `found`: call `run_setup` and exit instead of starting a node.
+    `init`, `check`, `verify`, `new_key` and `found_mesh`: call `run_setup` and exit instead of starting a node.
     """
 
     config: Path | None = None
@@ -30,7 +30,7 @@ class NodeFlags(msgspec.Struct, frozen=True, kw_only=True):
     check: bool = False
     verify: bool = False
     new_key: Path | None = None
-    found: bool = False
+    found_mesh: bool = False
     salvage: bool = False
 
 
@@ -63,7 +63,7 @@ def strip_join_token(command: Sequence[str]) -> list[str]:
 
 
 def run_setup(flags: NodeFlags, environ: Mapping[str, str]) -> int:
-    """Carry out `--init`, `--new-key`, `--found`, `--verify` or `--check`. Print errors, and return the exit code."""
+    """Carry out a flag that starts no node, such as `--check`. Print every error, and return the exit code."""
     if flags.init:
         path = flags.config or Path("node.toml")
         return _write_new_file(
@@ -79,7 +79,7 @@ def run_setup(flags: NodeFlags, environ: Mapping[str, str]) -> int:
         return 1
     if flags.verify:
         return _verify_data_dir(config.node.data_dir)
-    if flags.found:
+    if flags.found_mesh:
         return _appoint_founder(config.node.data_dir)
 
     from node.check import find_startup_problems
@@ -104,7 +104,7 @@ def _write_new_key(path: Path) -> int:
     try:
         mark_new_key(path, key)
     except OSError as error:
-        print(f"the key cannot be marked as new: {error.strerror}; a lone node then needs `collect-node --found`")
+        print(f"the key cannot be marked as new: {error.strerror}; a lone node then needs --found-mesh")
     return 0
 
 
@@ -125,7 +125,7 @@ def _appoint_founder(data: Path) -> int:
     except (OSError, BadRoster) as error:
         print(f"{data} cannot be changed: {error}")
         return 1
-    print(f"the node in {data} founds its mesh at its next start; restart it without --found")
+    print(f"the node in {data} founds its mesh at its next start; restart it without --found-mesh")
     return 0
 
 
@@ -207,7 +207,7 @@ def build_parser() -> argparse.ArgumentParser:
     add("--check", action="store_true", help="list every mistake in the configuration and exit")
     add("--verify", action="store_true", help="look for damage in log and archive and exit; needs no key")
     add("--new-key", type=Path, metavar="FILE", help="write a key for a new mesh and exit")
-    add("--found", action="store_true", help="let a lone node found its mesh at its next start, and exit")
+    add("--found-mesh", action="store_true", help="let a lone node found its mesh at its next start, and exit")
     add("--salvage", action="store_true", help="start with the readable part of a damaged log or archive")
     add("--version", action=_VersionAction, nargs=0, default=argparse.SUPPRESS, help="show the version and exit")
     return parser

@@ -6,8 +6,8 @@ which works once.
     FILE.new           `--new-key FILE` writes it. The first node that starts with FILE deletes it. It is valid only for
                        that very file, on that host, until a reboot. So a copied folder or a disk image makes no second
                        founder. A node that cannot delete the mark does not use it, because the next node could too.
-    DATA_DIR/founder   Says that this node may found the mesh. It replaces the first mark, or `--found` writes it. It is
-                       deleted when the node has started, so a start that fails can be repeated.
+    DATA_DIR/founder   Says that this node may found the mesh. It replaces the first mark, or `--found-mesh` writes it.
+                       It is deleted when the node has started, so a start that fails can be repeated.
 """
 
 import enum
@@ -24,7 +24,7 @@ FOUNDER_FILE = "founder"
 
 
 class FoundingReason(enum.StrEnum):
-    """Why a node may found its mesh. NEW_KEY: it was the first to use a new key. OPERATOR: `--found` was run."""
+    """Why a node may found its mesh. NEW_KEY: it was the first to use a new key. OPERATOR: by `--found-mesh`."""
 
     NEW_KEY = "new key"
     OPERATOR = "operator"

@@ -4,12 +4,15 @@ import asyncio
 import signal
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from collect_node import ProblemError
 from collect_node.schema.cluster import Lock
 from node.cli.node_flags import parse_flags, run_setup
+from node.core.protocol.leases import ElectorateState, VoterRecord
 from node.membership.founding import FOUNDER_FILE
+from node.runtime.promises import _load_records
 from tests.scenarios.mesh import Mesh, Node, wait_until
 from tests.support.waiting import NEVER
 
@@ -33,15 +36,30 @@ async def wait_for_lock(node: Node, name: str, holder: str, ttl: float = TTL) ->
 
 
 async def wait_until_voting(*nodes: Node) -> None:
-    """Every one of them deals with locks."""
+    """Wait until all of them vote. A node answers requests for locks earlier, so this reads its file of promises."""
     for node in nodes:
+
+        async def is_voting(node: Node = node) -> bool:
+            state = read_electorates(node)
+            if state is None or not state.settled or len(state.maps) > 1:
+                return False
+            return {member for member, _, _ in state.maps[0]} >= {other.id for other in nodes}
 
         async def is_answering(node: Node = node) -> bool:
             async with node.open_client() as client:
                 await client.get_lock("any")
             return True
 
+        await wait_until(is_voting, f"node {node.name} votes")
         await wait_until(is_answering, f"node {node.name} deals with locks")
+
+
+def read_electorates(node: Node) -> ElectorateState | None:
+    path = node.data / "leases.log"
+    payloads: list[bytes] = []
+    _load_records(path, path.read_bytes(), payloads.append)
+    records = [msgspec.msgpack.Decoder(VoterRecord).decode(payload) for payload in payloads]
+    return next((record for record in reversed(records) if isinstance(record, ElectorateState)), None)
 
 
 async def list_concerns(node: Node) -> list[str]:
@@ -63,15 +81,15 @@ async def test_a_lone_node_grants_locks_only_if_it_has_founded_the_mesh(tmp_path
         assert not any("alone" in what for what in await list_concerns(first))
 
         async def has_logged_remedy() -> bool:
-            return "--found" in second.log.read_text()
+            return "--found-mesh" in second.log.read_text()
 
         await wait_until(has_logged_remedy, "the second node says how to found a mesh")
         assert "this node is alone, and waits for other nodes" in await list_concerns(second)
-        with pytest.raises(ProblemError, match="--found"):
+        with pytest.raises(ProblemError, match="--found-mesh"):
             await hold_lock(second, "x", "two")
 
         await first.kill()
-        assert (await second.start_and_fail("--key-file", str(key), "--found"))[0] == 0
+        assert (await second.start_and_fail("--key-file", str(key), "--found-mesh"))[0] == 0
         await second.kill()
         await second.start("--key-file", str(key))
         await wait_for_lock(second, "x", "two")

@@ -38,7 +38,7 @@ MAX_TRIES = 8
 """How often one request is repeated with a larger epoch."""
 ALONE_REMEDY = (
     "start another node of the mesh, or name a running one with `--seed HOST`; if this is the only node, found the "
-    "mesh: run its `collect-node` command once with `--found` added, then restart it"
+    "mesh: run its `collect-node` command once with `--found-mesh` added, then restart it"
 )
 """What an operator can do while `QuorumLeases.waits_alone` is true."""
 

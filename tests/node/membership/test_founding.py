@@ -30,7 +30,7 @@ async def founds_mesh(data: Path, options: JoinOptions, *adverts: MdnsAdvert) ->
 
 
 def run_found(data: Path) -> int:
-    return run_setup(parse_flags(["--found", "--data-dir", str(data)]), {})
+    return run_setup(parse_flags(["--found-mesh", "--data-dir", str(data)]), {})
 
 
 @pytest.mark.core

@@ -79,6 +79,7 @@ async def test_a_concern_lasts_from_when_it_was_first_seen(tmp_path: Path, monke
 
 async def test_slots_without_a_node_are_a_failure(tmp_path: Path) -> None:
     harness = CoreHarness("a")
+    harness.core.leases.founded = True
     harness.set_members(make_member("a", ready=False))
     async with open_host(harness, tmp_path) as host:
         mesh_health = ClusterOverview(host, no_drain).report.assess_health({})
