@@ -30,6 +30,7 @@ follower      `--follow` for a source of changes
 target_copier `--targets`
 target_follower  `--targets` with `--follow`
 repeater      `--follow` for a log of messages
+printer       a copy of a queue to standard output
 caller        the copies whose source or sink is the Python program that has started the command
 steps         the `[[steps]]` of a task file: their programs, and the code of their failure
 change_events chooses between the plain source of a queue and the one that mirrors change events

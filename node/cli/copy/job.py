@@ -46,8 +46,7 @@ from node.spec.target_templates import MARK
 from node.spec.targets import get_list_source
 from node.spec.write_modes import hash_filter
 from node.systems import find_table_option
-from plugins.caller import CALLER
-from plugins.capabilities import ReadsOffsets
+from plugins.caller import CALLER, PRINTER
 from plugins.files.outputs import MANIFEST_FILE
 from plugins.files.stores.schemes import get_store_option
 from plugins.registry import Registry
@@ -198,7 +197,7 @@ def prepare_jobs(
     # The state is named before the paths of this call, such as that of piped input, go into the task.
     lasting = files.locate_state_folder() / "copies" / _hash_task(table, config, registry)
     printed = [sink for sink in sinks if sink.get("path") == addresses.STANDARD_STREAM]
-    continues = _continues_output(table, registry)
+    continues = table.get("mode") == "incremental" or "incremental" in table
     # The rows go to the calling Python program (`CALLER`), or to standard output.
     is_delivered = any(sink.get("plugin") == CALLER for sink in sinks) or (printed and not continues)
     folder = scratch / lasting.name if is_delivered else lasting  # what was delivered cannot be continued
@@ -206,7 +205,7 @@ def prepare_jobs(
     if piped and isinstance(source, dict):
         source["path"] = files.to_node_path(piped)
     for sink in printed:
-        _redirect_output(table, sink, folder / "output", continues=continues)
+        _redirect_output(table, sink, folder / "output", continues=continues, is_queue=_reads_queue(table, registry))
     _connect_caller((source, *sinks), scratch)
 
     spool = folder / "output" if printed else None
@@ -418,29 +417,28 @@ def _resolve_path(section: Table, config: Config, *, is_moved: bool, has_roots: 
     return files.to_node_path(files.locate_work_file(path) if is_single else path)
 
 
-def _continues_output(table: Table, registry: Registry) -> bool:
-    """Check whether each call adds to the output of the one before: it has a cursor, or follows a log without end."""
+def _reads_queue(table: Table, registry: Registry) -> bool:
+    """Check whether the source forgets its rows once a sink has them. The task has not been checked yet."""
     source = table.get("source")
-    if not isinstance(source, dict):
-        return False
-    reads_offsets = issubclass(registry.find_source(str(source.get("plugin"))) or Source, ReadsOffsets)
-    has_state = reads_offsets or get_traits(source).runs_function
-    return "incremental" in table or _follows_log(source) or (has_state and table.get("mode") == "incremental")
+    return isinstance(source, dict) and not (registry.find_source(str(source.get("plugin"))) or Source).replayable
 
 
-def _follows_log(source: Table) -> bool:
-    return str(source.get("plugin")).endswith("-changes") and source.get("idle_timeout") == "never"
+def _redirect_output(table: Table, sink: Table, spool: Path, *, continues: bool, is_queue: bool) -> None:
+    """Let the sink write into the spool, which the command prints. Raises UsageError.
 
-
-def _redirect_output(table: Table, sink: Table, spool: Path, *, continues: bool) -> None:
-    """Let the sink write into the spool, which is printed when the run has succeeded."""
+    `continues`: each call adds to the output of the one before.
+    """
     if not continues:
         sink["path"] = files.to_node_path(spool / f"data.{sink['plugin']}")
-    elif get_traits(sink).is_streamable:
+    elif not get_traits(sink).is_streamable:
+        reason = "from a queue" if is_queue else "with --incremental"
+        raise UsageError(f"{reason}, standard output takes only JSON Lines; leave out --format")
+    elif is_queue:  # a file sink would let the source acknowledge its messages before they are printed
+        del sink["path"]
+        sink.update(plugin=PRINTER, folder=str(spool))
+    else:
         sink["path"] = files.to_node_path(spool)
         table["expect"] = table.get("expect", {}) | {"consumed": True}
-    else:
-        raise UsageError("with --incremental, standard output takes only JSON Lines; leave out --format")
 
 
 def _check_task(table: Table, draft: DraftTask, config: Config, registry: Registry) -> list[CheckedSpec]:

@@ -36,7 +36,7 @@ from node.cli.copy.arguments import (
     resolve_address,
     split_by_table,
 )
-from node.cli.copy.job import CopyJob, CopyOptions, lock_job, prepare_jobs
+from node.cli.copy.job import CopyJob, CopyOptions, list_sinks, lock_job, prepare_jobs
 from node.cli.copy.logins import add_logins, ask_for_password
 from node.cli.copy.messages import (
     ARGUMENT_WORDING,
@@ -68,7 +68,7 @@ from node.spec.addresses import STANDARD_STREAM, get_scheme, split_suffix
 from node.spec.stream_patterns import is_stream_pattern
 from node.spec.toml import format_task_file
 from node.tuning import freeze_loaded_objects, tune_arrow
-from plugins.caller import CALLER
+from plugins.caller import CALLER, PRINTER
 from plugins.caller.registry import build_registry
 from plugins.files.outputs import NO_PARTS
 from plugins.registry import Registry
@@ -282,7 +282,8 @@ def _copy_addresses(
     result: CopyResult,
 ) -> None:
     """Run one copy. Ask for a password if a server refuses the login, and put it into `connections`."""
-    registry = build_registry() if arguments.channel else Registry.from_entry_points()
+    needs_own_plugins = arguments.channel or arguments.sink == STANDARD_STREAM
+    registry = build_registry() if needs_own_plugins else Registry.from_entry_points()
     piped = None
     if _is_pipe(arguments.source):
         suffix = "".join(split_suffix(arguments.source))
@@ -346,7 +347,6 @@ def _is_pipe(address: str) -> bool:
 def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Path, result: CopyResult) -> None:
     """Run each job of the task file that `arguments.source` names. Raises CopyFailed with all their errors."""
     name = arguments.source
-    registry = Registry.from_entry_points()
     if get_scheme(name) or (name != STANDARD_STREAM and Path(name).suffix.lower() not in FORMATS):
         raise UsageError("name a sink after the source, as in: collect copy sales.csv sales.parquet")
     if options_given := arguments.list_task_options():
@@ -361,10 +361,12 @@ def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Pat
             apply_setting(table, setting)
         apply_limit(table, arguments.limit)
         draft = DraftTask(table=table, file=label)
-        jobs += [(draft, job) for job in prepare_jobs(add_logins(draft, registry), registry, scratch)]
+        is_printed = any(sink.get("path") == STANDARD_STREAM for sink in list_sinks(table))
+        registry = build_registry() if is_printed else Registry.from_entry_points()
+        jobs += [(draft, job, registry) for job in prepare_jobs(add_logins(draft, registry), registry, scratch)]
 
     failures = []
-    for draft, job in jobs:  # as in a mesh, a sink that fails does not hold up the others
+    for draft, job, registry in jobs:  # as in a mesh, a sink that fails does not hold up the others
         try:
             _run_file_job(draft, job, registry, options, result)
         except CopyFailed as error:
@@ -417,6 +419,10 @@ def _run_jobs(
                 from node.cli.copy.caller import ReceivingCopier, SendingCopier
 
                 copier = ReceivingCopier if job.task.spec.source["plugin"] == CALLER else SendingCopier
+            elif any(sink["plugin"] == PRINTER for sink in job.task.spec.sink):
+                from node.cli.copy.printer import QueuePrinter
+
+                copier = QueuePrinter
             elif follows:
                 from node.cli.copy.follower import Follower
 
