@@ -23,6 +23,7 @@ from plugins.files.formats import csv_dialect
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.reading.blocks import TABLE_BLOCK_BYTES, BlockReader, cut_lines
 from plugins.files.reading.casts import build_declared_cast, declare_fields, get_domain
+from plugins.files.reading.encoding_check import EncodingCheck
 from plugins.files.reading.encodings import explain_undecodable
 from plugins.files.reading.lines import (
     BOM,
@@ -78,6 +79,7 @@ class CsvReader(BlockReader):
         csv.field_size_limit(MAX_FIELD_CHARS)
         self._open_text()
         self._header, self.columns = self._read_header()
+        self._encoding_check.check_head()
         self._parse_rows(options.skip_below_header)
         sample = self._peek_rows()
         self._check_width(sample)
@@ -188,6 +190,7 @@ class CsvReader(BlockReader):
         """Recognise the dialect and go to the header."""
         encoding = re.sub("(?i)^utf[-_]?8[-_]sig$", "utf-8", self.options.encoding)
         self._stream, self._encoding, head = open_text(self._input_file, self._exit_stack, encoding, "CSV")
+        self._encoding_check = EncodingCheck(self._input_file, encoding, head)
         self.line_end = detect_line_end(head)
         source = read_blocks(self._stream, self._name, end=self.line_end, first=head)
         if self.options.skip_footer and not self._input_file.is_plain:
@@ -405,6 +408,7 @@ class CsvReader(BlockReader):
     def _keep_record_rows(self, rows: list[list[str]], chunk: ReadResult) -> list[list[Any]]:
         """Leave out the rows that do not decode or do not fit the columns, comments, and repeated headers."""
         if self._undecoded:
+            self._encoding_check.check_around(self._parsed_at)
             rows = [row for row in rows if self._check_row_encoding(row, chunk)]
 
         width = len(self.columns)

@@ -4,7 +4,9 @@ Values keep their JSON types. A number with more digits than a float holds becom
 written as it was read. The source skips blank lines.
 """
 
+import codecs
 import contextlib
+import functools
 import io
 from collections.abc import Iterator, Sequence
 from typing import IO, Annotated, cast
@@ -61,7 +63,14 @@ class JsonlReader(LineReader, TypedJsonReader, BlockReader):
         self._set_types(self._sample_field)
 
     def _can_parse_blocks(self) -> bool:
-        return self.line_end == b"\n" and bool(self.schema.fields)
+        return self.line_end == b"\n" and bool(self.schema.fields) and self._is_utf8
+
+    @functools.cached_property
+    def _is_utf8(self) -> bool:
+        return self._head.startswith(BOM) or codecs.lookup(self.encoding).name.startswith("utf-8")
+
+    def _to_utf8(self, text: bytes, errors: str = "strict") -> bytes:
+        return text if self._is_utf8 else text.decode(self.encoding, errors).encode()
 
     def _peek_bytes(self, size: int) -> bytes:
         self._block = join_blocks([self._block[self._at :]], self._source, size)
@@ -89,24 +98,26 @@ class JsonlReader(LineReader, TypedJsonReader, BlockReader):
 
     def _parse_lines(self, text: bytes, lines: int, chunk: ReadResult) -> list[Record]:
         records = self._decode_lines(text, lines, chunk)
+        text = self._to_utf8(text, "replace")
         if not has_all_members(records, text):
             chunk.duplicate_keys += sum(map(_repeats_key, split_lines(text, self.line_end)))
         return records
 
     def _decode_lines(self, text: bytes, lines: int, chunk: ReadResult) -> list[Record]:
         decoder = _decoder_exactly if has_long_numbers(text) else _decoder
-        if _has_object_per_line(text, lines) and not may_have_deep_line(text):
-            with contextlib.suppress(*DECODE_ERRORS):
-                if len(records := decoder.decode_lines(text)) == lines:
-                    return records
+        with contextlib.suppress(*DECODE_ERRORS):
+            utf8 = self._to_utf8(text)
+            is_regular = _has_object_per_line(utf8, lines) and not may_have_deep_line(utf8)
+            if is_regular and len(records := decoder.decode_lines(utf8)) == lines:
+                return records
         single = (self._parse_line(line, chunk) for line in split_lines(text, self.line_end))
         return [record for record in single if record is not None]
 
     def _parse_line(self, line: bytes, chunk: ReadResult) -> Record | None:
         """Parse one line. Returns None for a blank or invalid line."""
         try:
-            check_json_depth(line)
-            text = line.removeprefix(BOM)
+            text = self._to_utf8(line.removeprefix(BOM))
+            check_json_depth(text)
             return _decoder_exactly.decode(text) if text.strip() else None
         except DECODE_ERRORS as error:
             self.reject_line(line, str(error), chunk)

@@ -7,6 +7,8 @@ from typing import Any
 
 from collect_node.plugin import Record, Rejected
 from collect_node.plugin.ordering import get_column
+from plugins.files.reading.encoding_check import EncodingCheck
+from plugins.files.reading.encodings import is_decodable
 from plugins.files.reading.lines import (
     BOM,
     HEAD_BYTES,
@@ -56,6 +58,8 @@ class LineReader(SegmentReader, ABC):
         stream, self.encoding, head = open_text(input_file, self._exit_stack, self.options.encoding, self.format_name)
         self.line_end = detect_line_end(head)
         self._head = head
+        self._encoding_check = EncodingCheck(input_file, self.options.encoding, head)
+        self._encoding_check.check_head()
         if make_filter is not None:
             self.selection = make_filter(self._sample_field)
         if input_file.is_plain:
@@ -83,6 +87,9 @@ class LineReader(SegmentReader, ABC):
         """Parse whole lines into records; bad ones go to `chunk.rejected`. `lines`: how many there are."""
 
     def reject_line(self, line: bytes, reason: str, chunk: ReadResult) -> None:
+        """Make a dead letter of a line. Raises Permanent if it shows that the whole file has another encoding."""
+        if not is_decodable(line, self.encoding):
+            self._encoding_check.check_around(self._parsed_at)
         if self._reports_rejects:
             raw = line.decode(self.encoding, "replace").strip()[:MAX_RAW_CHARS]
             chunk.rejected.append(Rejected(raw, f"{self._name}, {self._locate_line(line)}: {reason}"))

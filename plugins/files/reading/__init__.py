@@ -8,6 +8,7 @@ published      lists the files of a sink's folder through its manifest
 repeated_records  finds the files that repeat the records of a file that they have replaced
 replaced_results  finds the folders of sinks whose files repeat rows that were collected
 lines          reads whole lines with their exact byte offsets, and refuses files of another format
+encoding_check refuses a file that is in another encoding as a whole
 encodings      guesses the encoding of a text that does not decode
 blocks         reads text formats as Arrow tables, and hands doubtful blocks to the row path
 small_batches  joins the batches of small files

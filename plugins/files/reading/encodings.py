@@ -1,7 +1,8 @@
-"""Guesses the encoding of a text that does not decode, for the error message. No file is ever read by a guess."""
+"""Guesses the encoding of a text that does not decode, to refuse it with a remedy. No file is ever read by a guess."""
 
 import codecs
 import re
+from collections.abc import Sequence
 
 _SAMPLE_LINES = 100
 _MIN_SCORE = 0.55
@@ -19,6 +20,52 @@ _FREQUENT_PAIRS = {
     "big5": rb"[\xa1\xa4-\xc6].",
 }
 """Each standard has its punctuation and its common characters in a range of their own."""
+_MIN_CHANCE_SCORE = 0.7
+"""Higher than `_MIN_SCORE`, because half of the Cyrillic letters of UTF-8 are common characters of GBK."""
+_FEW_LINES = 3
+_REAL_UTF8 = re.compile("[\u0800-\U0010ffff]|[\u0370-\u07ff]{4}|[A-Za-z][\xc0-\u024f]|[\xc0-\u024f][a-z]")
+"""What other encodings seldom give by chance: a character of three bytes, a word, or an accent in a Latin word."""
+
+
+def is_decodable(text: bytes, encoding: str) -> bool:
+    try:
+        text.decode(encoding)
+    except UnicodeDecodeError:
+        return False
+    return True
+
+
+def decodes_by_chance(encoding: str, decoded: Sequence[bytes], faulty: Sequence[bytes]) -> bool:
+    """Check whether the lines of a file that decode are in the same other encoding as those that do not.
+
+    Args:
+        encoding: The encoding in which the file is read.
+        decoded: Lines with bytes beyond ASCII that decode.
+        faulty: Lines that do not.
+
+    """
+    if not (decoded and faulty):
+        return False
+    if encoding != "utf-8":
+        return all(is_decodable(line, "utf-8") for line in (*faulty, *decoded))
+
+    real_lines = sum(bool(_REAL_UTF8.search(line.decode())) for line in decoded)
+    if 2 * real_lines > len(decoded):
+        return False
+
+    decoded_text = b"\n".join(decoded[:_SAMPLE_LINES])
+    faulty_text = b"\n".join(faulty[:_SAMPLE_LINES])
+    guess = guess_encoding(faulty_text)
+    if guess == "utf-8":  # such as lines that were cut within a character
+        return False
+    if len(faulty) > max(len(decoded), _FEW_LINES):
+        return True
+
+    # In an East Asian encoding, most lines may decode if a column has few values, such as the words for man and woman.
+    return guess in _FREQUENT_PAIRS and any(
+        _score_pairs(faulty_text, other) >= _MIN_SCORE and _score_pairs(decoded_text, other) >= _MIN_CHANCE_SCORE
+        for other in _FREQUENT_PAIRS
+    )
 
 
 def explain_undecodable(encoding: str, sample: bytes) -> str:
@@ -26,8 +73,13 @@ def explain_undecodable(encoding: str, sample: bytes) -> str:
     guess = guess_encoding(sample)
     if guess and codecs.lookup(guess).name == codecs.lookup(encoding).name:
         return f"not {encoding} text, although other lines are; repair the file"
+    return suggest_encoding(encoding, sample)
+
+
+def suggest_encoding(encoding: str, sample: bytes) -> str:
+    """Say that these lines are not in this encoding, and which one they probably have."""
     message = f"not {encoding} text; set the option encoding"
-    if guess:
+    if guess := guess_encoding(sample):
         message += f', probably to "{guess}"'
     return message
 
@@ -47,9 +99,7 @@ def guess_encoding(sample: bytes) -> str:
         for encoding, alphabets in _LATIN_ALPHABETS.items()
         if is_latin
     }
-    for encoding, pair in _FREQUENT_PAIRS.items():
-        encoded = [character.encode(encoding, "replace") for character in _list_special_characters(text, encoding)]
-        scores[encoding] = sum(bool(re.fullmatch(pair, data)) for data in encoded) / len(encoded)
+    scores |= {encoding: _score_pairs(text, encoding) for encoding in _FREQUENT_PAIRS}
     scores |= {encoding: _score_letters(text, encoding, letters) for encoding, letters in _FREQUENT_LETTERS.items()}
 
     best = max(scores, key=scores.__getitem__)  # the first among equals
@@ -58,6 +108,12 @@ def guess_encoding(sample: bytes) -> str:
 
 def _list_special_characters(text: bytes, encoding: str) -> str:
     return re.sub(r"[\0-\x7f]+", "", text.decode(encoding, "replace"))
+
+
+def _score_pairs(text: bytes, encoding: str) -> float:
+    """Return the share of the characters beyond ASCII that are common ones of this East Asian encoding."""
+    encoded = [character.encode(encoding, "replace") for character in _list_special_characters(text, encoding)]
+    return sum(bool(re.fullmatch(_FREQUENT_PAIRS[encoding], data)) for data in encoded) / len(encoded)
 
 
 def _score_letters(text: bytes, encoding: str, letters: str) -> float:
