@@ -154,3 +154,17 @@ async def test_streams_from_a_log_run_as_one_process(tmp_path: Path) -> None:
     ]
     assert select(mesh, "SELECT id FROM orders") == [(1,), (2,)]
     assert select(mesh, "SELECT sku FROM items") == [("a",), ("b",)]
+
+
+@pytest.mark.parametrize(("returned", "state"), [(1, "failed"), (2, "succeeded")])
+async def test_combined_streams_do_not_overwrite_each_other(tmp_path: Path, returned: int, state: str) -> None:
+    mesh = make_mesh(tmp_path)
+    (node,) = mesh.nodes
+    write_files(mesh, orders=[{"id": 1}], returns=[{"id": returned}])
+    source = {"plugin": "singer", "program": "tap", "streams": ["orders", "returns"]}
+    sink = TO_TABLES | {"table": "merged", "mode": "upsert", "key": ["id"]}
+    async with mesh:
+        await submit_task(node, {**TASK, "source": source, "sink": sink, "combine_streams": True})
+        task = await wait_for_end(node, "t")
+    assert task.state == state
+    assert ("orders and returns have rows with the same key" in str(task)) == (state == "failed")

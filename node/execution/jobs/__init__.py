@@ -14,6 +14,7 @@
     diff_job           plans the comparison of a task's source with its sinks, and runs its shards; it imports pyarrow
     diff_subject, diff_rows, diff_recheck
                        the state of the compared task; both sides of a stream; which differences last, and their repair
+    merged_tables      compares the keys of the tables that a run merges into one
     missing_rows       applies `on_delete` to a run with a cursor, by comparing keys
     weekly_runs        checks a full run with `on_delete` against the command that fills its table with a cursor
     source_keys        lists the keys of a source, as they are after the transforms

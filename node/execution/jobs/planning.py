@@ -38,6 +38,7 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.fallbacks import suppress_shortcut_error
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.merged_tables import check_merged_tables
 from node.execution.jobs.omissions import report_omitted_tables
 from node.execution.jobs.shard_size import choose_shard_bytes
 from node.execution.jobs.small_runs import is_small_source, publish_plan
@@ -114,6 +115,7 @@ class RunPlanner:
                 plan = await self._plan_streams(source)
             else:
                 await self._control.wait_interruptibly(lambda: self._bind_combined_streams(source))
+                await self._control.wait_interruptibly(lambda: check_merged_tables(self._plugins, source))
                 plugins = await self._control.wait_interruptibly(lambda: narrow_to_only_stream(self._plugins, source))
                 plan = await self._plan_shards(source, plugins or self._plugins)
             await self._control.wait_interruptibly(

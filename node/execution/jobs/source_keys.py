@@ -5,11 +5,11 @@ The cursor, `incremental.start` and all filters are ignored. A row that has only
 
 import contextlib
 import functools
-from collections.abc import AsyncGenerator, Collection, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Permanent, Source
+from collect_node.plugin import Batch, CollectContext, Columns, Permanent, Source
 from collect_node.plugin.copies import BATCH_RECORDS
 from collect_node.plugin.data import list_batch_fields
 from node.execution.host.plugins import JobPlugins
@@ -19,6 +19,9 @@ from node.execution.pipeline.versions import spell_names
 from node.spec.connections import strip_connection_url
 from node.spec.effective import deletes_rows, drop_operational_options
 from plugins.capabilities import ListsKeys, require_capability
+
+ReadRows = Callable[[Collection[str] | None, CollectContext], AsyncGenerator[Batch, None]]
+"""`ListsKeys.read_fields` for one table."""
 
 
 class _UnknownKey(Permanent):
@@ -35,19 +38,27 @@ async def identify_source_server(plugins: JobPlugins, source: Source) -> None:
         plugins.source_findings.server = tuple(part and hash_parts(part) for part in parts)
 
 
-async def read_source_keys(plugins: JobPlugins, source: Source, key: Sequence[str]) -> AsyncGenerator[Batch, None]:
+async def read_source_keys(
+    plugins: JobPlugins, source: Source, key: Sequence[str], read_rows: ReadRows | None = None
+) -> AsyncGenerator[Batch, None]:
     """Yield batches that have only the fields of the sink's key. A key may come twice.
+
+    `read_rows`: reads the table. By default it is the stream of the job.
 
     Raises:
         Permanent: The key of some row is unknown, so the list is incomplete.
 
     """
+    if read_rows is None:
+        read_rows = functools.partial(require_capability(source, ListsKeys).read_fields, plugins.facts.stream_name)
+    read_keys = functools.partial(_read_keys, plugins, source, key, read_rows)
+
     try:
-        async with contextlib.aclosing(_read_keys(plugins, source, key, _list_inputs(plugins, key))) as batches:
+        async with contextlib.aclosing(read_keys(_list_inputs(plugins, key))) as batches:
             async for batch in batches:
                 yield batch
     except _UnknownKey:  # a transform such as `flatten` does not tell which fields it needs
-        async with contextlib.aclosing(_read_keys(plugins, source, key, None)) as batches:
+        async with contextlib.aclosing(read_keys(None)) as batches:
             async for batch in batches:
                 yield batch
 
@@ -65,7 +76,7 @@ def _list_inputs(plugins: JobPlugins, key: Sequence[str]) -> set[str]:
 
 
 async def _read_keys(
-    plugins: JobPlugins, source: Source, key: Sequence[str], fields: Collection[str] | None
+    plugins: JobPlugins, source: Source, key: Sequence[str], read_rows: ReadRows, fields: Collection[str] | None
 ) -> AsyncGenerator[Batch, None]:
     transforms = TracedTransforms(plugins)
     await transforms.open()
@@ -73,8 +84,7 @@ async def _read_keys(
     request = replace(context.request, mode="full", since=None)
     context = replace(context, request=request, batch_records=BATCH_RECORDS)
 
-    reader = require_capability(source, ListsKeys).read_fields(plugins.facts.stream_name, fields, context)
-    async with contextlib.aclosing(reader) as batches:
+    async with contextlib.aclosing(read_rows(fields, context)) as batches:
         async for batch in batches:
             if batch.rejected:
                 raise Permanent("the key of a row in the source cannot be read; correct that row", code="key")

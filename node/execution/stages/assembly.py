@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable
 
 from node.core.protocol.jobs import JobReport
+from node.execution.checks.merged_keys import can_compare_before_run, list_merged_keys
 from node.execution.host.loop import JobControl
 from node.execution.host.plugin_host import Cadence
 from node.execution.host.plugins import JobPlugins
@@ -21,6 +22,7 @@ from node.execution.stages.cursor_warnings import CursorStage
 from node.execution.stages.error_documents import ErrorDocumentStage, may_replace_by_document
 from node.execution.stages.keyless_appends import KeylessAppendStage, appends_for_lack_of_key
 from node.execution.stages.limits import QuotaStage, RateLimitStage, SampleStage
+from node.execution.stages.merged_keys import MergedKeysStage
 from node.execution.stages.scoping import ScopeStage
 from node.execution.stages.transforming import TransformStage
 from plugins.capabilities import ReadsParents
@@ -39,6 +41,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
         QuotaStage: job.policy is not None,
         ErrorDocumentStage: may_replace_by_document(facts),
         TransformStage: needs_transforms(plugins),
+        MergedKeysStage: bool(list_merged_keys(facts)) and not can_compare_before_run(facts),
         KeylessAppendStage: appends_for_lack_of_key(facts),
         ChoicesStage: TRAITS[facts.source].is_api,
         SampleStage: facts.spec.limit is not None,

@@ -497,3 +497,9 @@ def test_a_task_that_already_replaces_a_table_goes_on_despite_a_stated_append(sh
     assert count_read(shop.run()) == {"countries": 2, "items": 0, "orders": 0}
     assert "countries: each run still replaces its copy" in shop.collect("show NAME")
     shop.check_folders("orders", "items", "countries")
+
+
+def test_merged_tables_do_not_overwrite_each_other(shop: Shop) -> None:
+    shop.execute("DROP TABLE items; DROP TABLE countries; CREATE TABLE refunds AS SELECT * FROM orders")
+    sink = TO_TABLES.replace('"{stream}"', '"everything", mode = "upsert", key = ["id"]')
+    assert "orders and refunds have rows with the same key (id)" in shop.submit(sink + "combine_streams = true", FAILED)
