@@ -406,7 +406,7 @@ class ListsKeys(Capability):
 
     @abstractmethod
     async def identify_origin(self, stream: str) -> ServerIdentity:
-        """Return what differs if the table is read from another server."""
+        """Return what differs if the table is read from another server. `instance` must include the database."""
 
 
 RowKeys = Sequence[Sequence[Any]]
@@ -441,6 +441,10 @@ class DeletesByKey(Capability):
     @abstractmethod
     def read_keys(self, copy: CopyContext, among: RowKeys | None = None) -> AsyncGenerator[Batch, None]:
         """Yield the key fields of the copy's rows. `among`: only of those that an upsert of these keys would update."""
+
+    @abstractmethod
+    def read_own_keys(self, copy: CopyContext, *, unseen_by: str = "") -> AsyncGenerator[Batch, None]:
+        """Like `read_keys`, for the rows that the task has written last. `unseen_by`: leave out those of this run."""
 
     @abstractmethod
     async def delete_keys(self, copy: CopyContext, run: SinkContext, keys: RowKeys) -> KeptRows:

@@ -231,6 +231,11 @@ class ErrorPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     )
 
 
+HOLD_DELETES_PERCENT = 50
+MIN_ROWS_TO_HOLD = 50
+"""In a smaller table, a few ordinary deletes are a large share."""
+
+
 class Expectations(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """What you expect of each run."""
 
@@ -262,6 +267,14 @@ class Expectations(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             True,
         ),
     ] = False
+    hold_deletes_percent: Annotated[
+        Annotated[int, Meta(ge=1, le=100)] | None,
+        about(
+            f"With a cursor, `on_delete` waits and warns if this share of at least {MIN_ROWS_TO_HOLD} rows would go. "
+            f"By default {HOLD_DELETES_PERCENT}.",
+            90,
+        ),
+    ] = None
     dismiss: Annotated[
         str | list[str],
         about(

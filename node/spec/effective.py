@@ -271,7 +271,7 @@ def has_keys_in_all_sinks(spec: TaskSpec) -> bool:
 
 def deletes_rows(sink: PluginTable) -> bool:
     """Check whether an upsert removes or marks the rows that the source no longer has."""
-    if sink["plugin"] == BUFFER_SINK:
+    if sink.get("plugin") == BUFFER_SINK:
         return bool(sink.get("deletes_rows"))
     return sink.get("on_delete") not in (None, "keep")
 

@@ -21,6 +21,7 @@ from collect_node.schema.spec import (
     TaskSpec,
 )
 from node.spec.companions import is_companion_name
+from node.spec.effective import deletes_rows
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
 from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, check_schedule, load_timezone
@@ -42,6 +43,7 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
     if spec.schedule is not None or spec.timezone != "UTC" or spec.spread:
         _check_schedule(spec, problems)
     _check_mode(spec, problems)
+    _check_deletes(spec, context, problems)
 
     if spec.limit is not None and not context().as_caller:
         problems.add("/limit", "only `collect copy` takes a sample", value=spec.limit, remedy="remove it")
@@ -69,6 +71,21 @@ def require_upgraded_mesh(feature: str, pointer: str, context: SpecContext, prob
     """Refuse a feature that the previous version would misread, while a node of that version is a member."""
     if names := ", ".join(sorted(context.outdated_nodes)):
         problems.add(pointer, f"{feature} needs this version on all nodes", remedy=f"upgrade {names}")
+
+
+def _check_deletes(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
+    if spec.source.get("allow_hidden_rows") is True and any(map(deletes_rows, spec.sink)):
+        problems.add(
+            "/source/allow_hidden_rows",
+            "cannot be combined with on_delete, which would take a hidden row for a deleted one",
+            remedy="remove one of them; a user with BYPASSRLS sees all rows",
+        )
+
+    if spec.expect.hold_deletes_percent is not None:
+        pointer = "/expect/hold_deletes_percent"
+        require_upgraded_mesh("a limit for deletes", pointer, context(), problems)  # version 3.2.0 cannot decode it
+        if spec.sites is not None:
+            problems.add(pointer, "has no effect on a task with 'sites', which compares no keys", remedy="remove it")
 
 
 def _check_manual_schedule(spec: TaskSpec, problems: SpecProblems) -> None:

@@ -17,7 +17,7 @@ _ROW_KEYS = (
     "sink", "mode", "incremental", "range", "limit", "transform", "limits", "errors", "streams", "combine_streams",
     "diff", "sites", "targets",
 )  # fmt: skip
-_ROW_EXPECTATIONS = ("records", "max_records", "consumed", "dismiss")
+_ROW_EXPECTATIONS = ("records", "max_records", "consumed", "hold_deletes_percent", "dismiss")
 """The keys of a task, and of its `expect`, that concern only the rows that it copies."""
 _UNUSED_TABLE = "steps"
 """A sink runs the SQL of a step. It needs the name of a table, but does not touch that table."""

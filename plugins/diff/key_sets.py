@@ -112,6 +112,11 @@ class KeySets(contextlib.ExitStack):
                 parts.add_rows(rows)
             yield parts
 
+    def spell_keys(self, keys: Spill) -> Iterator[list[bytes]]:
+        """Yield chunks of bytes that are equal exactly if the keys are, also in a later run with the same types."""
+        for rows in keys.read_rows():
+            yield self._layout.spell_keys(rows).to_pylist()
+
     def list_chunks(self, keys: Spill) -> Iterator[list[tuple[Any, ...]]]:
         """Yield the keys in their JSON form, up to `KEYS_PER_CHUNK` at a time."""
         for rows in keys.read_rows():

@@ -87,9 +87,12 @@ class CollectionCopy:
                             record["_id"] = record.get(SOURCE_ID, record["_id"])
                     yield Batch("", list(map(self._drop_other_fields, records)), None, None, rejected=rejected)
 
-    async def read_keys(self, among: RowKeys | None) -> AsyncGenerator[Batch, None]:
-        """See `DeletesByKey.read_keys`."""
-        selected = {} if among is None else {"$or": [self._match_key(key, numbers=True) for key in among]}
+    def match_keys(self, keys: RowKeys) -> dict[str, Any]:
+        """Return the filter for the documents that an upsert of these keys would update."""
+        return {"$or": [self._match_key(key, numbers=True) for key in keys]}
+
+    async def read_keys(self, selected: dict[str, Any]) -> AsyncGenerator[Batch, None]:
+        """Yield the key fields of the documents that match a filter."""
         async with self.target.find_raw_batches(
             {"$and": [selected, self.live]}, [*self.key, SOURCE_ID], batch_size=DOCUMENTS_PER_BATCH
         ) as pages:

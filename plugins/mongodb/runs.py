@@ -10,7 +10,7 @@ A run that starts over records its keys in any case, to count the documents that
 """
 
 import datetime as dt
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
 from typing import Any
 
 from collect_node.plugin import PluginContext, RunSummary, SinkContext
@@ -147,6 +147,16 @@ class SeenKeys:
         async with raw.find({"$and": [has_key, match_scope(scope), {DELETED_AT: None}]}, list(self._key)) as cursor:
             while documents := await cursor.to_list(DELETE_CHUNK):
                 await self.adopt_keys([build_upsert(document.raw, self._key) for document in documents])
+
+    async def build_own_filters(self, unseen_by: str) -> AsyncGenerator[dict[str, Any], None]:
+        """Yield filters that together find the documents of `DeletesByKey.read_own_keys`."""
+        is_collated = "collation" in await self._target.options()
+        own: dict[str, Any] = {**self._owner, "overwritten": None}
+        if unseen_by:
+            own["run"] = {"$ne": unseen_by}
+        async with self._keys.find(own) as cursor:
+            while keys := await cursor.to_list(DELETE_CHUNK):
+                yield {"$or": [match_key(key["_id"]["key"], is_collated=is_collated) for key in keys]}
 
     async def delete_documents(self, run: SinkContext, documents: Sequence[Any], *, is_soft: bool) -> int:
         """Delete or mark those of these raw documents that the task has written last, and count them."""

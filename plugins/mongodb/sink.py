@@ -445,9 +445,20 @@ class MongoSink(
 
     async def read_keys(self, copy: CopyContext, among: RowKeys | None = None) -> AsyncGenerator[Batch, None]:
         with translate_mongo_errors(self.options):
-            async with contextlib.aclosing((await self._open_copy(copy)).read_keys(among)) as batches:
+            collection = await self._open_copy(copy)
+            selected = {} if among is None else collection.match_keys(among)
+            async with contextlib.aclosing(collection.read_keys(selected)) as batches:
                 async for batch in batches:
                     yield batch
+
+    async def read_own_keys(self, copy: CopyContext, *, unseen_by: str = "") -> AsyncGenerator[Batch, None]:
+        with translate_mongo_errors(self.options):
+            collection = await self._open_copy(copy)
+            seen_keys = runs.SeenKeys(collection.target, copy.task, self._list_key_fields(copy.key))
+            async with contextlib.aclosing(seen_keys.build_own_filters(unseen_by)) as filters:
+                async for selected in filters:
+                    for batch in [batch async for batch in collection.read_keys(selected)]:
+                        yield batch
 
     async def delete_keys(self, copy: CopyContext, run: SinkContext, keys: RowKeys) -> KeptRows:
         with translate_mongo_errors(self.options):

@@ -265,7 +265,11 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
             collection = await self._mongo.get_collection(stream)
             async with await collection.database.list_collections(filter={"name": collection.name}) as cursor:
                 async for described in cursor:
-                    return ServerIdentity(str(described.get("info", {}).get("uuid", "")))
+                    collection_id = str(described.get("info", {}).get("uuid", ""))
+                    hello = await collection.database.command("hello")
+                    process = hello.get("topologyVersion", {}).get("processId")
+                    instance = f"{process} {collection.database.name}" if process else ""
+                    return ServerIdentity(collection_id, instance=instance)
         return ServerIdentity()
 
     async def _read_batches(

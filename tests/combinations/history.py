@@ -99,6 +99,8 @@ class History:
             self._play_events(self.case.events[1::2])
             if self.case.swaps_unique_values:
                 self._play_events(["swap_unique_values"])
+            if self.case.lists_keys:
+                self._play_events(["lose_rows_for_a_run"])
             self.step = "end"
             self._sink.check_definition()
             self._check_secrecy()
@@ -457,6 +459,19 @@ class History:
         first, second = self._pick_rows(2)
         steps = ((first, next(self._serials)), (second, first["version"]), (first, second["version"]))
         self._change_source(*(f"UPDATE {TABLE} SET version = {value} WHERE id = {row['id']}" for row, value in steps))
+        assert self._run()
+
+    def lose_rows_for_a_run(self) -> None:
+        """The source lacks most of its rows for one run, and gets them back with their old versions."""
+        lowest = next(self._serials)
+        inserts = [self._format_insert(15) for _ in range(60)]
+        is_lost = f"version BETWEEN {lowest} AND {next(self._serials)}"
+        self._change_source(*inserts, self._format_insert(15))
+        assert self._run()
+
+        self._change_source(f"DELETE FROM {TABLE} WHERE {is_lost}")
+        assert self._run()
+        self._change_source(*inserts)
         assert self._run()
 
     def repair(self) -> None:

@@ -30,7 +30,7 @@ class Model:
 
     def __init__(self, case: Case) -> None:
         self._case = case
-        self._holds_deletes = False
+        self._held_rows = 0
         self._transform = TRANSFORMS[case.transform]
         self._has_documents = SOURCES[case.source].key_column == "_id"
         self.constants: dict[str, int] = {}
@@ -115,14 +115,16 @@ class Model:
             self.db.execute(f"UPDATE copy SET is_deleted = true WHERE {is_gone}")
 
     def _remove_missing_keys(self) -> None:
-        """The filter does not apply to the list of keys. After an empty source, deletes wait for a confirmation."""
+        """The filter does not apply to the list of keys. If all rows or most of 50 are missing, deletes wait."""
         keys = f"SELECT {(self.list_columns() | {'_id': 'id'})[self.choose_key()]} FROM {self._select_source()}"
         action = "DELETE FROM copy" if self._case.on_delete == "delete" else "UPDATE copy SET is_deleted = true"
-        if not self.db.execute(f"SELECT * FROM copy WHERE key NOT IN ({keys}) AND NOT is_deleted").fetchall():
-            self._holds_deletes = False
-        elif not self.db.execute(keys).fetchall():
-            self._holds_deletes = True
-        if not self._holds_deletes:
+        counts = f"SELECT total(key NOT IN ({keys})), count(*) FROM copy WHERE NOT is_deleted"
+        missing, stored = self.db.execute(counts).fetchone()
+        if 2 * missing < self._held_rows:
+            self._held_rows = 0
+        if missing == stored or 2 * missing >= stored >= 50:
+            self._held_rows = max(self._held_rows, missing)
+        if not self._held_rows:
             self.db.execute(f"{action} WHERE key NOT IN ({keys})")
 
     def predict_run(self) -> list[Record] | None:

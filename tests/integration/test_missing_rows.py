@@ -43,6 +43,21 @@ async def test_rows_that_are_inserted_meanwhile_stay(job: Job, postgresql: str) 
     assert read_numbers(job) == [row["n"] for row in shop.fetch_rows("SELECT n FROM t ORDER BY n")]
 
 
+async def test_an_incomplete_source_costs_no_rows_silently(job: Job, postgresql: str) -> None:
+    shop = await submit_task(job, postgresql, 100)
+    shop.run("CREATE TABLE backup AS TABLE t", "DELETE FROM t WHERE n <= 95")
+    assert "keeps 95 rows" in (await job.run()).warnings[0]
+    shop.run("INSERT INTO t SELECT * FROM backup WHERE n BETWEEN 11 AND 95")
+    assert not (await job.run()).warnings
+    assert read_numbers(job) == list(range(11, 101))
+
+    shop.run("INSERT INTO t SELECT * FROM backup WHERE n <= 10")
+    assert "--reload" in (await job.run()).warnings[0]
+    assert not (await job.run()).warnings
+    await job.run(reload=True)
+    assert read_numbers(job) == list(range(1, 101))
+
+
 async def test_the_history_of_an_older_version_needs_a_confirmed_reload(job: Job, postgresql: str) -> None:
     shop = await submit_task(job, postgresql, 3)
     forget = "UPDATE _collect_identities SET identity = json_remove(identity, '$.provenance')"

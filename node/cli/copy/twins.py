@@ -9,6 +9,7 @@ import re
 from node.cli.copy.call import CopyCall
 from node.execution.pipeline.sink_check import TaskIdentity, decode_identity
 from plugins.capabilities import DeletesByKey
+from plugins.traits import get_traits
 
 
 def find_twin_name(call: CopyCall) -> str:
@@ -19,7 +20,8 @@ def find_twin_name(call: CopyCall) -> str:
 
     names = set[str]()
     for sink in sinks:
-        if sink.upserts and issubclass(call.registry.get_sink(str(sink.table["plugin"])), DeletesByKey):
+        deletes_by_key = issubclass(call.registry.get_sink(str(sink.table["plugin"])), DeletesByKey)
+        if sink.upserts and (deletes_by_key or get_traits(sink.table).is_lake):
             others = filter(None, map(decode_identity, sink.content.history.others.values()))
             twins = [other for other in others if other.copies_same_rows(call.node.request, call.job.task.spec)]
             names.update(_name_twin(call, twin) for twin in twins)

@@ -7,10 +7,19 @@ import msgspec
 
 Doubt = Literal["went-back", "no-cursor", "other-source", "added-rows", "uncounted", "emptied", "history"]
 """`history`: version 3.1.0 has filled the table. It kept deleted rows even with `on_delete`.
-`emptied`: a run has found none of the copy's keys in the source, which may still be filling up again.
+`emptied`: a run has missed many of the copy's keys in the source, which may be incomplete; see `delete_holds`.
 `added-rows`: somebody has inserted rows before the sink began to record the keys of the job.
 `uncounted`: no count could have shown such rows, because the table was too large, or full runs have filled it.
-`no-cursor`: nothing could have shown that the source went back."""
+`no-cursor`: nothing could have shown that the source went back.
+
+Version 3.2.0 takes an identity with any other doubt for a damaged one."""
+
+
+class DeleteCount(msgspec.Struct, frozen=True, kw_only=True):
+    """Of the `stored` rows of a job, the source lacks the `missing` ones."""
+
+    missing: int
+    stored: int
 
 
 @dataclass
@@ -19,12 +28,10 @@ class SourceFindings:
 
     `rewind`: the id of the warning that it went back. `server`: digests of the id of its database, of its address and
     of the running server; each is "" if it is unknown. `highest`: its `highest_cursor`.
-    `emptied`: the id of the doubt of that name, if a full run has found no value in the cursor field.
     `lacks_cursor`: neither a stored cursor nor a column of the copy can be compared with the source.
     """
 
     rewind: str = ""
-    emptied: str = ""
     lacks_cursor: bool = False
     highest: Any = None
     server: tuple[str, ...] = ()
@@ -44,6 +51,8 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         has_deleted: A run has had `on_delete`.
         first_sweep: The first incremental run with `on_delete`.
         doubts: Each with the id that dismisses it.
+        hold: The count that has raised the doubt "emptied". Version 3.2.0 drops it.
+        deleted_keys: Days since 1970 -> the digests of the keys that were deleted then. Version 3.2.0 drops it.
 
     """
 
@@ -56,6 +65,8 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     has_deleted: bool = False
     first_sweep: str = ""
     doubts: dict[Doubt, str] = {}
+    hold: DeleteCount | None = None
+    deleted_keys: dict[int, bytes] = {}
 
     @property
     def tracks_keys(self) -> bool:

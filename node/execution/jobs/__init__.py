@@ -16,6 +16,7 @@
                        the state of the compared task; both sides of a stream; which differences last, and their repair
     merged_tables      compares the keys of the tables that a run merges into one
     missing_rows       applies `on_delete` to a run with a cursor, by comparing keys
+    deleted_keys       remembers the keys that `on_delete` has removed, in case the source has them again
     weekly_runs        checks a full run with `on_delete` against the command that fills its table with a cursor
     source_keys        lists the keys of a source, as they are after the transforms
     steps              runs SQL and programs after a run was published

@@ -57,7 +57,7 @@ from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.jobs import probe
 from node.execution.jobs.backlog import BacklogJob, measure_backlog
 from node.execution.jobs.inspection import TaskInspector
-from node.execution.jobs.missing_rows import remove_missing_rows, spares_unseen_rows
+from node.execution.jobs.missing_rows import remove_missing_rows, review_unseen_rows, spares_unseen_rows
 from node.execution.jobs.omissions import OmissionsJob, find_differences
 from node.execution.jobs.planning import PlanInterrupted, RunPlanner, agree_on_plan, narrow_to_only_stream
 from node.execution.jobs.restoring import take_over_copy
@@ -417,7 +417,7 @@ class JobRun:
         is_related = self.job.related or (self.job.stream and self.job.stream.has_triggers)
         for index, sink in enumerate(self._sinks):
             self._step = f"sink {self.plugins.facts.spec.sink[index]['plugin']}"
-            await remove_missing_rows(self.plugins, index, sink)
+            await remove_missing_rows(self.plugins, index, sink, counts)
             summary = _summarize_run(self.plugins, index, shards, counts, end)
             if is_related and isinstance(sink, HasReferences):
                 related = await self._summarize_related_runs(index)
@@ -445,6 +445,8 @@ class JobRun:
                     await verify_sink(plugins, index, verifiable)
                     reported = dict(zip(job.shards, job.positions, strict=True))
                     await require_shards(plugins.facts, plugins.notices, index, verifiable, reported)
+                    await review_unseen_rows(plugins, index, sink, counts)
+                self.plugins.notices.pending.add_notices(plugins.notices.pending.select_warnings())
                 runs[plugins.facts.spec.sink[index]["table"]] = _summarize_run(plugins, index, job.shards, counts)
         return runs
 

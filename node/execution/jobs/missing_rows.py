@@ -8,6 +8,9 @@ lacks it, and the table has no doubt (see `provenance`).
 The list is read after the run's last commit, and the sink refuses the deletes once a
 newer run has begun. So a row that is inserted meanwhile stays.
 
+A full run into a table that has had a cursor leaves the deletes to its sink, and only counts them beforehand. Both
+kinds of run hold too many deletes (see `delete_holds`), and remember the others (see `deleted_keys`).
+
 Nothing is saved for a retry. After an error the run warns and is published, and the next one finds the same rows.
 """
 
@@ -21,11 +24,21 @@ from collect_node.plugin import Batch, CollectError, Comparable, Sink, Source, V
 from collect_node.plugin.notices import Notice
 from collect_node.plugin.remedies import SetOption
 from collect_node.plurals import format_count
+from node.core.protocol.jobs import JobCounts
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
-from node.execution.host.row_origins import Doubt, Provenance
+from node.execution.host.row_origins import DeleteCount, Doubt, Provenance
+from node.execution.jobs.deleted_keys import DeletedKeys
 from node.execution.jobs.source_keys import read_source_keys
-from node.execution.pipeline.provenance import build_dismissal_id, can_delete_by_key, list_dismissed, sweeps_by_keys
+from node.execution.pipeline.delete_holds import may_hold, review_hold
+from node.execution.pipeline.provenance import (
+    build_dismissal_id,
+    can_delete_by_key,
+    can_read_copy,
+    count_days,
+    list_dismissed,
+    sweeps_by_keys,
+)
 from node.execution.pipeline.sink_check import decode_identity, encode_identity
 from node.spec.kept_history import HISTORY_ID, HISTORY_NOTICE
 from node.spec.streams import find_time_filter
@@ -47,37 +60,51 @@ _REASONS: dict[Doubt, str] = {
 
 
 def spares_unseen_rows(plugins: JobPlugins, index: int) -> bool:
-    """Check whether a full run must compare keys too, instead of deleting the rows that it has not seen.
+    """Check whether a full run must keep its sink from deleting the rows that it has not seen.
 
     That is so if runs with a cursor have filled the table, and it has a doubt, or rows from before a moving window.
-    The sink must be verified.
+    Call `review_unseen_rows` first.
     """
+    if not _follows_cursor_runs(plugins, index):
+        return False
+    return _has_window(plugins.facts) or bool(plugins.provenances[index].doubts)
+
+
+async def remove_missing_rows(plugins: JobPlugins, index: int, sink: Sink, counts: JobCounts) -> None:
+    """Apply `on_delete` before a run is published, or say why rows stay. The sink must be verified."""
+    facts = plugins.facts
+    compares_keys = sweeps_by_keys(facts, index) or (_follows_cursor_runs(plugins, index) and _has_window(facts))
+    if facts.job.complete and compares_keys:
+        await _KeySweep(plugins, index, sink).run()
+    await review_unseen_rows(plugins, index, sink, counts)
+
+
+async def review_unseen_rows(plugins: JobPlugins, index: int, sink: Sink, counts: JobCounts) -> None:
+    """Count the rows that the publication of a full run would delete, and warn if they must stay."""
+    facts = plugins.facts
+    deletes_unseen_rows = facts.job.complete and not counts.dead and _follows_cursor_runs(plugins, index)
+    if deletes_unseen_rows and not _has_window(facts):
+        await _KeySweep(plugins, index, sink).review_unseen_rows(counts.written)
+
+
+def _follows_cursor_runs(plugins: JobPlugins, index: int) -> bool:
+    """Check for a full run with `on_delete` into a table that runs with a cursor have filled."""
     facts = plugins.facts
     provenance = plugins.provenances.get(index)
-    if not (
-        provenance and provenance.has_cursor and facts.sweeps_absent_rows(index) and can_delete_by_key(facts, index)
-    ):
+    if provenance is None or not provenance.has_cursor:
         return False
     is_refresh = facts.job.generation > provenance.generation
-    has_window = find_time_filter(facts.stream, facts.bind_transforms()) is not None
-    return not is_refresh and (has_window or bool(provenance.doubts))
+    return not is_refresh and facts.sweeps_absent_rows(index) and can_read_copy(facts, index)
 
 
-async def remove_missing_rows(plugins: JobPlugins, index: int, sink: Sink) -> None:
-    """Apply `on_delete` before a run with a cursor is published, or say why rows stay. The sink must be verified."""
-    if plugins.facts.job.complete and (sweeps_by_keys(plugins.facts, index) or spares_unseen_rows(plugins, index)):
-        await _KeySweep(plugins, index, sink).run()
+def _has_window(facts: JobFacts) -> bool:
+    return find_time_filter(facts.stream, facts.bind_transforms()) is not None
 
 
 def describe_table(facts: JobFacts, index: int) -> str:
     table = facts.spec.sink[index]
     name = table.get("table") or table.get("collection") or facts.stream_name
     return f"table {name!r}" if name else "the copy"
-
-
-def name_emptied_doubt(facts: JobFacts, index: int, stored: int) -> str:
-    """Return the id that confirms the removal of all `stored` rows of a table."""
-    return build_dismissal_id([describe_table(facts, index), stored])
 
 
 class _KeySweep:
@@ -101,6 +128,10 @@ class _KeySweep:
         if "history" in self._provenance.doubts:
             self._warn_of_doubts()
             return
+        if self._facts.spec.source.get("allow_hidden_rows"):  # version 3.2.0 has accepted such tasks
+            reason = "with allow_hidden_rows, a hidden row looks like a deleted one; remove that option"
+            self._plugins.notices.warn(f"on_delete was not applied to {self._place}: {reason}")
+            return
 
         try:
             async with self._plugins.open_source() as source:
@@ -108,6 +139,50 @@ class _KeySweep:
         except CollectError as error:
             self._plugins.notices.warn(f"on_delete was not applied to {self._place}: {error}")
             await self._sink.shutdown()  # its connection may be broken; the publication opens another
+
+    async def review_unseen_rows(self, written: int) -> None:
+        """Update the doubts before a full run is published. `written`: the number of its rows."""
+        await self._sink.shutdown()  # the pool may have no second connection
+        if can_delete_by_key(self._facts, self._index):
+            await self._review_unseen_keys(written)
+        else:
+            await self._review_replacement(written)
+
+    async def _review_replacement(self, written: int) -> None:
+        """Review a sink that knows no keys, such as a lake. It replaces all its rows by those of this run."""
+        added_id = build_dismissal_id([self._place, "added-rows"])
+        is_confirmed = added_id in list_dismissed(self._facts)
+        if (
+            not is_confirmed
+            and (await require_capability(self._sink, Verifiable).read_content(self._copy.task)).is_foreign
+        ):
+            doubts = self._provenance.doubts | {"added-rows": added_id}
+            await self._store_provenance(replace(self._provenance, doubts=doubts))
+
+        # The rows of this run are not visible yet, so this is a lower bound: each new row hides a deleted one.
+        stored = await require_capability(self._sink, Comparable).count_copy(self._copy) or 0
+        await self._review_hold(DeleteCount(missing=max(0, stored - written), stored=stored))
+        if self._provenance.doubts:
+            self._warn_of_doubts()
+
+    async def _review_unseen_keys(self, written: int) -> None:
+        from plugins.diff.key_sets import KeySets
+
+        sink = require_capability(self._sink, DeletesByKey)
+        described = await require_capability(self._sink, Comparable).describe_copy(self._copy)
+        key = self._facts.drop_site_field(self._copy.key)
+        with KeySets(Batch("", [], None, None), described, key, ignored=self._copy.key) as sets:
+            unseen = sets.create_set()
+            batches = sink.read_own_keys(self._copy, unseen_by=self._facts.job.sink_run)
+            await sets.add_batches(unseen, batches, is_source=False)
+
+            if not unseen.rows:
+                await self._store_provenance(replace(self._provenance, doubts={}, hold=None))
+                return
+            may_delete = await self._may_delete(DeleteCount(missing=unseen.rows, stored=unseen.rows + written))
+            # Unless the nights compare keys too, only the next full run can find these rows again, and it copies them.
+            if may_delete and self._provenance.first_sweep:
+                await self._remember_keys(sets, unseen)
 
     def _warn_of_obstacle(self, obstacle: str) -> None:
         """Tell each full run why it deletes nothing, but of the runs with a cursor only the first."""
@@ -154,11 +229,47 @@ class _KeySweep:
                 stored = sets.create_set()
                 await sets.add_batches(stored, sink.read_keys(self._copy), is_source=False)
 
+                await self._report_returned_keys(sets, stored, present)
                 missing = await self._find_missing_keys(sets, stored, present)
                 if not missing.rows:
-                    await self._store_doubts({})
-                elif await self._may_delete(missing.rows, stored.rows):
+                    await self._store_provenance(replace(self._provenance, doubts={}, hold=None))
+                elif await self._may_delete(await self._count_deletes(sets, missing, stored)):
+                    await self._remember_keys(sets, missing)
                     await self._delete_rows(sets, missing)
+
+    async def _report_returned_keys(self, sets: "KeySets", stored: "Spill", present: "Spill") -> None:
+        """Warn once if the source has deleted rows again, and the cursor has not found them."""
+        deleted = DeletedKeys(self._provenance.deleted_keys)
+        returned = await deleted.find_digests(sets.spell_keys(present))
+        if not returned:
+            return
+
+        if returned - await deleted.find_digests(sets.spell_keys(stored)):
+            self._plugins.notices.warn(
+                f"the source again has rows that on_delete removed from {self._place}, and the cursor is past them; "
+                f"to bring them back, {self._facts.suggest_reload()}"
+            )
+        # If a row that was copied again is erased from the copy later, that is not our delete.
+        deleted.remove_digests(returned)
+        await self._store_provenance(replace(self._provenance, deleted_keys=deleted.encode()))
+
+    async def _remember_keys(self, sets: "KeySets", keys: "Spill") -> None:
+        """Call it before the rows are deleted, so that a crash forgets none."""
+        deleted = DeletedKeys(self._provenance.deleted_keys)
+        await deleted.add_keys(sets.spell_keys(keys), count_days(self._plugins))
+        await self._store_provenance(replace(self._provenance, deleted_keys=deleted.encode()))
+
+    async def _count_deletes(self, sets: "KeySets", missing: "Spill", stored: "Spill") -> DeleteCount:
+        """Count the rows that would go. In a shared table, many of the missing ones are those of other writers."""
+        counted = DeleteCount(missing=missing.rows, stored=stored.rows)
+        if not may_hold(self._provenance, counted, self._facts.spec.expect):
+            return counted
+
+        own = sets.create_set()
+        batches = require_capability(self._sink, DeletesByKey).read_own_keys(self._copy)
+        await sets.add_batches(own, batches, is_source=False)
+        remaining = await sets.subtract(own, missing)
+        return DeleteCount(missing=own.rows - remaining.rows, stored=own.rows)
 
     async def _find_missing_keys(self, sets: "KeySets", stored: "Spill", present: "Spill") -> "Spill":
         missing = await sets.subtract(stored, present)
@@ -176,17 +287,17 @@ class _KeySweep:
         scope = self._facts.scope
         return [(scope.value, *key) for key in keys] if scope else keys
 
-    async def _may_delete(self, missing: int, stored: int) -> bool:
-        """Decide whether `missing` of the `stored` rows may go, and warn if not."""
-        # The source may be in the middle of a reload, or spell its keys in a way that the comparison does not know.
-        name = name_emptied_doubt(self._facts, self._index, stored)
-        is_confirmed = name in list_dismissed(self._facts) or self._facts.spec.expect.records == 0
-        if missing == stored and not is_confirmed:
-            await self._store_doubts(self._provenance.doubts | {"emptied": name})
-
+    async def _may_delete(self, counted: DeleteCount) -> bool:
+        """Decide whether the missing rows may go, and warn if not."""
+        await self._review_hold(counted)
         if self._provenance.doubts:
-            self._warn_of_doubts(format_count(missing, "row"))
+            self._warn_of_doubts(format_count(counted.missing, "row") if counted.missing else "the rows")
         return not self._provenance.doubts
+
+    async def _review_hold(self, counted: DeleteCount) -> None:
+        # The id is that of this run, so a dismissal that is left in a script confirms no later hold.
+        name = build_dismissal_id([self._place, self._facts.job.sink_run])
+        await self._store_provenance(review_hold(self._provenance, counted, self._facts.spec.expect, new_id=name))
 
     async def _delete_rows(self, sets: "KeySets", missing: "Spill") -> None:
         notices = self._plugins.notices
@@ -239,15 +350,17 @@ class _KeySweep:
             self._warn_of_foreign_rows(kept.foreign)
         return kept
 
-    async def _store_doubts(self, doubts: dict[Doubt, str]) -> None:
-        if doubts == self._provenance.doubts:
+    async def _store_provenance(self, provenance: Provenance) -> None:
+        if provenance == self._provenance:
             return
-        self._provenance = replace(self._provenance, doubts=doubts)
+        self._plugins.provenances[self._index] = self._provenance = provenance
+
+        job = self._facts.job
         sink = require_capability(self._sink, Verifiable)
         identity = decode_identity((await sink.read_history(self._copy.task)).identity)
-        if identity and identity.run == self._facts.job.sink_run:  # a newer run may have doubts of its own
-            updated = replace(identity, provenance=self._provenance)
-            await sink.write_identity(self._copy.task, encode_identity(updated))
+        own_run = "" if job.mode == "full" else job.sink_run
+        if identity and identity.run == own_run:  # a newer run may have doubts of its own
+            await sink.write_identity(self._copy.task, encode_identity(replace(identity, provenance=provenance)))
 
     def _warn_of_foreign_rows(self, count: int) -> None:
         """Jobs that share a table on purpose have such rows in every run, so the warning can be turned off."""
@@ -260,7 +373,16 @@ class _KeySweep:
 
     def _warn_of_doubts(self, rows: str = "the rows") -> None:
         doubts = self._provenance.doubts
-        self._warn_of_held_rows(rows, "; also, ".join(_REASONS[doubt] for doubt in doubts), list(doubts.values()))
+        self._warn_of_held_rows(rows, "; also, ".join(map(self._explain_doubt, doubts)), list(doubts.values()))
+
+    def _explain_doubt(self, doubt: Doubt) -> str:
+        hold = self._provenance.hold
+        if doubt != "emptied" or hold is None or hold.missing == hold.stored:
+            return _REASONS[doubt]
+        reason = f"a run missed {100 * hold.missing // hold.stored}% of the rows"
+        if len(self._provenance.doubts) > 1:  # a longer warning would be cut off before its remedy
+            return reason
+        return f"{reason}, which reaches expect.hold_deletes_percent, so the source may be incomplete"
 
     def _warn_of_held_rows(self, rows: str, reason: str, names: list[str]) -> None:
         dismiss = SetOption("expect.dismiss", names[0] if len(names) == 1 else names)

@@ -4,26 +4,31 @@ See `node.cli.copy.twins` for how the two become one writer, and `provenance` fo
 A target has no twin; see `node.targets.starts.refuse_weekly_run`.
 """
 
+import contextlib
 from typing import Any
 
 from collect_node.plugin import Comparable, RunSummary, Sink, Source, Verifiable, ordering, types
+from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.remedies import SetOption
+from collect_node.plugin.values import to_json_value
 from collect_node.plurals import format_count
 from node.execution.checks.rewinds import name_rewind
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.missing_rows import describe_table, name_emptied_doubt
+from node.execution.jobs.missing_rows import describe_table
 from node.execution.pipeline.bookmarks import read_incremental_state
 from node.execution.pipeline.other_writers import read_all_writers
-from node.execution.pipeline.provenance import build_dismissal_id, can_delete_by_key, is_below, list_dismissed
+from node.execution.pipeline.provenance import build_dismissal_id, can_read_copy, is_below, list_dismissed
 from node.execution.pipeline.sink_check import decode_identity
+from node.execution.pipeline.traced_transforms import narrow_batch
+from node.execution.pipeline.versions import spell_names
 from node.spec.streams import trace_key_field
-from plugins.capabilities import DeletesByKey, ListsKeys, RunsSql, TracksNewestRows, require_capability
+from plugins.capabilities import ListsKeys, RunsSql, TracksNewestRows, require_capability
 
 
 def _may_be_weekly(facts: JobFacts, index: int) -> bool:
     is_command = facts.job.is_command and not facts.job.target
-    return is_command and facts.sweeps_absent_rows(index) and can_delete_by_key(facts, index)
+    return is_command and facts.sweeps_absent_rows(index) and can_read_copy(facts, index)
 
 
 async def compare_with_nightly_cursor(plugins: JobPlugins, index: int, source: Source, sink: Sink) -> None:
@@ -41,10 +46,7 @@ async def compare_with_nightly_cursor(plugins: JobPlugins, index: int, source: S
 
     field = nightly.settings.cursor_field
     highest = await source.find_highest_cursor(facts.stream_name, field)
-    if highest is None:
-        keys = require_capability(sink, DeletesByKey).read_keys(facts.build_copy_context(index))
-        if stored := sum([len(batch.records) async for batch in keys]):
-            plugins.source_findings.emptied = name_emptied_doubt(facts, index, stored)
+    if highest is None:  # an empty source is left to `delete_holds`
         return
 
     column = trace_key_field(facts.stream, field, types.INT64, facts.bind_transforms())  # a cast keeps the order
@@ -65,9 +67,18 @@ async def _may_have_rows_above(plugins: JobPlugins, index: int, sink: Sink, colu
     facts = plugins.facts
     if not column:
         return True
-    table = require_capability(sink, TracksNewestRows)
-    stored = await table.find_highest_value(facts.build_copy_context(index), column, plugins.process_host.clock())
-    return ordering.to_sort_key(stored) is None or is_below(value, stored)
+    copy = facts.build_copy_context(index)
+    if isinstance(sink, TracksNewestRows):
+        stored = await sink.find_highest_value(copy, column, plugins.process_host.clock())
+        return ordering.to_sort_key(stored) is None or is_below(value, stored)
+
+    async with contextlib.aclosing(require_capability(sink, Comparable).read_copy(copy, RowSelection())) as batches:
+        async for batch in batches:
+            names = spell_names(batch, [column])
+            cursors = (to_json_value(record.get(names[0])) for record in narrow_batch(batch, names).records)
+            if any(cursor is not None and is_below(value, cursor) for cursor in cursors):
+                return True
+    return False
 
 
 async def warn_of_separate_twin(plugins: JobPlugins, index: int, sink: Sink, run: RunSummary) -> None:
@@ -77,13 +88,13 @@ async def warn_of_separate_twin(plugins: JobPlugins, index: int, sink: Sink, run
     """
     facts = plugins.facts
     has_swept = _may_be_weekly(facts, index) and run.replaces and run.complete
-    if not has_swept:
+    if not (has_swept and isinstance(sink, TracksNewestRows)):  # other sinks warn of any other writer themselves
         return
 
     name = build_dismissal_id("separate twin")
     if name in list_dismissed(facts):
         return
-    if not (await require_capability(sink, TracksNewestRows).check_rows(run.task, run.generation)).has_other_writer:
+    if not (await sink.check_rows(run.task, run.generation)).has_other_writer:
         return
 
     await sink.shutdown()  # the pool may have no second connection

@@ -16,10 +16,10 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Sink, SinkHistory, Verifiable, ordering
+from collect_node.plugin import Comparable, Sink, SinkHistory, Verifiable, ordering
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
-from node.execution.host.row_origins import Doubt, Provenance, SourceFindings
+from node.execution.host.row_origins import Doubt, Provenance
 from node.execution.pipeline.bookmarks import get_draft, hash_parts
 from node.execution.pipeline.highest_value import find_highest_value
 from node.spec.connections import CONNECTION_KEYS
@@ -31,6 +31,8 @@ from plugins.capabilities import DeletesByKey, require_capability
 
 ALL_REWINDS = "rewind"
 """Begins the id of each warning that can be dismissed. Alone, it stands for those that the source went back."""
+DELETED_KEY_DAYS = 35
+"""How long `Provenance.deleted_keys` remembers a key."""
 
 
 def needs_provenance(facts: JobFacts, index: int) -> bool:
@@ -46,12 +48,23 @@ def sweeps_by_keys(facts: JobFacts, index: int) -> bool:
     return is_incremental and deletes_rows(facts.spec.sink[index]) and needs_provenance(facts, index)
 
 
-def can_delete_by_key(facts: JobFacts, index: int) -> bool:
-    """Check whether the sink is one table that `DeletesByKey`, and runs within the job."""
+def can_read_copy(facts: JobFacts, index: int) -> bool:
+    """Check whether the sink is one `Comparable` table, and runs within the job."""
     table = facts.spec.sink[index]
     if facts.writes_to_buffer or facts.is_sink_remote(index) or has_placeholder(table):
         return False
-    return issubclass(facts.registry.get_sink(str(table["plugin"])), DeletesByKey)
+    return issubclass(facts.registry.get_sink(str(table["plugin"])), Comparable)
+
+
+def can_delete_by_key(facts: JobFacts, index: int) -> bool:
+    """Like `can_read_copy`, for a sink that `DeletesByKey`."""
+    plugin = str(facts.spec.sink[index]["plugin"])
+    return can_read_copy(facts, index) and issubclass(facts.registry.get_sink(plugin), DeletesByKey)
+
+
+def count_days(plugins: JobPlugins) -> int:
+    """Return today's key in `Provenance.deleted_keys`."""
+    return int(plugins.process_host.clock() // 86_400)
 
 
 def will_track_keys(before: Provenance, facts: JobFacts, index: int) -> bool:
@@ -93,22 +106,20 @@ async def clear_settled_rewind(plugins: JobPlugins, index: int, sink: Sink, befo
             findings.rewind = ""
 
 
-def advance_provenance(
-    before: Provenance, facts: JobFacts, index: int, *, history: SinkHistory, findings: SourceFindings
-) -> Provenance:
+def advance_provenance(before: Provenance, plugins: JobPlugins, index: int, history: SinkHistory) -> Provenance:
     """Return the record that holds from the job's run on. All jobs of a run may repeat this."""
+    facts = plugins.facts
+    findings = plugins.source_findings
     job = facts.job
     source = _describe_source(facts)
-    was_refreshed = history.generation > before.generation
-    doubts = {} if was_refreshed else dict(before.doubts)
+    before = _apply_refresh(before, history)
+    doubts = dict(before.doubts)
 
     has_other_rows = any(before.source.get(part, digest) != digest for part, digest in source.items())
     if has_other_rows or _is_other_server(before.server, findings.server):
         doubts["other-source"] = build_dismissal_id(job.load_ms or job.sink_run)
     if findings.rewind:
         doubts["went-back"] = findings.rewind
-    if findings.emptied:
-        doubts["emptied"] = findings.emptied
     if findings.lacks_cursor:
         doubts["no-cursor"] = build_dismissal_id("no-cursor")
     if _hides_added_rows(before, facts, index, history):
@@ -118,9 +129,8 @@ def advance_provenance(
     if ALL_REWINDS in dismissed:
         doubts.pop("went-back", None)
         doubts.pop("no-cursor", None)
-    if facts.spec.expect.records == 0:
-        doubts.pop("emptied", None)
 
+    first_day = count_days(plugins) - DELETED_KEY_DAYS
     deletes = deletes_rows(facts.spec.sink[index])
     return Provenance(
         name=str(facts.spec.name) if job.is_command else "",
@@ -132,7 +142,15 @@ def advance_provenance(
         has_deleted=before.has_deleted or deletes,
         first_sweep=before.first_sweep or (job.sink_run if sweeps_by_keys(facts, index) else ""),
         doubts={doubt: name for doubt, name in doubts.items() if name not in dismissed},
+        hold=before.hold,
+        deleted_keys={day: digests for day, digests in before.deleted_keys.items() if day >= first_day},
     )
+
+
+def _apply_refresh(before: Provenance, history: SinkHistory) -> Provenance:
+    """Forget what concerns the earlier rows, if a full refresh has replaced them."""
+    was_refreshed = history.generation > before.generation
+    return replace(before, doubts={}, hold=None, deleted_keys={}) if was_refreshed else before
 
 
 def _hides_added_rows(before: Provenance, facts: JobFacts, index: int, history: SinkHistory) -> bool:
@@ -155,8 +173,8 @@ def infer_provenance(
 
 def suspect_added_rows(before: Provenance, history: SinkHistory, doubt: Doubt) -> Provenance:
     """Add a doubt about rows that were inserted by hand, even if the last run was a full refresh."""
-    doubts = {} if history.generation > before.generation else dict(before.doubts)
-    doubts[doubt] = build_dismissal_id(history.run)
+    before = _apply_refresh(before, history)
+    doubts = before.doubts | {doubt: build_dismissal_id(history.run)}
     return replace(before, generation=history.generation, doubts=doubts)
 
 
@@ -180,11 +198,12 @@ def _is_other_server(before: tuple[str, ...], now: tuple[str, ...]) -> bool:
     if not (before and now):
         return False
     (old_id, old_address, old_instance), (new_id, new_address, new_instance) = before, now
-    if old_id and new_id and old_id != new_id:
-        return True
-    # A clone has the id of its original. Only the running server itself proves that a new address leads to it.
-    is_same_instance = bool(new_instance) and new_instance == old_instance
-    return old_address != new_address and not is_same_instance
+    # A clone has the id of its original. Only the running server itself proves that a new address leads to it, or
+    # that a collection with a new id was merely recreated.
+    if new_instance and new_instance == old_instance:
+        return False
+    has_other_id = bool(old_id and new_id) and old_id != new_id
+    return has_other_id or old_address != new_address
 
 
 def is_below(value: Any, limit: Any) -> bool:

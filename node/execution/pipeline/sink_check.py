@@ -577,10 +577,7 @@ def _trace_provenance(plugins: JobPlugins, index: int, sink: SinkFacts) -> Prove
     if before and sink.doubt:
         before = suspect_added_rows(before, history, sink.doubt)
 
-    findings = plugins.source_findings
-    plugins.provenances[index] = advance_provenance(
-        before or Provenance(), facts, index, history=history, findings=findings
-    )
+    plugins.provenances[index] = advance_provenance(before or Provenance(), plugins, index, history)
     return plugins.provenances[index]
 
 

@@ -467,7 +467,8 @@ class SqlSource(
 
     async def identify_origin(self, stream: str) -> ServerIdentity:  # noqa: ARG002 -- all tables have the same
         self._origin = self._origin or await self.identify_server()
-        return self._origin
+        origin = self._origin
+        return msgspec.structs.replace(origin, instance=origin.instance and f"{origin.instance} {origin.database}")
 
     async def split_rows(self, stream: str, count: int) -> list[int]:
         return await split_integer_key(

@@ -4,13 +4,15 @@ A row is the task's own if the key table of `writer` has its key, and no other t
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
+import contextlib
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
 
-from collect_node.plugin import Permanent, Schema, SinkContext
+from collect_node.plugin import Batch, Permanent, Schema, SinkContext
+from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.tables import DELETED_AT
 from plugins.capabilities import KeptRows, RowKeys
-from plugins.sql.database import EVERY_ROW, Column, SqlCondition, join_and
+from plugins.sql.database import ALIAS, EVERY_ROW, PLACEHOLDER, Column, SqlCondition, join_and
 from plugins.sql.writing.constraints import delete_rows
 from plugins.sql.writing.newest_rows import track_marked_rows
 from plugins.sql.writing.ownership import TableClaim
@@ -66,17 +68,36 @@ class OwnRows(TableCopy):
             *where.values,
         )
 
-    def _select_tracked_key(self, key: Sequence[Column]) -> str:
-        """Build the subquery that finds a row of the user's table in the key table."""
-        table, key_table = map(self.schemas.quote_table, (self.name, self._key_table))
+    def _select_tracked_key(self, key: Sequence[Column], *, alias: str = "") -> str:
+        """Build the subquery that finds a row of the user's table, which may have an `alias`, in the key table."""
+        table = alias or self.schemas.quote_table(self.name)
+        key_table = self.schemas.quote_table(self._key_table)
         same = " AND ".join(f"{key_table}.{column.quoted} = {table}.{column.quoted}" for column in key)
         return f"SELECT 1 FROM {key_table} WHERE {same}"
+
+    async def _has_key_table(self) -> bool:
+        tracked = await self.schemas.describe_columns(self._key_table)
+        return tracked.keys() == {RUN_COLUMN, *map(self.db.fold_case, self.copy.key)}
+
+    async def read_own_keys(self, unseen_by: str) -> AsyncGenerator[Batch, None]:
+        """See `DeletesByKey.read_own_keys`."""
+        key = await self._find_key_columns()
+        if not (key and await self._has_key_table()):
+            return
+
+        run = self.db.quote_name(RUN_COLUMN)
+        tracked = f"{self._select_tracked_key(key, alias=ALIAS)} AND {run} <> '{OVERWRITTEN}'"
+        is_own = SqlCondition(f"EXISTS ({tracked})")
+        if unseen_by:
+            is_own = SqlCondition(f"EXISTS ({tracked} AND {run} <> {PLACEHOLDER})", (unseen_by,))
+        async with contextlib.aclosing(self.read_rows(RowSelection(), only_keys=True, where=[is_own])) as batches:
+            async for batch in batches:
+                yield batch
 
     async def delete_keys(self, run: SinkContext, keys: RowKeys) -> KeptRows:
         """See `DeletesByKey.delete_keys`."""
         key = await self._find_key_columns()
-        tracked = await self.schemas.describe_columns(self._key_table)
-        if tracked.keys() != {RUN_COLUMN, *map(self.db.fold_case, self.copy.key)}:
+        if not await self._has_key_table():
             return KeptRows(foreign=len(keys))
         if self.on_delete == "soft_delete" and DELETED_AT not in await self.schemas.describe_columns(self.name):
             await self._add_mark_column(run, key)

@@ -118,8 +118,13 @@ class TableCopy(SinkPart):
 
     # ---- reading
 
-    async def read_rows(self, selection: RowSelection, *, only_keys: bool = False) -> AsyncGenerator[Batch, None]:
-        """Yield at least the selected rows. `only_keys`: yield their key columns, and no rows with other keys."""
+    async def read_rows(
+        self, selection: RowSelection, *, only_keys: bool = False, where: Sequence[SqlCondition] = ()
+    ) -> AsyncGenerator[Batch, None]:
+        """Yield at least the selected rows, of those that meet all conditions in `where`.
+
+        `only_keys`: yield their key columns, and no rows with other keys.
+        """
         from plugins.sql.arrow_pages import build_table
 
         described = await self.schemas.describe_table(self.name)
@@ -143,7 +148,7 @@ class TableCopy(SinkPart):
         live = await self._select_live_rows()
         columns = list(table.columns.values())
         for selected in conditions:
-            scan = (KeysetScan if is_paged else SnapshotScan)(self.db, table, table.order, [*live, selected])
+            scan = (KeysetScan if is_paged else SnapshotScan)(self.db, table, table.order, [*live, *where, selected])
             scan.is_dense = selection.keys is None
             async with contextlib.aclosing(scan.read_slices(None, None, BATCH_RECORDS, BATCH_BYTES)) as slices:
                 async for page, _ in slices:

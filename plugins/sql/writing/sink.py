@@ -602,6 +602,11 @@ class SqlSink(
             async for batch in batches:
                 yield batch
 
+    async def read_own_keys(self, copy: CopyContext, *, unseen_by: str = "") -> AsyncGenerator[Batch, None]:
+        async with contextlib.aclosing((await self._open_own_rows(copy)).read_own_keys(unseen_by)) as batches:
+            async for batch in batches:
+                yield batch
+
     async def delete_keys(self, copy: CopyContext, run: SinkContext, keys: RowKeys) -> KeptRows:
         return await (await self._open_own_rows(copy)).delete_keys(run, keys)
 

@@ -401,16 +401,14 @@ def test_confirming_one_delete_does_not_confirm_an_emptied_source() -> None:
     assert read_numbers() == [1, 2, 3, 4, 5, 6]
 
 
-def test_a_replaced_collection_deletes_nothing_until_it_is_confirmed(request: pytest.FixtureRequest) -> None:
+def test_a_recreated_collection_is_no_sign_of_a_restore(request: pytest.FixtureRequest) -> None:
     source, shop = open_mongodb(request)
     job = (source, *NIGHTLY[1:], *DELETE)
     shop.t.insert_many([{"_id": number, "n": number} for number in (1, 2)])
     run_night(*job)
     shop.t.drop()
     shop.t.insert_many([{"_id": number, "n": number} for number in (2, 3)])
-    remedy = follow_remedy(run_night(*job))
-    assert read_numbers() == [1, 2, 3]
-    assert (run_night(*job, *remedy), read_numbers()) == ([], [2, 3])
+    assert (run_night(*job), read_numbers()) == ([], [2, 3])
 
 
 @pytest.mark.parametrize("reloads", [False, True])
@@ -467,7 +465,8 @@ def test_a_role_without_temp_deletes_all_but_the_referenced_rows(postgresql: str
         f"SET ROLE {role}; CREATE TABLE notes (id bigint REFERENCES t ON DELETE CASCADE); INSERT INTO notes VALUES (7)",
     )
     change("DELETE FROM t WHERE id < 3000")
-    assert "1 deleted row to which other rows refer" in run_night(*job, *DELETE)[0]
+    warnings = run_night(*job, *DELETE, "--set", "expect.hold_deletes_percent=100")
+    assert "1 deleted row to which other rows refer" in warnings[0]
     assert run_psql(sink, "SELECT id FROM t UNION ALL TABLE notes ORDER BY 1") == ["7", "7", "3000"]
 
 

@@ -1,0 +1,48 @@
+"""Decides whether so many rows would be deleted that the source is more likely incomplete.
+
+A source that is being filled again, or that lacks a partition for a night, looks like one with many deletes. The run
+then raises the doubt "emptied", and records its count as the *hold*. That doubt also ends when most rows are back.
+
+A hold whose doubt was dismissed stays in the record until its rows may go. It says how many the user has confirmed.
+"""
+
+from msgspec.structs import replace
+
+from collect_node.schema.spec import HOLD_DELETES_PERCENT, MIN_ROWS_TO_HOLD, Expectations
+from node.execution.host.row_origins import DeleteCount, Provenance
+
+
+def review_hold(before: Provenance, counted: DeleteCount, expect: Expectations, *, new_id: str) -> Provenance:
+    """Return the record after a run has counted its deletes. `new_id` dismisses a hold that begins now."""
+    doubts = dict(before.doubts)
+    old_id = doubts.pop("emptied", "")
+    held = before.hold or DeleteCount(missing=0, stored=0)
+    if old_id and before.hold is None:  # version 3.2.0 holds only if all rows are missing, and stores no count
+        held = DeleteCount(missing=counted.missing, stored=counted.missing)
+
+    # The user has seen only the rows of the earlier hold, so its id must not confirm another large loss.
+    further = DeleteCount(missing=counted.missing - held.missing, stored=counted.stored - held.missing)
+    if _reaches_limit(further, expect):
+        return replace(before, hold=counted, doubts=doubts | {"emptied": new_id})
+
+    # New rows lower the share of the missing ones, but do not make the source any more complete.
+    is_most_back = 2 * counted.missing < held.missing
+    still_holds = _reaches_limit(held, expect) and not is_most_back
+    if old_id and (still_holds or _reaches_limit(counted, expect)):
+        return replace(before, hold=held)
+    waits_for_other_doubts = bool(doubts) and not old_id
+    return replace(before, hold=before.hold if waits_for_other_doubts else None, doubts=doubts)
+
+
+def may_hold(before: Provenance, counted: DeleteCount, expect: Expectations) -> bool:
+    """Check whether the exact counts matter. `counted` may include other writers' rows, which are never deleted."""
+    return before.hold is not None or "emptied" in before.doubts or _reaches_limit(counted, expect)
+
+
+def _reaches_limit(counted: DeleteCount, expect: Expectations) -> bool:
+    if counted.missing <= 0:
+        return False
+    if counted.missing >= counted.stored:
+        return expect.records != 0
+    percent = expect.hold_deletes_percent or HOLD_DELETES_PERCENT
+    return counted.stored >= MIN_ROWS_TO_HOLD and 100 * counted.missing >= percent * counted.stored
