@@ -64,7 +64,9 @@ def read_electorates(node: Node) -> ElectorateState | None:
 
 async def list_concerns(node: Node) -> list[str]:
     async with node.open_client() as client:
-        return [concern.what for concern in (await client.get_cluster()).health.concerns]
+        health = (await client.get_cluster()).health
+    assert health is not None
+    return [concern.what for concern in health.concerns]
 
 
 async def test_a_lone_node_grants_locks_only_if_it_has_founded_the_mesh(tmp_path: Path) -> None:
