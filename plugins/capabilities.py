@@ -73,8 +73,8 @@ class RunsSql(Capability):
     """The sink runs the SQL of a task's `[[steps]]`."""
 
     @abstractmethod
-    async def execute_sql(self, script: str, seconds: float) -> None:
-        """Run the statements of a SQL step within a time limit. Called without `open`."""
+    async def execute_sql(self, script: str, seconds: float, time_zone: str = "") -> None:
+        """Run the statements of a SQL step within a time limit, by default in the server's zone. Needs no `open`."""
 
 
 class References(msgspec.Struct, frozen=True, kw_only=True):
@@ -370,6 +370,14 @@ class IdentifiesServer(Capability):
 
     @abstractmethod
     async def identify_server(self) -> ServerIdentity: ...
+
+
+class HasTimeZone(Capability):
+    """The source reads a server that has a time zone. It calls `TimeZones.report_source_server` when it connects."""
+
+    @abstractmethod
+    async def read_time_zone(self) -> str:
+        """Return the zone that the server gives its clients; see `collect_node.plugin.time_zones`."""
 
 
 class OpensAtPosition(Capability):

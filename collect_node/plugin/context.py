@@ -12,6 +12,7 @@ import msgspec
 
 from collect_node.plugin.faults import NO_FAULT, Fault
 from collect_node.plugin.remedies import Rerun
+from collect_node.plugin.time_zones import TimeZones
 from collect_node.plugin.tree import Tree
 
 ValueT_co = TypeVar("ValueT_co", covariant=True)
@@ -360,6 +361,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         aws_keys: The AWS identity to use if `options` has no keys. Never look for one in the environment.
         aws_catalogs: The URLs of the only catalogs that may get requests signed with any AWS keys. None: no limit.
         named_streams: The keys of the task's `[streams]`. A source lists a view only if its exact name is among them.
+        time_zones: The zones in which the job's table is written.
+        time_zone: For transforms: the zone in which expressions are evaluated.
 
     """
 
@@ -411,6 +414,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     aws_keys: RenewedSecret[AwsKeys] | None = None
     aws_catalogs: Sequence[str] | None = None
     named_streams: Collection[str] = ()
+    time_zones: TimeZones = TimeZones()
+    time_zone: str = "UTC"
 
     @property
     def refresh_command(self) -> str:

@@ -15,6 +15,7 @@ import msgspec
 
 from collect_node.plugin.data import Batch
 from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.time_zones import UTC_ZONES, TableZones
 from collect_node.plugin.types import Schema, TimeUnit
 from collect_node.plugin.values import to_json_value
 
@@ -82,6 +83,7 @@ class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
         binary_json_columns: These columns store JSON parsed, so they keep only the last value of a repeated key.
         repair_obstacle: Why `repair_copy` would refuse, and what to do instead; "" if it would not.
         repeats_rows: Each run appends all rows again, so equal rows are not duplicates. The node sets it.
+        zones: The sink has converted times in these zones.
 
     """
 
@@ -100,6 +102,7 @@ class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
     binary_json_columns: tuple[str, ...] = ()
     repair_obstacle: str = ""
     repeats_rows: bool = False
+    zones: TableZones = UTC_ZONES
 
 
 class Repair(msgspec.Struct, frozen=True, kw_only=True):

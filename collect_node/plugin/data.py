@@ -505,6 +505,7 @@ class SinkHistory(msgspec.Struct, frozen=True, kw_only=True):
         others: The identities of some other tasks that write into the destination, by task id. The node decides from
             them whether the task may join. Empty if the destination is missing, or the task has an identity there.
         bookmarks: If the sink `keeps_bookmarks`, the text that it has stored with that run.
+        time_zone: The zone of the sink's server, if it has one other than UTC.
 
     """
 
@@ -513,6 +514,7 @@ class SinkHistory(msgspec.Struct, frozen=True, kw_only=True):
     run: str = ""
     bookmarks: str = ""
     others: dict[str, str] = {}
+    time_zone: str = ""
 
 
 class SinkContent(msgspec.Struct, frozen=True, kw_only=True):

@@ -16,6 +16,7 @@ through it. Afterwards `schema` says which columns the destination must have.
     a text column in the user's JSON column        is parsed
     JSON that repeats a key, if its column parses it   keeps the last value of that key, and is counted
     a new field `Id` beside the user's column `id`    stops the stream
+    a time that gains or loses its zone            is converted in the zones of the table; see `time_zones`
     a zero date that the sink cannot hold          becomes null, and is counted
     "NA" from a CSV file, unless the column is text   becomes null, and is counted; an empty field is not counted
     two fields for one column, as `Id` and `id`    stop the stream; if they come in different batches, they are counted
@@ -35,7 +36,7 @@ import functools
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from decimal import Decimal
-from itertools import chain
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -49,6 +50,7 @@ from collect_node.plugin.exact_json import JsonText, from_json, to_json
 from collect_node.plugin.notices import ADDED_COLUMN, SCHEMA_CHANGE, WIDENED_COLUMN, Notice
 from collect_node.plugin.remedies import SetOption
 from collect_node.plugin.text_times import INSTANT_KINDS, has_zone, infer_time_type, parse_times
+from collect_node.plugin.time_zones import UTC, TableZones, ZoneUse, find_clock_change, needs_conversion
 from collect_node.plugin.types import Field, Schema, Type
 from collect_node.plugin.values import (
     ZERO_DATE,
@@ -68,6 +70,8 @@ if TYPE_CHECKING:
 MAX_FIELDS = 5000
 """Columns of one destination. More are a sign of objects whose keys are data."""
 _NUMBER_KINDS = frozenset({"decimal", *types.FLOAT_KINDS, *types.INTEGER_RANGES})
+_CONVERSIONS: dict[str, ZoneUse] = {"datetime": "to_local", "timestamp": "to_instant"}
+"""By the kind of a column: what happens there to a time of the other kind."""
 _ZERO_DATE = "a zero date was stored as null"
 TYPED_COLUMNS = "columns that are not text"
 """Takes the place of the field for `describe_null_text`, so that a marker is reported once."""
@@ -249,6 +253,7 @@ class SchemaEvolution:
             checks and converts these values itself.
         replaced: The columns of the rows that this run replaces. Adding one of them again is not reported, and a text
             column among them does not become a time.
+        zones: Those in which times gain or lose their zone. None: the sink leaves that to UTC, without a word.
 
     """
 
@@ -265,6 +270,7 @@ class SchemaEvolution:
         fold_case: Callable[[str], str] = str,
         is_verbatim: Callable[[Field, Field | None, list[Any]], bool] = lambda *_: False,
         replaced: Sequence[Field] = (),
+        zones: TableZones | None = None,
     ) -> None:
         self._context = context
         self._choose_field = choose_field
@@ -277,6 +283,7 @@ class SchemaEvolution:
         self._is_verbatim = is_verbatim
         self._key = key
         self._replaced = replaced
+        self._zones = zones
         self._source_names: set[str] = set()
         self._declared = Schema()
         self._changed_values: dict[tuple[str, str], int] = {}
@@ -328,6 +335,8 @@ class SchemaEvolution:
             is_json_form = arrow.from_arrow_type(table[name].type) == types.TEXT and own.kind in ("binary", "json")
             if is_json_form or self._parses_json(fields[name], column):
                 return None
+            if self._changes_zone(table[name], fields[name], column):
+                return None
 
             cast = self._cast_column(table[name], fields[name], column)
             if cast is None or (cast.null_count and not column.nullable):
@@ -339,6 +348,20 @@ class SchemaEvolution:
 
         self._report_changed_values()
         return table
+
+    def _changes_zone(self, values: "pa.ChunkedArray", field: Field, column: Field) -> bool:
+        """Check whether the times of an Arrow column may have to be converted in another zone than UTC."""
+        kind = column.type.kind
+        has_own_kind = field.type.kind == kind and values.type != "string"
+        if self._zones is None or kind not in _CONVERSIONS or has_own_kind:
+            return False
+        if self._zones.get_conversion_zone(kind) != UTC:
+            return True
+
+        first = values.drop_null()[:1].cast("string").to_pylist()
+        if first and needs_conversion(first[0], kind, field.type.kind):
+            self._context.time_zones.report_use(_CONVERSIONS[kind])
+        return False
 
     def match_columns(self, declared: Schema) -> dict[str, Field] | None:
         """Return the column of each field of a batch whose values the sink will not look at. Raises Permanent.
@@ -628,12 +651,47 @@ class SchemaEvolution:
             misfits = self._check_text_keys(column, earlier_type, values, converted) | misfits
         for text, count in null_counts.items():
             self._count_null_texts(column, text, count)
+        if self._zones is not None and column.type.kind in _CONVERSIONS:
+            converted = self._convert_zones(name, own, values, converted, misfits)
 
         for index, reason in (misfits | text_misfits).items():
             errors.setdefault(index, self._describe_misfit(name, column, values[index], reason))
         if not column.nullable and column.name not in self._fixed:
             self._check_required_values(name, column, converted, errors)
         return converted
+
+    def _convert_zones(
+        self, name: str, own: Type | None, values: list[Any], converted: list[Any], misfits: dict[int, str]
+    ) -> list[Any]:
+        """Correct the `converted` times that have gained or lost a zone, which was UTC so far. Adds to `misfits`."""
+        assert self._zones is not None
+        column = self.get_column(name)
+        kind = column.type.kind
+        own_kind = own.kind if own else ""
+        if own_kind == kind:
+            return converted
+
+        zone = self._zones.get_conversion_zone(kind)
+        fitting = (index for index, time in enumerate(converted) if time is not None and index not in misfits)
+        changing = (index for index in fitting if needs_conversion(values[index], kind, own_kind))
+        indexes = list(islice(changing, 1) if zone == UTC else changing)
+        if indexes:
+            self._context.time_zones.report_use(_CONVERSIONS[kind])
+        if zone == UTC:
+            return converted
+
+        corrected = list(converted)
+        for index in indexes:
+            corrected[index] = self._zones.convert_time(values[index], kind, own_kind)
+            # Where the clocks change, two values of the source can become one.
+            local_time, lossy = (corrected[index], "repeated") if kind == "datetime" else (values[index], "skipped")
+            if find_clock_change(local_time, zone) != lossy:
+                continue
+            if name in self._key:
+                misfits[index] = f"it lies in an hour that is {lossy} in {zone}, so two keys could become one"
+            else:
+                self._count_changed_values(column, f"a time lies in an hour that is {lossy} in {zone}", 1)
+        return corrected
 
     def _fit_values(
         self, field: Field | None, own: Type | None, column: Field, values: list[Any], *, is_pinned: bool

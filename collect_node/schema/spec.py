@@ -399,6 +399,14 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
         about("When to run: five-field cron, `every` and a duration, or `manual`. By default once, now.", "every 5m"),
     ] = None
     timezone: Annotated[str, about("The time zone of a cron schedule.", "Europe/Berlin")] = "UTC"
+    data_timezone: Annotated[
+        str | None,
+        about(
+            "The time zone for queries, views, expressions, SQL steps, and times that gain or lose a zone in an SQL "
+            "sink. By default that of the server.",
+            "Asia/Shanghai",
+        ),
+    ] = None
     spread: Annotated[
         Seconds | None,
         about("Tasks with the same schedule start at different times, delayed by up to this long.", "10m"),

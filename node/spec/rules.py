@@ -9,8 +9,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from collect_node.plugin import ordering
+from collect_node.plugin import Permanent, ordering
 from collect_node.plugin.spelling import has_time_of_day
+from collect_node.plugin.time_zones import load_zone
 from collect_node.schema.spec import (
     MANUAL,
     DiffSpec,
@@ -42,6 +43,8 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
         _check_manual_schedule(spec, problems)
     if spec.schedule is not None or spec.timezone != "UTC" or spec.spread:
         _check_schedule(spec, problems)
+    if spec.data_timezone is not None:
+        _check_data_timezone(spec.data_timezone, context(), problems)
     _check_mode(spec, problems)
     _check_deletes(spec, context, problems)
 
@@ -174,6 +177,15 @@ def _check_schedule(spec: TaskSpec, problems: SpecProblems) -> None:
         problems.add("/spread", "has no meaning without a schedule", remedy="add a schedule, or remove spread")
     elif spec.spread and spec.spread > MAX_INTERVAL:
         problems.add("/spread", "is too long", value=spec.spread, allowed="at most 366d")
+
+
+def _check_data_timezone(name: str, context: SpecContext, problems: SpecProblems) -> None:
+    require_upgraded_mesh("a time zone for the data", "/data_timezone", context, problems)
+    try:
+        load_zone(name)
+    except Permanent:
+        allowed = 'an IANA name such as "Europe/Berlin", "UTC", or an offset such as "+08:00"'
+        problems.add("/data_timezone", "is not a time zone", value=name, allowed=allowed)
 
 
 def _check_new_schedule(schedule: str) -> None:

@@ -11,17 +11,20 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from collect_node.grouping import group_by
-from collect_node.plugin import Batch, Columns, Field, JsonText, Type, types
+from collect_node.plugin import Batch, Columns, Field, JsonText, Type, arrow, types
 from collect_node.plugin.changes import CHANGE_FIELDS
 from collect_node.plugin.context import SITE
 from collect_node.plugin.copies import RowSelection, StoredCopy
 from collect_node.plugin.evolution import holds_plain_text
 from collect_node.plugin.tables import DELETED_AT
+from collect_node.plugin.time_zones import UTC
 from plugins.diff.columns import ColumnPair, FieldComparer
 from plugins.diff.results import Substitute
 
 OTHER_FIELDS = ""
 """Stands for the fields that neither the first batch of the source nor the copy declares, as one JSON object."""
+_CONVERTED_KINDS = (("float64", "float32"), ("duration", "interval"), ("time", "interval"), ("date", "timestamp"))
+"""Pairs of a declared kind and that of a column in which it is compared."""
 _BSON = ("mongodb", "bson")
 """The `native` of fields whose values each have their own type."""
 
@@ -49,6 +52,7 @@ class RowLayout:
         )
         self._ignored -= set(map(self._fold, key))
         self._stored = stored
+        self._given_kinds = {name: field.type.kind for name, field in given.items() if not field.inferred}
 
         names = {self._fold(name): name for name in key}
         for folded, field in (*given.items(), *stored.items()):
@@ -141,6 +145,8 @@ class RowLayout:
             values = _get_values(records, spellings.get(self._fold(comparer.name), []))
             if comparer.type == types.JSON:
                 values = self._adapt_bson(values, is_source=is_source, is_key=index < self.key_count)
+            if is_source:
+                values = self._convert_zones(comparer.name, values)
             columns += comparer.convert_column(values, is_source=is_source)
 
         # The last comparer gets all unknown fields of a row, as one object.
@@ -151,6 +157,16 @@ class RowLayout:
             rest = self._adapt_bson(rest, is_source=is_source, is_key=False)
         columns += self.comparers[-1].convert_column(rest, is_source=is_source)
         return pa.table(columns, names=list(map(str, range(len(columns)))))
+
+    def _convert_zones(self, name: str, values: "pa.ChunkedArray | list[Any]") -> "pa.ChunkedArray | list[Any]":
+        """Convert the times of the source as the sink has done, if its column adds or removes their zone."""
+        zones = self._copy.zones
+        stored = self._stored.get(self._fold(name))
+        own_kind = self._given_kinds.get(self._fold(name), "")
+        if stored is None or stored.type.kind == own_kind or zones.get_conversion_zone(stored.type.kind) == UTC:
+            return values
+        listed = values if isinstance(values, list) else arrow.list_python_values(values)
+        return [zones.convert_time(value, stored.type.kind, own_kind) for value in listed]
 
     def _adapt_bson(self, values: Any, *, is_source: bool, is_key: bool) -> Any:
         """Prepare the values of MongoDB for a copy that keeps their classes, or that holds their JSON forms."""
@@ -293,4 +309,4 @@ def _is_converted(declared: Type, column: Type) -> bool:
         return True
     if declared.kind == "decimal":
         return declared.precision is None and column.kind == "decimal"
-    return (declared.kind, column.kind) in (("float64", "float32"), ("duration", "interval"), ("time", "interval"))
+    return (declared.kind, column.kind) in _CONVERTED_KINDS

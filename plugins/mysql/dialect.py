@@ -24,9 +24,11 @@ from collect_node.plugin import CollectError, Permanent, Retryable, ordering
 from collect_node.plugin.errors import NOT_ADMITTED
 from collect_node.plugin.exact_json import JsonText, from_json, to_json
 from collect_node.plugin.remedies import Phrase, Remedy
+from collect_node.plugin.time_zones import UTC, repeats_hours
 from collect_node.plugin.types import INTEGER_RANGES, Field, Type
 from plugins.mysql import types as mysql_types
 from plugins.mysql.definitions import read_definitions
+from plugins.mysql.time_zones import format_zone, identify_zone
 from plugins.mysql.types import MAX_SCALE
 from plugins.network.tunnel import TunnelLoop
 from plugins.reading.snapshots import SnapshotLost
@@ -34,6 +36,7 @@ from plugins.records.mysql_json import respell_numbers
 from plugins.sql.catalog import END_OF_TABLE, split_columns
 from plugins.sql.coercion import ValueCheck, build_fraction_check
 from plugins.sql.database import (
+    ALIAS,
     PLACEHOLDER,
     TIME_KINDS,
     ChangeCounter,
@@ -189,6 +192,7 @@ _LOG_PURGED_REMEDY = (
     "keep its binary log for longer than the task may pause"
 )
 _TIMEOUT_REMEDY = "raise timeout, or create an index on the columns of key and range"
+_UNKNOWN_ZONE_REMEDY = 'load its time zone tables, or give data_timezone an offset such as "+08:00"'
 _BAD_VALUE = (1118, 1264, 1265, 1292, 1300, 1365, 1366, 1367, 1406, 1416, 1690, 3140, 3157, 3643, 3751, 3988, 4078)
 """Errors for a value that is malformed, too long or out of range."""
 _BAD_ROW = (1048, 1062, 1216, 1217, 1263, 1364, 1369, 1451, 1452, 1526, 1586, 1644, 1761, 1762, 3819, 4025)
@@ -215,6 +219,7 @@ _ERRORS: dict[int, tuple[type[CollectError], str, Remedy]] = {
     1213: (Retryable, "conflict", "two transactions waited for each other"),
     1227: (Permanent, "permission", "ask for the privileges REPLICATION SLAVE and REPLICATION CLIENT"),
     1236: (Permanent, "source-changed", _LOG_PURGED_REMEDY),
+    1298: (Permanent, "options", _UNKNOWN_ZONE_REMEDY),
     1698: (Permanent, "credentials", CREDENTIALS_REMEDY),
     1969: (Permanent, "timeout", _TIMEOUT_REMEDY),
     3024: (Permanent, "timeout", _TIMEOUT_REMEDY),
@@ -316,6 +321,8 @@ class Mysql(ServerDatabase):
         self._transport: Any = None
         self.is_mariadb = self.is_mysql_5 = False
         self.max_packet = 0
+        self.server_setting = ""
+        """The value of `time_zone` that means `server_zone`, such as SYSTEM."""
         self._read_connection: Any = None
         """The driver's connection that has the settings `_READ_SETTINGS`."""
         self._kept_limits = ""
@@ -343,10 +350,20 @@ class Mysql(ServerDatabase):
         limit = f"max_statement_time = {timeout}" if self.is_mariadb else f"max_execution_time = {timeout * 1000:.0f}"
         wait = max(1, int(self._lock_wait))
         waits = f"innodb_lock_wait_timeout = {wait}, lock_wait_timeout = {wait}, net_read_timeout = {STALL_TIMEOUT}"
-        await self.execute(f"SET time_zone = '+00:00', {_STRICT_MODE}, {limit}, {waits}")
+        [[self.max_packet, self.server_setting, abbreviation]] = await self.fetch_rows(
+            "SELECT @@max_allowed_packet, @@time_zone, @@system_time_zone"
+        )
+        self.server_zone = await identify_zone(self, self.server_setting, abbreviation)
+        # The zone is not UTC if a read has had to connect again.
+        zone = format_zone(self.time_zone, self.server_zone, self.server_setting)
+        await self.execute(f"SET time_zone = {PLACEHOLDER}, {_STRICT_MODE}, {limit}, {waits}", zone)
         await self.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
-        [[self.max_packet]] = await self.fetch_rows("SELECT @@max_allowed_packet")
         return self
+
+    async def close(self) -> None:
+        if self.time_zone != UTC:  # the next user of a pooled connection expects UTC
+            self._abort_connection()
+        await super().close()
 
     async def _build_driver_arguments(self) -> dict[str, Any]:
         from asyncmy.converters import conversions
@@ -562,6 +579,8 @@ class Mysql(ServerDatabase):
         other._transport = None
         self.is_mariadb = other.is_mariadb
         self.max_packet = other.max_packet
+        self.server_zone = other.server_zone
+        self.server_setting = other.server_setting
         self.types = other.types
         self._read_connection = other._read_connection
         self._kept_limits = other._kept_limits
@@ -669,6 +688,10 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
 
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
         return await self._describe_table(schema, name, may_check_json=True)
+
+    async def is_view(self, schema: str | None, name: str) -> bool:
+        statement = _TABLES.format(columns="1") + _NAMED + " AND table_type = 'VIEW'"
+        return bool(await self._db.fetch_rows(statement, schema, name))
 
     async def describe_with_version(self, schema: str | None, name: str) -> tuple[TableSchema, str] | None:
         definition = await self.read_table_version(schema, name)
@@ -904,7 +927,31 @@ class MysqlReader(DigestingReader[Mysql]):
         return PLACEHOLDER, _format_utc_time(value) if column.kind in TIME_KINDS else value
 
     def select_clock(self) -> str:
+        if self._db.time_zone != UTC:  # the instant of a local time is ambiguous once a year
+            return "CAST(UNIX_TIMESTAMP() + TIMESTAMPDIFF(MICROSECOND, NOW(), SYSDATE(6)) * 0.000001 AS CHAR)"
         return "CAST(UNIX_TIMESTAMP(SYSDATE(6)) AS CHAR)"
+
+    async def use_time_zone(self, zone: str) -> None:
+        db = self._db
+        if zone != db.time_zone:
+            await db.execute(f"SET time_zone = {PLACEHOLDER}", format_zone(zone, db.server_zone, db.server_setting))
+            db.time_zone = zone
+
+    def can_keep_instants(self, zone: str) -> bool:
+        """MySQL passes the TIMESTAMP of a view or a subquery on as a local time. MariaDB passes on the instant."""
+        return self._db.is_mariadb or not repeats_hours(zone)
+
+    def keep_instants(self, source: str, columns: Sequence[Column]) -> str:
+        """Turn each TIMESTAMP into its time in UTC. The server would write and compare it as a local time."""
+        selected = {column.quoted: column.quoted for column in columns}
+        instants = [column.quoted for column in columns if column.kind == "timestamp"]
+        if self._db.time_zone == UTC or not instants:
+            return source
+
+        for name in instants:
+            in_utc = f"TIMESTAMP '1970-01-01 00:00:00' + INTERVAL NULLIF(UNIX_TIMESTAMP({name}), 0) SECOND"
+            selected[name] = f"COALESCE({in_utc}, {name}) AS {name}"  # a zero date has no seconds since 1970
+        return f"(SELECT {', '.join(selected.values())} FROM {source}) AS {ALIAS}"
 
     def build_sort_key(self, column: Column) -> SortKey:
         """Use the numbers of ENUM and SET values as positions, because the server sorts by them."""

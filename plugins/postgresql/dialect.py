@@ -17,9 +17,11 @@ from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
-from collect_node.plugin import CollectError, Permanent, Record, Retryable
+from collect_node.plugin import CollectError, Permanent, Record, Retryable, ordering
 from collect_node.plugin.errors import NOT_ADMITTED
 from collect_node.plugin.exact_json import from_json
+from collect_node.plugin.text_times import has_zone
+from collect_node.plugin.time_zones import UTC
 from collect_node.plugin.types import Field, Type
 from collect_node.plugin.values import ZERO_DATE
 from plugins.network.tunnel import TunnelLoop
@@ -32,7 +34,14 @@ from plugins.postgresql.definitions import read_definitions
 from plugins.postgresql.descriptions import ResolvedType, StoredColumn, StoredIndex, StoredTable
 from plugins.postgresql.pages import copy_page
 from plugins.postgresql.scratch import ScratchTables
-from plugins.postgresql.session import PRIMARY_HINT, ServerSession, format_settings, release_parse_locks
+from plugins.postgresql.session import (
+    PRIMARY_HINT,
+    ServerSession,
+    format_settings,
+    format_zone,
+    parse_zone,
+    release_parse_locks,
+)
 from plugins.postgresql.snapshot import ImportedSnapshot, export_snapshot
 from plugins.postgresql.survey import survey_tables
 from plugins.postgresql.wire import parse_type_modifiers, record_messages
@@ -111,6 +120,8 @@ _REPLICATION_SETTINGS = {**_OUTPUT_SETTINGS, "replication": "database", "applica
 
 def _format_utc_timestamp(text: str) -> str:
     """Convert a timestamptz to RFC 3339. Values such as `infinity` and those before Christ stay as they are."""
+    if text[-1].isdigit() and not text.endswith("+00"):
+        return postgresql_values.format_timestamp(text)
     return text[:-3].replace(" ", "T", 1) + "Z" if text.endswith("+00") else text
 
 
@@ -246,6 +257,8 @@ class Postgresql(ServerDatabase):
                     raise
                 self.connection = await connect(ssl=False)
         detect_dead_peer(self.connection._transport)  # noqa: SLF001 -- the driver has no option for keepalive
+        # The server announces its zone at the login, before any setting of ours.
+        self.server_zone = parse_zone(getattr(self.connection.get_settings(), "TimeZone", UTC))
         return self
 
     async def is_standby(self) -> bool:
@@ -331,6 +344,8 @@ class Postgresql(ServerDatabase):
     async def execute_script(self, script: str) -> bool:
         """Run a script. The server makes one transaction of several statements, and none of one, as VACUUM needs."""
         async with self.guard_call():
+            if self.time_zone != self.server_zone:  # a script gets none of our other settings
+                await self.connection.execute(f"SET TimeZone = '{format_zone(self.time_zone)}'")
             with contextlib.suppress(AttributeError):  # the driver expects a status, but mere comments have none
                 await self.connection.execute(script)
         return not self.connection.is_in_transaction()
@@ -388,6 +403,7 @@ class Postgresql(ServerDatabase):
         return {
             **_OUTPUT_SETTINGS,
             **_INPUT_SETTINGS,
+            "TimeZone": format_zone(self.time_zone),
             "statement_timeout": math.ceil(self._settings.timeout * 1000),
             "lock_timeout": math.ceil((lock_wait or self._lock_wait) * 1000),
             "idle_in_transaction_session_timeout": STALL_TIMEOUT * 1000,
@@ -441,6 +457,7 @@ class Postgresql(ServerDatabase):
     def _take_connection(self, other: Self) -> None:
         self.connection = other.connection
         self._session = other._session
+        self.server_zone = other.server_zone
         other.connection = None
 
     def _is_open(self) -> bool:
@@ -603,6 +620,9 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
         tables = await self._read_tables(schema, names)
         return {name: self._build_table_schema(schema, name, table) for name, table in tables.items()}
 
+    async def is_view(self, schema: str | None, name: str) -> bool:
+        return bool(await self._db.fetch_rows(_IS_VIEW, self._db.quote_table(schema, name)))
+
     async def describe_with_version(self, schema: str | None, name: str) -> tuple[TableSchema, str] | None:
         table = (await self._read_tables(schema, [name])).get(name)
         if table is None or table.version is None:
@@ -734,7 +754,13 @@ class PostgresqlReader(DigestingReader[Postgresql]):
     def bind_value(self, column: Column, value: Any) -> tuple[str, Any]:
         if column.kind == "binary":
             return f"decode({PLACEHOLDER}::text, 'base64')", value
+        if column.kind == "timestamp" and self._db.time_zone != UTC and not has_zone(value):
+            value = ordering.to_canonical(value)  # a bound without an offset is in UTC
         return f"{PLACEHOLDER}::text::{column.type}", str(value)
+
+    async def use_time_zone(self, zone: str) -> None:
+        """Leave the session as it is. Each transaction sets the zone for itself."""
+        self._db.time_zone = zone
 
     def select_length(self, column: Column) -> str:
         """Count bytes, not characters. The server knows those of a large text without reading it."""
@@ -1195,6 +1221,7 @@ SELECT quote_ident(conname) FROM pg_constraint WHERE conrelid = {PLACEHOLDER}::t
 _EXISTING_TABLES = StableStatement(
     f"SELECT name FROM unnest({PLACEHOLDER}::text[]) AS name WHERE to_regclass(name) IS NOT NULL"
 )
+_IS_VIEW = StableStatement(f"SELECT FROM pg_class WHERE oid = to_regclass({PLACEHOLDER}::text) AND relkind = 'v'")
 _PLAIN_TABLES = StableStatement(f"""
 SELECT place FROM unnest({PLACEHOLDER}::text[]) WITH ORDINALITY AS given(name, place)
 JOIN pg_class ON oid = to_regclass(name)

@@ -10,15 +10,21 @@ The server names its process at the login. A pooler has none at that time and ma
 
 import contextlib
 import dataclasses
+import re
 import secrets
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
 
+from collect_node.plugin import Permanent
+from collect_node.plugin.time_zones import OFFSET, normalize_zone
 from plugins.sql.database import Row
 
 PRIMARY_HINT = "/*NO LOAD BALANCE*/"
 """Keeps Pgpool-II from sending a statement outside of transactions to a standby."""
 MAX_PREPARED_STATEMENTS = 100
+_POSIX_OFFSET = re.compile(r"(?:<[^>]*>|[A-Za-z]*)([+-]?)(\d\d?)(?::(\d\d))?")
+"""A zone with a fixed offset, such as `<+08>-08` or `UTC-8`. It counts the hours west of Greenwich."""
+_ZONE_NAME = re.compile(r"[\w/+\-:<>,.]+", re.ASCII)
 
 Variables = Mapping[str, object]
 """Settings of the server, by name."""
@@ -56,6 +62,24 @@ class ServerSession:
 def format_settings(variables: Variables, *, is_local: bool) -> str:
     """Build the calls that apply the settings, for a SELECT. `is_local`: only until the transaction ends."""
     return ", ".join(f"set_config('{name}', '{value}', {is_local})" for name, value in variables.items())
+
+
+def parse_zone(setting: str) -> str:
+    """Name the zone of the setting `TimeZone` as `collect_node.plugin.time_zones` does."""
+    if offset := _POSIX_OFFSET.fullmatch(setting):
+        sign = "+" if offset[1] == "-" else "-"
+        return normalize_zone(f"{sign}{int(offset[2]):02}:{offset[3] or '00'}")
+    return normalize_zone(setting)
+
+
+def format_zone(zone: str) -> str:
+    """Return the setting `TimeZone` for a zone. Raises Permanent for a name that could not be put into quotes."""
+    if offset := OFFSET.fullmatch(zone):
+        sign = "+" if offset[1] == "-" else "-"
+        return f"<{offset[1]}{offset[2]}{offset[3]}>{sign}{offset[2]}:{offset[3]}"
+    if not _ZONE_NAME.fullmatch(zone):
+        raise Permanent(f"{zone!r} is not a time zone; state one with data_timezone", code="options")
+    return zone
 
 
 @contextlib.asynccontextmanager

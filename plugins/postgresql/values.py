@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Permanent
+from collect_node.plugin import Permanent, times
 from collect_node.plugin.exact_json import JsonText
 from collect_node.plugin.notices import LOST_BOUNDS
 from collect_node.plugin.types import FLOAT_KINDS, INTEGER_RANGES, Type
@@ -17,6 +17,7 @@ from plugins.sql.values import choose_decimal_decoder, encode_float, format_date
 
 _ARRAY_TOKEN = re.compile(r'[{}]|"(?:[^"\\]|\\.)*"|[^{},]+', re.DOTALL)
 _ESCAPE = re.compile(r"\\(.)", re.DOTALL)
+_OFFSET = re.compile(r"([+-])([\d:]+)$")
 _CASTS = {"money": "::numeric", "box": "::text"}
 """Money is written in the server's locale, and an array of boxes with semicolons."""
 _HASHED_TYPES = {
@@ -116,8 +117,16 @@ def _format_date(text: str) -> str:
     return f"{sign}{int(year) - 1:04}-{rest}"
 
 
-def _format_timestamp(text: str) -> str:
-    return _format_date(text).replace(" ", "T", 1).replace("+00", "Z")
+def format_timestamp(text: str) -> str:
+    """Write an instant in UTC. That of a view or a query has the offset of the zone in which it was read."""
+    text = _format_date(text).replace(" ", "T", 1)
+    if text.endswith(("+00", "infinity")):
+        return text.replace("+00", "Z")
+
+    local_time, sign, offset = _OFFSET.split(text)[:3]
+    hours, minutes, seconds, *_ = (*map(int, offset.split(":")), 0, 0)
+    nanoseconds = (hours * 3600 + minutes * 60 + seconds) * 10**9
+    return f"{times.format_instant(times.parse_instant(local_time) + (nanoseconds if sign == '-' else -nanoseconds))}Z"
 
 
 _DECODERS: dict[str, Callable[[str], Any]] = {
@@ -126,7 +135,7 @@ _DECODERS: dict[str, Callable[[str], Any]] = {
     "binary": lambda text: to_base64(bytes.fromhex(text[2:])),
     "date": _format_date,
     "datetime": lambda text: format_datetime(_format_date(text)),
-    "timestamp": _format_timestamp,
+    "timestamp": format_timestamp,
     "json": JsonText,
 }
 

@@ -12,6 +12,7 @@ import pyarrow.compute as pc
 from pyarrow import csv
 
 from collect_node.plugin import arrow, times, types
+from collect_node.plugin.text_times import has_zone
 from collect_node.plugin.types import Type
 from collect_node.plugin.values import build_converter
 from plugins.sql import text_rows
@@ -176,7 +177,7 @@ def _parse_column(values: pa.ChunkedArray, own: Type, target: pa.DataType) -> pa
             return values.cast(target)
         case "timestamp":
             # MySQL writes no offset.
-            has_offset = pc.any(pc.or_(pc.ends_with(values, "+00"), pc.ends_with(values, "Z"))).as_py()
+            has_offset = any(map(has_zone, values.drop_null()[:1].to_pylist()))
             return (values if has_offset else values.cast(pa.timestamp(own.unit))).cast(target)
         case "time":
             return pc.binary_join_element_wise("1970-01-01", values, " ").cast(pa.timestamp(own.unit)).cast(target)

@@ -24,6 +24,7 @@ import msgspec
 
 from collect_node.grouping import chunk_by_count, group_pairs
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
+from collect_node.plugin.time_zones import UTC
 from collect_node.plugin.types import NULL, Field, Type
 from plugins.sql.coercion import ValueCheck, build_fraction_check
 from plugins.tables.definitions import Definitions
@@ -424,6 +425,10 @@ class Database(abc.ABC):
     """The server and database, for error messages; without credentials."""
     hides_details = False
     """Whether errors leave out the details that may quote stored rows, because a scope will read them."""
+    server_zone = UTC
+    """The time zone that the server gives its clients, as `collect_node.plugin.time_zones` names it."""
+    time_zone = UTC
+    """The zone in which statements are evaluated; see `DatabaseReader.use_time_zone`."""
     _in_block = False
     """Whether a block of `transaction` is running."""
 
@@ -676,6 +681,10 @@ class DatabaseCatalog(DatabaseRole[D_co]):
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
         """Describe a table or view, or return None if it does not exist."""
 
+    async def is_view(self, schema: str | None, name: str) -> bool:  # noqa: ARG002 -- for others
+        """Check whether a relation is a view, whose rows may depend on `Database.time_zone`."""
+        return False
+
     async def describe_tables(self, schema: str | None, names: Sequence[str]) -> Mapping[str, TableSchema]:
         """Describe those of the tables and views that exist. A dialect may need far fewer statements than tables."""
         return {name: table for name in names if (table := await self.describe_table(schema, name)) is not None}
@@ -763,6 +772,17 @@ class DatabaseReader(DatabaseRole[D_co]):
     @abc.abstractmethod
     def build_row_digest(self, columns: Iterable[Column]) -> Column:
         """Return a text column that is computed from all values of a row. It stands in for a missing key."""
+
+    async def use_time_zone(self, zone: str) -> None:
+        """Evaluate the later statements of the connection in this zone, if the system has zones."""
+
+    def can_keep_instants(self, zone: str) -> bool:  # noqa: ARG002 -- for others
+        """Check whether `keep_instants` is exact in this zone, also in an hour that its clocks repeat."""
+        return True
+
+    def keep_instants(self, source: str, columns: Sequence[Column]) -> str:  # noqa: ARG002 -- for others
+        """Return the SQL after FROM with which instants are read and compared exactly in `Database.time_zone`."""
+        return source
 
     def select_length(self, column: Column) -> str:
         """Return SQL for the approximate bytes of a value of any type."""

@@ -369,7 +369,7 @@ class FieldsTransform(Transform[FieldsOptions]):
             return None
         from plugins.transforms.expressions.step import ExpressionStep
 
-        return ExpressionStep(expressions, self._now, self._cast_input, self._note_changed)
+        return ExpressionStep(expressions, self._now, self._cast_input, self._note_changed, self.context.time_zone)
 
     def _cast_input(self, name: str, column: "InputColumn") -> "InputColumn":
         """Apply `types` to a field that an expression reads."""
@@ -405,6 +405,8 @@ class FieldsTransform(Transform[FieldsOptions]):
     def apply(self, batch: Batch) -> Batch:
         if self.options.stream not in ("", batch.stream):
             return batch
+        if self._step is not None and self._step.depends_on_zone(batch.schema):
+            self.context.time_zones.report_use("expression")
         self._changed.clear()
         result = self._change_batch(batch)
         for (name, reason), count in self._changed.items():

@@ -57,6 +57,8 @@ def build_target_sections(source: dict[str, Any], twin: dict[str, Any]) -> dict[
 def _list_transforms(case: Case) -> list[dict[str, Any]]:
     key_column = SOURCES[case.source].key_column
     options = dict(TRANSFORMS[case.transform].options)
+    if case.transform == "filter" and case.source.startswith("postgresql") and case.route == "direct":
+        options["where"] = "qty >= 2 + hour(TIMESTAMPTZ '2024-01-01 00:00:00+00')"  # 10 in the zone of the server
     steps = []
     if case.key == "transformed-key":
         steps.append({"plugin": "fields", "compute": {"ref": f"'k' || {key_column}"}})

@@ -163,13 +163,15 @@ def _format_create(setup: Setup) -> str:
 
 
 class ServerTable(SourceTable):
-    """PostgreSQL or MySQL."""
+    """PostgreSQL, whose time zone is not UTC, or MySQL."""
 
     def __init__(self, plugin: str, setup: Setup) -> None:
         super().__init__(plugin, setup)
         self._db = ScratchDatabase(setup.server)
         self._is_postgresql = setup.server.startswith("postgresql")
         self._db.run(_format_create(setup))
+        if self._is_postgresql:
+            self._db.run(f"ALTER DATABASE {self._db.name} SET TimeZone = 'Asia/Shanghai'")
         if self._is_postgresql and setup.logs_old_rows:
             self._db.run(f"ALTER TABLE {TABLE} REPLICA IDENTITY FULL")
 

@@ -183,6 +183,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `targets`: the run collects only those with these ids. `target_resets`: like `stream_resets`, by id.
     `target_reloads`: like `reload`, by id.
     `target`: the one to which a worker has narrowed the job; see `node.targets.scope`.
+    `has_outdated_nodes`: a node of the previous version may run other jobs of the task.
     """
 
     key: JobKey
@@ -245,6 +246,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     target: str = ""
     host: str = ""
     target_reloads: dict[str, int] = {}
+    has_outdated_nodes: bool = False
 
     @property
     def sink_run(self) -> str:

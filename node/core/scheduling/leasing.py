@@ -574,6 +574,7 @@ class Leasing:
             shards=("0",),
             replaces=True,  # only tasks with mode "full" are queued in bulk
             is_command=self.scheduler.mesh_id == PRIVATE_MESH_ID,
+            has_outdated_nodes=bool(self.scheduler.outdated_nodes),
             past=build_initial_past(ledger.batches[group.batch], self.scheduler.mesh_id),
             checkpoint_key=self._choose_checkpoint_key(ledger.batches[group.batch]) if may_hide_values(joined) else "",
         )
@@ -625,6 +626,7 @@ class Leasing:
             job,
             checkpoint_key=self._choose_checkpoint_key(task.group, task.desired.checkpoint_key),
             host=self.scheduler.get_node_name(node),
+            has_outdated_nodes=bool(self.scheduler.outdated_nodes),
         )
         job = self._route_job(job, task.needs, node, partial(self.avoidance.select_nodes, task, shard, side="sink"))
         shard.sink_nodes = job.sink_nodes

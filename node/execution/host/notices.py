@@ -9,7 +9,7 @@ from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.faults import NO_FAULT, TABLE_STOPPED, Fault
 from collect_node.plugin.notices import ARRAY_BOUNDS, LOST_BOUNDS, Notice, NoticeText, read_schema_change
 from node.core.protocol.jobs import JobCounts
-from node.core.protocol.run_notes import EMPTY, FILLED, TIMES
+from node.core.protocol.run_notes import CHOICES, EMPTY, FILLED, TIMES
 from node.execution.host.facts import JobFacts
 from node.execution.host.letter_masks import list_cursor_texts, mask_message
 from node.execution.host.plugin_calls import AlertEnd, RaiseAlert
@@ -96,6 +96,10 @@ class JobNotices:
         if parts:
             masked = list(map(self._mask_notice, parts))
             self.pending.fields = merge_fields(self.pending.fields, {self._facts.stream_name + suffix: masked})
+
+    def add_task_note(self, text: str) -> None:
+        """Add a note that names no stream, so that it is shown once however many streams have it."""
+        self.pending.fields = merge_fields(self.pending.fields, {CHOICES: [self._mask_notice(text)]})
 
     def report_writes(self, report: WriteReport) -> None:
         since_ms = int(report.waits_since * 1000)

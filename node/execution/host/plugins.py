@@ -49,6 +49,7 @@ from node.execution.host.records import protect_verbatim_fields
 from node.execution.host.rotation import JobRotation
 from node.execution.host.row_origins import Provenance, SourceFindings
 from node.execution.host.shared_rate import SharedRate, TenantResources, qualify_rate_key
+from node.execution.host.time_zones import JobTimeZones, SourceZone
 from node.extensions import load_extension
 from node.problems import Refused
 from node.spec import connections
@@ -124,6 +125,8 @@ class JobPlugins:
         self.source_findings = SourceFindings()
         self.provenances: dict[int, Provenance] = {}
         """By the index of each sink that upserts, once it has been checked."""
+        self.source_server = SourceZone()
+        self._time_zones: dict[int, JobTimeZones] = {}
         self._sink_facts = _SinkFacts()
         self._binder: NameBinder | None = None
 
@@ -150,10 +153,17 @@ class JobPlugins:
         if is_same_target or job.key.task == self.notices.key.task:  # a comparison derives those of another task
             plugins._binder = self.binder
             plugins._sink_facts = self._sink_facts
+            plugins.source_server = self.source_server
             if plugins.facts.stream_name == self.facts.stream_name:
                 plugins.buffer_facts = self.buffer_facts
                 plugins.source_findings = self.source_findings
         return plugins
+
+    def get_time_zones(self, index: int = 0) -> JobTimeZones:
+        """Return the zones of the table in a sink. Those of the first one also apply to the source."""
+        if index not in self._time_zones:
+            self._time_zones[index] = JobTimeZones(self, index)
+        return self._time_zones[index]
 
     async def find_sink_owner(self, task: str) -> SinkOwner | None:
         """Ask the mesh for another task of this tenant. None: the task is unknown, or its nodes do not answer."""
@@ -353,7 +363,11 @@ class JobPlugins:
 
     def _prepare_sink_table(self, table: Mapping[str, Any]) -> tuple[type[Sink], PluginContext]:
         plugin_class = self.facts.registry.get_sink(str(table["plugin"]))
-        return plugin_class, self._build_context(plugin_class, table, _RESERVED_SINK_KEYS, _UNLIMITED)
+        context = self._build_context(plugin_class, table, _RESERVED_SINK_KEYS, _UNLIMITED)
+        index = next((index for index, sink in enumerate(self.facts.spec.sink) if sink == table), 0)
+        if index:
+            context = msgspec.structs.replace(context, time_zones=self.get_time_zones(index))
+        return plugin_class, context
 
     async def create_transform(self, index: int, stream: str = "") -> Transform:
         """Create the transform with this index. `stream`: the table of a change stream that it is for."""
@@ -380,6 +394,8 @@ class JobPlugins:
             task_key=task_key,
             needs_source_key=needs_source_key,
         )
+        if table.get("where") or table.get("compute"):
+            context = msgspec.structs.replace(context, time_zone=await self.get_time_zones().find_expression_zone())
         if self.disposable_state and isinstance(transform, DisposesState):
             transform.confine_state(self.disposable_state)
         await transform.initialize(context)
@@ -575,6 +591,7 @@ class JobPlugins:
             ),
             open_rotation=functools.partial(self._open_rotation, secrets),
             is_run_reading=is_run_reading,
+            time_zones=self.get_time_zones(),
         )
 
     def _open_rotation(self, secrets: dict[str, Sequence[str] | None], stated: str, issuer: str) -> JobRotation:

@@ -22,6 +22,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.copies import ALL_ROWS, BATCH_RECORDS, CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.notices import ARRAY_BOUNDS
+from collect_node.plugin.time_zones import UTC
 from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.plugin.values import to_json_value
 from node.execution.host.dead_letters import DeadLetters
@@ -73,6 +74,7 @@ class StreamRows:
         self._sink_step = f"sink {plugins.facts.spec.sink[index]['plugin']}"
         self._is_ordered_by_integer = False
         self._published_run = ""
+        self._key_kinds: Sequence[str] = ()
 
     async def open(self, stack: contextlib.AsyncExitStack) -> None:
         """Connect to both sides, and choose the key. Raises Permanent if they cannot be compared."""
@@ -95,8 +97,16 @@ class StreamRows:
         )  # fmt: skip
         repeats_rows = self.mode == "append" and plugins.facts.job.mode == "full"
         self.copy = replace(await self.sink.describe_copy(self.context), repeats_rows=repeats_rows)
+        self.seeks = self.seeks and not self._has_converted_key()
         await self._find_mask_keys()
         self.step = ""
+
+    def _has_converted_key(self) -> bool:
+        """Check whether the sink may have converted a time of the key, by which the source would not find its row."""
+        kinds = {field.name.casefold(): field.type.kind for field in self.copy.schema.fields}
+        stored = [kinds.get(name.casefold(), "") for name in self.key]
+        pairs = zip(stored, self._key_kinds, strict=False)
+        return any(kind != own and self.copy.zones.get_conversion_zone(kind) != UTC for kind, own in pairs)
 
     async def _find_mask_keys(self) -> None:
         """Learn from the sink which keys its hashes have. A command has no state, so it needs the bindings too."""
@@ -144,6 +154,9 @@ class StreamRows:
         # `traced` is the primary key under its names after the transforms. If the sink's key has the same fields, use
         # the order of the source.
         self.key = traced if set(own) in (set(traced), set()) else own
+
+        declared = described.schema.index_fields()
+        self._key_kinds = [declared[name].type.kind if name in declared else "" for name in described.schema.key]
 
         # A function keeps the key only if the task upserts by it, so its rows cannot be looked up in the source.
         is_certain = all(plugin.typed for plugin, _ in self._steps)

@@ -469,7 +469,7 @@ async def _add_bookmark(
     if lacks_cursor and sink.mode == "append" and sink.content.has_records and not _is_shared(sink, call.request):
         with contextlib.suppress(Permanent):  # the table may lack the column, or the user the right to read
             async with plugins.open_sink(0) as opened:
-                highest = await find_highest_value(plugins, opened)
+                highest = await find_highest_value(plugins, 0, opened)
     return replace(stream, draft=draft, saved=saved, plan=facts.job.stream, columns=columns, highest=highest)
 
 

@@ -57,6 +57,7 @@ from node.spec.stream_patterns import is_stream_pattern
 from node.spec.stream_sources import has_endpoints
 from plugins.capabilities import (
     HasReferences,
+    HasTimeZone,
     IdentifiesServer,
     OpensAtPosition,
     ReadsOffsets,
@@ -356,6 +357,8 @@ class RunPlanner:
         source.schema = Schema()
         source.source_state = {}
         source.highest_cursor = None
+        if isinstance(source, HasTimeZone):  # one source plans all streams, and each has the zones of its own table
+            source.context = replace(source.context, time_zones=plugins.get_time_zones())
         hints = {**self._hints, **facts.job.hints, "shard_bytes": choose_shard_bytes(facts, self._sharded_streams)}
         request = replace(plugins.build_request(), hints=hints)
         if facts.spec.limit:  # each shard counts only its own rows

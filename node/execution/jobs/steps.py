@@ -4,7 +4,8 @@ import asyncio
 import re
 from collections.abc import Callable
 
-from collect_node.plugin import Permanent, Retryable
+from collect_node.plugin import Permanent, Retryable, Sink, Verifiable
+from collect_node.plugin.time_zones import UTC, normalize_zone
 from collect_node.schema.spec import StepSpec
 from node.core.protocol.jobs import JobReport
 from node.error_summary import OUTPUT_SEPARATOR
@@ -12,8 +13,9 @@ from node.execution.host.environment import read_original_variables
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import VARIABLE_PREFIX, mask_secrets
 from node.spec.steps import build_program_table, explain_forbidden_sql, list_sql_sinks
+from node.spec.streams import has_placeholder
 from plugins.bridges.step import ProgramStep
-from plugins.capabilities import RunsSql, require_capability
+from plugins.capabilities import ListsCopies, RunsSql, require_capability
 
 MAX_SHOWN_OUTPUT = 850
 """Characters of a program's output in an error. The whole error has at most `job.MAX_MESSAGE_LENGTH`."""
@@ -65,11 +67,39 @@ class StepRunner:
 
         async with plugins.open_sink_table(table) as sink, asyncio.timeout(step.timeout):
             try:
-                await require_capability(sink, RunsSql).execute_sql(step.sql or "", step.timeout)
+                zone = await self._choose_time_zone(step, sink)
+                await require_capability(sink, RunsSql).execute_sql(step.sql or "", step.timeout, zone)
             except Permanent as error:
                 if error.code == "source-missing":  # a table that the step names, not the source of the task
                     error.code = "query"
                 raise
+
+    async def _choose_time_zone(self, step: StepSpec, sink: Sink) -> str:
+        """Return the zone of a SQL step; "" for that of its server.
+
+        Version 3.2.0 has run steps in UTC only in MySQL. So only there does a step follow a table that keeps UTC.
+        """
+        plugins = self._plugins
+        facts = plugins.facts
+        if facts.spec.data_timezone:
+            return normalize_zone(facts.spec.data_timezone)
+        if "mysql" not in sink.options.dialect.schemes:
+            return ""
+        if step.database:
+            return UTC if facts.job.has_outdated_nodes else ""
+
+        index = list_sql_sinks(facts.spec, facts.registry)[0]
+        table = facts.spec.sink[index]
+        if has_placeholder(table):  # the first of its tables stands for all
+            names = await require_capability(sink, ListsCopies).list_copies(facts.job.key.task)
+            table = table | {"table": min(names, default=table["table"])}
+        async with plugins.open_sink_table(table) as copy:
+            history = await require_capability(copy, Verifiable).read_history(facts.job.key.task)
+
+        time_zones = plugins.get_time_zones(index)
+        zone = time_zones.choose_zones(history).to_instant
+        time_zones.report_use("step")
+        return zone
 
     async def _run_program(self, step: StepSpec) -> None:
         plugins = self._plugins

@@ -17,6 +17,7 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.missing_rows import describe_table
 from node.execution.pipeline.bookmarks import read_incremental_state
+from node.execution.pipeline.highest_value import restore_cursor_value
 from node.execution.pipeline.other_writers import read_all_writers
 from node.execution.pipeline.provenance import build_dismissal_id, can_read_copy, is_below, list_dismissed
 from node.execution.pipeline.sink_check import decode_identity
@@ -58,18 +59,23 @@ async def compare_with_nightly_cursor(plugins: JobPlugins, index: int, source: S
     if nightly.is_lost:  # only the copy's rows can tell
         rewind = build_dismissal_id([facts.stream_name, highest])
     # The cursor stays ahead of the source after a confirmed run has deleted the newest rows.
-    if rewind and await _may_have_rows_above(plugins, index, sink, column, highest):
+    if rewind and await _may_have_rows_above(plugins, index, sink, (field, column), highest):
         plugins.source_findings.rewind = rewind
 
 
-async def _may_have_rows_above(plugins: JobPlugins, index: int, sink: Sink, column: str, value: Any) -> bool:
-    """Check whether the copy may have a higher cursor value. `column`: "" if a transform hides or changes it."""
+async def _may_have_rows_above(plugins: JobPlugins, index: int, sink: Sink, pair: tuple[str, str], value: Any) -> bool:
+    """Check whether the copy may have a higher cursor value.
+
+    `pair`: the cursor field in the source, and its column; "" if a transform hides or changes it.
+    """
     facts = plugins.facts
+    field, column = pair
     if not column:
         return True
     copy = facts.build_copy_context(index)
     if isinstance(sink, TracksNewestRows):
         stored = await sink.find_highest_value(copy, column, plugins.process_host.clock())
+        stored = await restore_cursor_value(plugins, index, field, stored)
         return ordering.to_sort_key(stored) is None or is_below(value, stored)
 
     async with contextlib.aclosing(require_capability(sink, Comparable).read_copy(copy, RowSelection())) as batches:

@@ -2,13 +2,16 @@
 
 from typing import Any
 
-from collect_node.plugin import Sink
+from collect_node.plugin import Sink, ordering
 from collect_node.plugin.copies import CopyContext
+from collect_node.plugin.text_times import INSTANT_KINDS, has_zone
+from collect_node.plugin.time_zones import UTC
+from collect_node.plugin.values import to_json_value
 from node.execution.host.plugins import JobPlugins
 from plugins.capabilities import TracksNewestRows
 
 
-async def find_highest_value(plugins: JobPlugins, sink: Sink | TracksNewestRows) -> Any:
+async def find_highest_value(plugins: JobPlugins, index: int, sink: Sink | TracksNewestRows) -> Any:
     """Return the highest value of the job's cursor field in the sink, in JSON form. It may scan the table.
 
     Times in the future are ignored. Returns None if there is no value, if a transform changes the field, or if the
@@ -19,4 +22,27 @@ async def find_highest_value(plugins: JobPlugins, sink: Sink | TracksNewestRows)
     if not (field and isinstance(sink, TracksNewestRows)):
         return None
     copy = CopyContext(task=facts.job.key.task, stream=facts.stream)
-    return await sink.find_highest_value(copy, field, plugins.process_host.clock())
+    stored = await sink.find_highest_value(copy, field, plugins.process_host.clock())
+    name = facts.spec.incremental.field if facts.spec.incremental else field
+    return await restore_cursor_value(plugins, index, name, stored)
+
+
+async def restore_cursor_value(plugins: JobPlugins, index: int, name: str, stored: Any) -> Any:
+    """Undo the conversion of a stored time. `name`: its field in the source. None: its kind there is unknown."""
+    if ordering.get_domain(stored) != ordering.INSTANT:
+        return stored
+    zones = await plugins.get_time_zones(index).find_zones()
+    if zones.get_conversion_zone("timestamp" if has_zone(stored) else "datetime") == UTC:
+        return stored
+
+    facts = plugins.facts
+    async with plugins.open_source() as source:
+        fields = (await source.describe_stream(facts.stream_name)).schema.index_fields()
+    field = fields.get(name)
+    if field is not None and field.type.kind in INSTANT_KINDS:
+        was_instant = field.type.kind == "timestamp"
+    elif facts.job.cursor is not None:
+        was_instant = has_zone(ordering.unwrap_cursor(facts.job.cursor))
+    else:
+        return None
+    return to_json_value(zones.restore_time(stored, was_instant=was_instant))

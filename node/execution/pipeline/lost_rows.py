@@ -190,7 +190,7 @@ class TableReview:
     async def _find_highest_value(self) -> Any:
         """Return it in the spelling of the cursor; None if the two cannot be compared."""
         cursor = self._facts.job.cursor
-        highest = await find_highest_value(self.plugins, self.sink)
+        highest = await find_highest_value(self.plugins, self.index, self.sink)
         return spell_like(highest, cursor) if ordering.get_domain(highest) == ordering.get_domain(cursor) else None
 
     def _is_end_of_own_rows(self, highest: Any) -> bool:

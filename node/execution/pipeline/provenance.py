@@ -89,7 +89,7 @@ async def compare_highest_values(plugins: JobPlugins, index: int, sink: Sink) ->
         return
 
     findings.lacks_cursor = not facts.trace_cursor_field()
-    stored = await find_highest_value(plugins, sink)
+    stored = await find_highest_value(plugins, index, sink)
     if ordering.to_sort_key(stored) is not None and is_below(findings.highest, stored):
         findings.rewind = build_dismissal_id([facts.stream_name, stored])
 
@@ -101,7 +101,7 @@ async def clear_settled_rewind(plugins: JobPlugins, index: int, sink: Sink, befo
     # A run that compares keys sees for itself that no row is at stake. Several sinks share the findings.
     is_nightly = before and before.has_deleted and not sweeps_by_keys(facts, index) and len(facts.spec.sink) == 1
     if is_nightly and findings.rewind and findings.highest is not None:
-        stored = await find_highest_value(plugins, sink)
+        stored = await find_highest_value(plugins, index, sink)
         if ordering.to_sort_key(stored) is not None and not is_below(findings.highest, stored):
             findings.rewind = ""
 

@@ -39,6 +39,7 @@ from node.execution.host.facts import JobFacts, decode_job_spec
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.row_origins import Doubt, Provenance
+from node.execution.host.time_zones import NO_RECORD, ZoneRecord
 from node.execution.pipeline.bookmarks import get_draft
 from node.execution.pipeline.log_identity import LogIdentity, build_log_identity
 from node.execution.pipeline.lost_rows import Reread, TableReview, require_rewound
@@ -100,6 +101,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     `provenance`: set for an upsert; see the module of that name. Version 3.1.0 drops it.
     `target_log`: set if it is a target that follows a log; see `node.targets.logs`.
     `keeps_marks`, `reread`: see `TableReview` and `Reread`. Version 3.1.0 stores neither.
+    `time_zones`: see `node.execution.host.time_zones`. Version 3.2.0 does not store it.
     """
 
     created_ms: Millis
@@ -126,6 +128,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     target_log: Any = None
     keeps_marks: bool = False
     reread: Reread | None = None
+    time_zones: ZoneRecord = NO_RECORD
 
     @property
     def needs_own_table(self) -> bool:
@@ -456,6 +459,7 @@ async def verify_sink(
     state = await _read_sink_facts(facts, plugins.notices, index, sink, task, past)
     if await _meet_other_writers(plugins, index, sink, task, state.history):
         state = await _read_sink_facts(facts, plugins.notices, index, sink, task, past)
+    await plugins.get_time_zones(index).adopt_history(state.history)
     reread = await _resolve_conflict(plugins, index, sink, state, may_rewind=may_rewind)
 
     if has_mask_keys(facts):
@@ -846,6 +850,9 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
     if writers and (may_take_over(facts) or find_obstacle(facts, 0, writers) or _joins_mirror(history)):
         return False
 
+    if not plugins.get_time_zones().accepts_history(history):
+        return False
+
     identity = decode_identity(history.identity)
     if job.mode != "full" and history.generation == job.generation:
         is_loss = has_lost_rows and not facts.spec.expect.consumed
@@ -937,6 +944,7 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         keeps_marks=facts.get_sink_traits(index).has(TracksNewestRows) and bool(facts.choose_marked_field(index)),
         target_log=job.arguments if job.target and facts.follows_log else None,
         is_command=job.is_command,
+        time_zones=plugins.get_time_zones(index).record,
     )
     return identity if job.mode == "full" else msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)
 

@@ -47,7 +47,7 @@ class VersionFilter:
         """Return the batch without the records that are older than an earlier one, or than the stored row."""
         keys, versions = self._list_versions(batch)
         late = [key for key, version in zip(keys, versions, strict=True) if is_older(version, self._stored_limit)]
-        stored = await self._read_stored_versions(batch.stream, late) if late else {}
+        stored = await self._read_stored_versions(batch, late) if late else {}
 
         kept = []
         for index, (key, version) in enumerate(zip(keys, versions, strict=True)):
@@ -85,7 +85,7 @@ class VersionFilter:
         return keys, list(map(parse_version, list_values(batch.records, field)))
 
     async def _read_stored_versions(
-        self, stream: str, keys: Sequence[Sequence[Any]]
+        self, given: Batch, keys: Sequence[Sequence[Any]]
     ) -> dict[RowKey, ordering.SortKey | None]:
         wanted = {_spell_key(key): to_json_value(key) for key in keys if None not in key}
         if not self._plugins.facts.get_sink_traits(self._index).has(Comparable):
@@ -94,7 +94,9 @@ class VersionFilter:
 
         stored = {}
         asked: dict[tuple[Type | None, ...], dict[tuple[Any, ...], list[RowKey]]] = {}
-        batches = read_rows_by_key(self._plugins, self._index, stream, list(wanted.values()))
+        (field,) = spell_names(given, [self._field])
+        sample = next(value for value in list_values(given.records, field) if parse_version(value))
+        batches = read_rows_by_key(self._plugins, self._index, given.stream, list(wanted.values()), {field: sample})
         async with contextlib.aclosing(batches):
             async for batch in batches:
                 targets = tuple(_find_key_type(batch, name) for name in spell_names(batch, self._key))

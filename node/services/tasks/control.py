@@ -1302,6 +1302,7 @@ def extract_result_settings(spec: TaskSpec, registry: Registry) -> dict[str, Any
         "the field of the range": None if spec.range is None else spec.range.field,  # coverage refers to its values
         "`isolated`": spec.isolated,
         "`combine_streams`": spec.combine_streams,
+        "`data_timezone`": spec.data_timezone,
     }
 
 

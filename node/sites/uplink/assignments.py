@@ -30,7 +30,7 @@ from plugins.traits import get_traits
 
 _ASSIGNABLE_KEYS = frozenset({
     "source", "mode", "priority", "schedule", "timezone", "spread", "overlap", "catch_up", "incremental", "range",
-    "transform", "limits", "retry", "errors", "expect", "streams", "combine_streams", "after",
+    "transform", "limits", "retry", "errors", "expect", "streams", "combine_streams", "after", "data_timezone",
 })  # fmt: skip
 _IGNORED_KEYS = frozenset({"name", "tenant", "isolated", "on_partition", "sites"})
 """They describe the task in the main mesh."""

@@ -25,7 +25,7 @@ from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.faults import NO_PRIMARY_KEY, Fault
 from collect_node.plugin.options import Idle, InvalidOption, about
 from collect_node.plugin.values import to_json_value
-from plugins.capabilities import OmitsTables, ReadsDefinitions
+from plugins.capabilities import HasTimeZone, OmitsTables, ReadsDefinitions
 from plugins.changes.loads import MAX_READERS
 from plugins.changes.log import TablePage
 from plugins.changes.source import ChangeSource
@@ -87,7 +87,7 @@ class SqlChangesOptions(SqlOptions):
 OptionsT = TypeVar("OptionsT", bound=SqlChangesOptions)
 
 
-class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, OmitsTables):
+class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, OmitsTables, HasTimeZone):
     """Reads the tables of a database whose log a subclass follows."""
 
     declares_fields = True
@@ -119,6 +119,7 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
         while len(self._idle) > 1 and time.monotonic() - self._idle[0][1] > SPARE_SECONDS:
             await self._idle.pop(0)[0].close()
         db = self._idle.pop()[0] if self._idle else await self.open_connection()
+        self.context.time_zones.report_source_server(db.server_zone)
         try:
             yield db
         finally:
@@ -129,6 +130,10 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
 
     async def open_connection(self) -> Database:
         return await connect_database(self.context, pooled=False)
+
+    async def read_time_zone(self) -> str:
+        async with self.borrow_connection() as db:
+            return str(db.server_zone)
 
     async def shutdown(self) -> None:
         if self._holder is not None:

@@ -24,6 +24,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Se
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, CollectError, CollectRequest, PluginContext, Retryable, ShardPlan
+from collect_node.plugin.time_zones import UTC
 from plugins.reading.snapshots import INTERRUPTED, ShardSnapshot, SnapshotLost, assign_snapshot
 from plugins.sql.connection import connect_database
 from plugins.sql.database import Database, JoinedSnapshot, TableName, close_on_error
@@ -155,10 +156,12 @@ class Holder:
             pass
 
     @contextlib.asynccontextmanager
-    async def guard_page(self, table: Relation) -> AsyncIterator[None]:
-        """Let one statement read the table through this connection."""
+    async def guard_page(self, table: Relation, time_zone: str) -> AsyncIterator[None]:
+        """Let one statement read the table through this connection, in this zone."""
         async with self._use_connection(), self.db.reader.guard_snapshot_page(table.table):
+            await self.db.reader.use_time_zone(time_zone)
             yield
+            await self.db.reader.use_time_zone(UTC)
             if self.db.reader.keeps_snapshot_locks:
                 self._locked.add(table.source)
 
@@ -282,7 +285,8 @@ async def attach_snapshot(
     if not reader.db.exports_snapshots:
         if holder is None:
             raise SnapshotLost(INTERRUPTED)
-        return replace(reader, db=holder.db, guard_page=functools.partial(holder.guard_page, reader.relation))
+        guard_page = functools.partial(holder.guard_page, reader.relation, reader.db.time_zone)
+        return replace(reader, db=holder.db, guard_page=guard_page)
 
     imported = await reader.db.reader.join_snapshot(snapshot.id, reader.relation.source)
     is_whole_table = snapshot.first and snapshot.last

@@ -37,9 +37,11 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.copies import ALL_ROWS, RowSelection
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
-from collect_node.plugin.remedies import Phrase
+from collect_node.plugin.remedies import Phrase, SetOption
+from collect_node.plugin.time_zones import UTC
 from plugins.capabilities import (
     HandlesFutureTimes,
+    HasTimeZone,
     IdentifiesServer,
     ListsColumns,
     ListsKeys,
@@ -55,7 +57,16 @@ from plugins.reading.row_security import HIDDEN_ROWS
 from plugins.reading.snapshots import SnapshotOption, hash_columns, read_shard, require_planned_columns, wants_snapshot
 from plugins.sql.catalog import read_selected_definitions
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlTableOptions, connect_database, list_database_files
-from plugins.sql.database import ALIAS, EVERY_ROW, PLACEHOLDER, TIME_KINDS, Database, TableSchema, TableSurvey
+from plugins.sql.database import (
+    ALIAS,
+    EVERY_ROW,
+    PLACEHOLDER,
+    TIME_KINDS,
+    Database,
+    TableName,
+    TableSchema,
+    TableSurvey,
+)
 from plugins.sql.reading import relation, small_tables
 from plugins.sql.reading.batches import BatchReader
 from plugins.sql.reading.cursor_boundary import find_max_value, find_present_maximum
@@ -144,6 +155,7 @@ class SqlSource(
     ListsKeys,
     IdentifiesServer,
     HandlesFutureTimes,
+    HasTimeZone,
 ):
     """Tables, views and queries of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB."""
 
@@ -170,6 +182,7 @@ class SqlSource(
         self._probed: dict[str, Schema] = {}
         self._survey: TableSurvey | None = None
         self._described: dict[str, TableSchema] = {}
+        self._is_view: dict[TableName, bool] = {}
         self._snapshots: SnapshotPlanner | None = None
         self.source_state: dict[str, Any] = {}
 
@@ -186,6 +199,9 @@ class SqlSource(
 
     async def identify_server(self) -> ServerIdentity:
         return ServerIdentity(*await (await self._ensure_connected()).catalog.identify_server())
+
+    async def read_time_zone(self) -> str:
+        return (await self._ensure_connected()).server_zone
 
     async def discover(self) -> list[Stream]:
         """List the tables of the schema."""
@@ -326,7 +342,7 @@ class SqlSource(
             yield group
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        relations = await self._recall_relations(request.stream)
+        relations = await self._enter_time_zone(await self._recall_relations(request.stream))
         combined = self._combines_tables(request)
         db = await self._ensure_connected()
         since = request.since
@@ -408,7 +424,7 @@ class SqlSource(
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         flags = context.shard.key.partition("-")[0]
-        table = await self._describe_shard_relation(context)
+        (table,) = await self._enter_time_zone([await self._describe_shard_relation(context)])
         require_planned_columns(context.shard, table.name, list(table.columns))
         self.unique_keys = table.unique_keys
         table = table.adapt_order(irregular=IRREGULAR in flags, index_order=INDEX_ORDER in flags)
@@ -434,7 +450,7 @@ class SqlSource(
         self, stream: str, selection: RowSelection, context: CollectContext
     ) -> AsyncGenerator[Batch, None]:
         db = await self._ensure_connected()
-        for described in await self._describe_relations(stream):
+        async for described in self._enter_relations(stream):
             if described.name not in self._probed:
                 self._probed[described.name] = await probe_fields(db, described)
             table = await self._choose_values(described, self._probed[described.name], typed=context.accepts_columns)
@@ -447,7 +463,7 @@ class SqlSource(
         self, stream: str, fields: Collection[str] | None, context: CollectContext
     ) -> AsyncGenerator[Batch, None]:
         db = await self._ensure_connected()
-        for described in await self._describe_relations(stream):
+        async for described in self._enter_relations(stream):
             table = described.select_columns(fields or ())
             table = await self._choose_values(table, await probe_fields(db, table), typed=context.accepts_columns)
             empty = Batch(self.options.stream or table.name, [], None, None, schema=Schema(table.schema.fields))
@@ -458,7 +474,7 @@ class SqlSource(
     async def find_highest_cursor(self, stream: str, field: str) -> Any:
         db = await self._ensure_connected()
         highest = None
-        for table in await self._describe_relations(stream):
+        async for table in self._enter_relations(stream):
             if column := table.columns.get(field):
                 adapted = await _adapt_to_cursor_search(db, table, field)
                 value = await find_present_maximum(db, adapted, column, EVERY_ROW, self.context.clock())
@@ -477,7 +493,48 @@ class SqlSource(
 
     async def count_rows(self, stream: str) -> int:
         db = await self._ensure_connected()
-        return sum([await count_rows(db, table) for table in await self._describe_relations(stream)])
+        return sum([await count_rows(db, table) async for table in self._enter_relations(stream)])
+
+    async def _enter_relations(self, stream: str) -> AsyncIterator[Relation]:
+        """Yield the relations of a stream, each while the connection is in its time zone."""
+        for described in await self._describe_relations(stream):
+            (table,) = await self._enter_time_zone([described])
+            yield table
+
+    async def _enter_time_zone(self, relations: list[Relation]) -> list[Relation]:
+        """Give the connection the zone in which the relations are read, and return them as it reads them then.
+
+        The rows of a view or a query may depend on the zone. Those of a table do not, so it is read in UTC.
+        """
+        db = await self._ensure_connected()
+        zone = UTC
+        if self.options.dialect.port and any([await self._is_computed(table) for table in relations]):
+            zone = await self.context.time_zones.find_source_zone()
+            self.context.time_zones.report_use("query")
+
+        instants = [
+            column.name for table in relations for column in table.columns.values() if column.kind == "timestamp"
+        ]
+        if instants and not db.reader.can_keep_instants(zone):
+            self.context.warn(
+                f"the query or view is read in UTC, because in {zone} the column {instants[0]} would be inexact in the "
+                f"hour that repeats; cast it to DATETIME, or accept UTC: {SetOption('data_timezone', UTC)}"
+            )
+            zone = UTC
+        await db.reader.use_time_zone(zone)
+
+        return [
+            msgspec.structs.replace(table, source=db.reader.keep_instants(table.source, list(table.columns.values())))
+            for table in relations
+        ]
+
+    async def _is_computed(self, table: Relation) -> bool:
+        """Check whether it is a query or a view. Only a relation without an index needs a statement for that."""
+        if table.table is None or table.indexes:
+            return table.table is None
+        if table.table not in self._is_view:
+            self._is_view[table.table] = await (await self._ensure_connected()).catalog.is_view(*table.table)
+        return self._is_view[table.table]
 
     async def _choose_values(self, table: Relation, probed: Schema, *, typed: bool = False) -> Relation:
         return table.read_exactly(
@@ -492,6 +549,7 @@ class SqlSource(
     async def _ensure_connected(self) -> Database:
         if self._db is None:
             self._db = await connect_database(self.context, pooled=self.options.query is None)
+            self.context.time_zones.report_source_server(self._db.server_zone)
         return self._db
 
     def _combines_tables(self, request: CollectRequest) -> bool:

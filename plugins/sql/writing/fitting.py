@@ -414,6 +414,7 @@ class TableFitter(SinkPart):
             fold_case=db.fold_case,
             is_verbatim=lambda column, field, _values: db.writer.is_verbatim(column, field),
             replaced=[column.field for column in replaced.values()],
+            zones=self.schemas.zones,
         )
 
     def _choose_column(self, field: Field, key: Sequence[Field]) -> Field:

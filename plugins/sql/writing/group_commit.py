@@ -321,7 +321,8 @@ class _Load:
             return False
 
         others = {} if self.state.history.identity else await self.writer.state.list_other_writers()
-        return not others or commit.accepts_history(replace(self.state.history, others=others), False)
+        history = replace(self.state.history, others=others)
+        return not others or all(member.accepts_history(history, False) for member in self.commits)
 
     async def admit_first_scope(self) -> None:
         """Open the table to the scopes of the task, unless one has done so. Raises Permanent as `admit_scope` does."""
@@ -505,6 +506,7 @@ class GroupCommit:
         if load.state.has_other_writer and not await load.may_share_table():
             return False
 
+        load.schemas.adopt_zones(load.state.history)
         is_first_upsert = load.commits[0].run.key and (name, TableClaim.OPENED) not in load.claims
         # The table has rows from before the task, which a later full run must not delete.
         if is_first_upsert and self._rows[name, NO_SCOPE]:

@@ -13,7 +13,17 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Permanent, RecordError, RecordsRefused, Schema, SinkContext, types
+from collect_node.plugin import (
+    Batch,
+    Columns,
+    Permanent,
+    RecordError,
+    RecordsRefused,
+    Schema,
+    SinkContext,
+    SinkHistory,
+    types,
+)
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS
 from collect_node.plugin.copies import (
     BATCH_BYTES,
@@ -37,6 +47,7 @@ from plugins.sql.writing.newest_rows import (
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SinkPart
 from plugins.sql.writing.state import CLAIMS_TABLE, TABLES, TARGETS
+from plugins.sql.writing.table_states import unwrap_identity
 from plugins.sql.writing.writer import (
     ROWS_PER_STATEMENT,
     Destination,
@@ -78,9 +89,11 @@ class TableCopy(SinkPart):
         written = set[str]()
         is_shared = False
         if await self.state.place.has_table(self.db, CLAIMS_TABLE):
-            await self.ownership.refresh_claims()
+            await self.load_state()
             written = self.ownership.get_claimed_columns(self.name, TableClaim.WROTE)
             is_shared = await self.ownership.is_table_shared(self.name)
+        else:
+            self.schemas.adopt_zones(SinkHistory())
 
         key = [column.name for column in await self._find_key_columns()]
         if self.copy.key and not key:
@@ -103,7 +116,19 @@ class TableCopy(SinkPart):
             is_shared=is_shared,
             nulled_values=() if stores_zero_dates else ("zero date",),
             binary_json_columns=tuple(field.name for field in schema.fields if self.db.writer.is_binary_json(field)),
+            zones=self.schemas.zones,
         )
+
+    async def load_state(self) -> None:
+        """Read the claims, and the zones in which the table was written. The state tables must exist."""
+        history = await self.ownership.load_state()
+        columns = (await self.schemas.describe_columns(self.name)).values()
+        has_times = any(column.value_type.kind in ("datetime", "timestamp") for column in columns)
+        # A mirror of several tables has one identity for all, and a comparison of two addresses has none.
+        if has_times and not history.identity:
+            history = replace(history, others=await self.state.list_other_writers(includes_own=True))
+        if has_times:
+            self.schemas.adopt_zones(replace(history, identity=unwrap_identity(history.identity)))
 
     async def was_erased(self) -> bool:
         if await self.state.place.has_table(self.db, CLAIMS_TABLE):

@@ -12,9 +12,11 @@ import hashlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectError, Field, Permanent, PluginContext, Retryable
+from collect_node.plugin import CollectError, Field, Permanent, PluginContext, Retryable, SinkHistory
+from collect_node.plugin.time_zones import UTC, UTC_ZONES
 from collect_node.plugin.types import FLOAT_KINDS, INT64, TEXT, widen_type
 from plugins.sql.database import (
     EVERY_ROW,
@@ -50,6 +52,7 @@ class SchemaManager:
     Without `may_alter`, it raises Permanent (code "column") instead of creating or changing a table. `own_rows`
     selects the rows that the sink may count and delete: those of its `scope`, the user's rows once it has described a
     table of an extension, or all rows. `declarations`: a cache for `resolve_field` that several instances share.
+    `zones`: those in which times are converted; see `adopt_zones`.
     """
 
     def __init__(
@@ -62,6 +65,7 @@ class SchemaManager:
         self._db = db
         self.context = context
         self.may_alter = True
+        self.zones = UTC_ZONES
         self.schema: str | None = context.options.schema
         self.scope = context.scope
         self.own_rows = (
@@ -74,6 +78,10 @@ class SchemaManager:
         self._versions: dict[str, str] = {}
         self._rules: dict[str, WriteRules] = {}
         self._declarations = {} if declarations is None else declarations
+
+    def adopt_zones(self, history: SinkHistory) -> None:
+        """Convert times in the zones of the table that has this history."""
+        self.zones = self.context.time_zones.choose_zones(add_server_zone(self._db, history))
 
     def quote_table(self, name: str) -> str:
         return self._db.quote_table(self.schema, name)
@@ -456,3 +464,8 @@ class SinkPart:
 def index_columns(db: Database, table: TableSchema | None) -> dict[str, Column]:
     """Return the columns by name, in lower case if the database does not tell upper from lower case."""
     return {} if table is None else {db.fold_case(name): column for name, column in table.columns.items()}
+
+
+def add_server_zone(db: Database, history: SinkHistory) -> SinkHistory:
+    """Complete a history with the zone of the server."""
+    return history if db.server_zone == UTC else msgspec.structs.replace(history, time_zone=db.server_zone)

@@ -102,7 +102,7 @@ from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.publish import SqlPublisher, publish_runs
 from plugins.sql.writing.read_back import TableCopy
 from plugins.sql.writing.related import RelatedTables, find_references
-from plugins.sql.writing.schema_manager import SchemaManager
+from plugins.sql.writing.schema_manager import SchemaManager, add_server_zone
 from plugins.sql.writing.scope_list import erase_scope_rows, read_scope_rows, write_scope_rows
 from plugins.sql.writing.scopes import admit_scope, check_scope_batch, check_scope_key
 from plugins.sql.writing.state import (
@@ -209,6 +209,7 @@ class SqlSink(
     refuses_at_commit = typed = mirrors_changes = removes_rows = True
     stream_options = ("table",)
     _writer: ShardWriter
+    _history: SinkHistory
 
     def __init__(self) -> None:
         self._db: Database | None = None
@@ -257,6 +258,7 @@ class SqlSink(
             raise Permanent("mode upsert needs key, the fields that identify a row", code="options")
         self._context = context
         db = await self._ensure_connected(context.task)
+        self._schemas.adopt_zones(self._history)
         if self.context.scope:
             check_scope_key(self.context.scope, context.key)
             if STREAM_PLACEHOLDER not in self.options.table:
@@ -491,7 +493,9 @@ class SqlSink(
             has_rows = await self._has_user_rows(db)
             place = await locate_state(db, schema)
             if not await place.has_table(db, CLAIMS_TABLE):  # the state tables must not be created yet
-                return SinkContent(has_records=has_rows, is_foreign=has_rows)
+                return SinkContent(
+                    history=add_server_zone(db, SinkHistory()), has_records=has_rows, is_foreign=has_rows
+                )
 
         history = await self.read_history(task)
         ownership = self._ownership
@@ -559,7 +563,7 @@ class SqlSink(
         await self.shutdown()  # the pool may have no second connection
         async with self._open_copy(copy, writes=True) as table:
             assert table is not None
-            await table.ownership.refresh_claims()
+            await table.load_state()
             if self.context.scope:
                 check_scope_batch(self.context.scope, repair.rows)
                 await admit_scope(table.ownership, table.name)
@@ -644,9 +648,10 @@ class SqlSink(
             await self._load_state()
 
         others = {} if self._history.identity or self.context.scope else await self._state.list_other_writers()
+        history = add_server_zone(self._ownership.db, self._history)
         if others and await self._schemas.describe_table(self.options.table):
-            return msgspec.structs.replace(self._history, others=others)
-        return self._history
+            return msgspec.structs.replace(history, others=others)
+        return history
 
     async def write_identity(self, task: str, identity: str) -> None:
         await self._ensure_connected(task)
@@ -658,6 +663,7 @@ class SqlSink(
             if self._history.identity == identity:
                 return
         await self._state.upsert_row(row)
+        self._history = msgspec.structs.replace(self._history, identity=identity)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
         return await (await self._get_verifier(task)).verify_published(accept=accept)
@@ -730,9 +736,10 @@ class SqlSink(
         await self._ensure_connected(task)
         return self._verifier
 
-    async def execute_sql(self, script: str, seconds: float) -> None:
+    async def execute_sql(self, script: str, seconds: float, time_zone: str = "") -> None:
         context = msgspec.structs.replace(self.context, options=msgspec.structs.replace(self.options, timeout=seconds))
         async with await connect_database(context, target=self.options.table, pooled=False) as db:
+            await db.reader.use_time_zone(time_zone or db.server_zone)
             if not await db.execute_script(script):
                 raise Permanent("it left a transaction open, which was rolled back; add COMMIT", code="query")
 

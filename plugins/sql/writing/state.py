@@ -291,15 +291,16 @@ class StateTables:
         statement = f"SELECT 1 FROM {self.quoted_names[TABLES]} WHERE {where} AND target IN ({published}) LIMIT 1"
         return (-1, "0") if await self._db.fetch_rows(statement, *values, task) else None
 
-    async def list_other_writers(self) -> dict[str, str]:
-        """Return `SinkHistory.others`."""
+    async def list_other_writers(self, *, includes_own: bool = False) -> dict[str, str]:
+        """Return `SinkHistory.others`. `includes_own`: also this task, if it fills the table under another target."""
         statement = StableStatement(
             f"SELECT DISTINCT filled.task, known.identity FROM {self.quoted_names[TABLES]} AS filled "
             f"LEFT JOIN {self.quoted_names[IDENTITIES]} AS known ON known.task = filled.task "
             f"AND known.target = filled.target WHERE filled.task <> {PLACEHOLDER} AND name = {PLACEHOLDER} "
             f"AND run <> '' LIMIT {MAX_LISTED_WRITERS}"
         )
-        return {task: identity or "" for task, identity in await self._db.fetch_rows(statement, *self._scope.values())}
+        left_out = "" if includes_own else self._scope["task"]
+        return {task: identity or "" for task, identity in await self._db.fetch_rows(statement, left_out, self.target)}
 
     async def find_other_writer(self, name: str) -> str:
         """Return another task that fills the table, or "" if there is none."""

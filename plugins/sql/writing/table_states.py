@@ -22,6 +22,7 @@ from collect_node.plugin.state_format import STATE_FORMAT
 from plugins.sql.database import PLACEHOLDER, Database, Row, group_rows
 from plugins.sql.state_place import StatePlace
 from plugins.sql.writing.ownership import Claims, TableClaim, TableOwnership
+from plugins.sql.writing.schema_manager import add_server_zone
 from plugins.sql.writing.state import (
     CLAIMS_TABLE,
     COUNTS,
@@ -131,7 +132,7 @@ class StoredTargets:
             if history is None or has_other_target:
                 continue
             states[key] = StoredTarget(
-                history,
+                add_server_zone(self.db, history),
                 _group_claims(name, claims[key]),
                 staging=[table for (table,) in staging[key]],
                 min_rows=counts[key][0][0] if counts[key] else None,
@@ -246,6 +247,13 @@ def _build_settled_history(
 
 def _group_claims(name: str, rows: Sequence[Row]) -> Claims:
     return {(name, kind): {field for (field,) in fields} for kind, fields in group_rows(rows).items()}
+
+
+def unwrap_identity(identity: str) -> str:
+    """Return the identity that the node has stored, also if it is part of a `CompactState`."""
+    if not is_compact(identity):
+        return identity
+    return msgspec.json.decode(identity.removeprefix(COMPACT_PREFIX), type=CompactState).identity
 
 
 def is_compact(identity: str | None) -> bool:

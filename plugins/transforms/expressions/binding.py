@@ -129,8 +129,10 @@ class ExpressionBinder:
         if node["class"] == INPUT:
             return parse_own_tree(name_column(self._inputs.index(node["name"])))
         if node["class"] == CLOCK:
-            moment = self._now.astimezone(dt.UTC).replace(tzinfo=None)
-            return parse_own_tree(f"CAST(TIMESTAMP '{moment}' AS {node['sql_type']})")
+            moment = f"TIMESTAMPTZ '{self._now.astimezone(dt.UTC)}'"
+            if node["sql_type"] != "TIMESTAMPTZ":
+                moment = f"CAST({moment} AS TIMESTAMP)"
+            return parse_own_tree(f"CAST({moment} AS {node['sql_type']})")
 
         node = map_children(node, self._bind_node)
         if node["class"] == "CAST":

@@ -1,4 +1,7 @@
-"""The DuckDB instance that all expressions of a process share. It reaches no file, address or extension."""
+"""The DuckDB instances that the expressions of a process share, one for each time zone.
+
+An instance reaches no file, address or extension.
+"""
 
 import contextlib
 import functools
@@ -7,6 +10,9 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from collect_node.platform.machine import find_cpu_clock
+from collect_node.plugin import Permanent
+from collect_node.plugin.remedies import SetOption
+from collect_node.plugin.time_zones import OFFSET, UTC, load_zone
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
@@ -24,7 +30,6 @@ _CONFIG: dict[str, str | bool | int | float | list[str]] = {
     "python_enable_replacements": False,
 }
 _SETTINGS = (
-    "TimeZone = 'UTC'",
     "Calendar = 'gregorian'",
     "ieee_floating_point_ops = false",  # otherwise 7 / 0 is infinity
     "enable_optimizer = false",  # it would hand conditions to pyarrow, and leave out parts that may fail
@@ -35,21 +40,34 @@ _SETTINGS = (
 
 
 @functools.cache
-def _create_instance() -> "DuckDBPyConnection":
+def _create_instance(time_zone: str) -> "DuckDBPyConnection":
     import duckdb
 
     db = duckdb.connect(config=_CONFIG)
-    db.execute("; ".join(f"SET GLOBAL {setting}" for setting in _SETTINGS))
+    settings = (f"TimeZone = {quote_text(_spell_zone(time_zone))}", *_SETTINGS)
+    db.execute("; ".join(f"SET GLOBAL {setting}" for setting in settings))
     return db
 
 
+def _spell_zone(zone: str) -> str:
+    """Name a zone as DuckDB does. Raises Permanent if its rules are unknown."""
+    load_zone(zone)
+    offset = OFFSET.fullmatch(zone)
+    if offset is None:
+        return zone
+    if offset[3] != "00":
+        remedy = SetOption("data_timezone", "Asia/Kolkata")
+        raise Permanent(f"expressions need a name for the time zone {zone}, as in: {remedy}", code="options")
+    return f"Etc/GMT{-int(offset[1] + offset[2]):+d}"  # these names count the hours west of Greenwich
+
+
 @contextlib.contextmanager
-def open_cursor() -> Iterator["DuckDBPyConnection"]:
+def open_cursor(time_zone: str = UTC) -> Iterator["DuckDBPyConnection"]:
     """Open a cursor for the calling thread. After a fatal error, the next caller gets a new instance."""
     import duckdb
 
     try:
-        with _create_instance().cursor() as cursor:
+        with _create_instance(time_zone).cursor() as cursor:
             yield cursor
     except (duckdb.FatalException, duckdb.InternalException):
         _create_instance.cache_clear()

@@ -75,16 +75,21 @@ class Evaluator:
     Both methods raise Permanent if an expression does not suit the types in the schema, or takes too long.
     """
 
-    def __init__(self, expressions: Sequence[Expression], now: dt.datetime, *, are_conditions: bool) -> None:
+    def __init__(
+        self, expressions: Sequence[Expression], now: dt.datetime, *, are_conditions: bool, time_zone: str = "UTC"
+    ) -> None:
         self.inputs = list(dict.fromkeys(name for expression in expressions for name in expression.inputs))
         self._expressions = expressions
         self._now = now
+        self._time_zone = time_zone
         self._are_conditions = are_conditions
         self._queries: dict[Signature, _Query | str] = {}
         """A text is the reason why the expressions do not bind."""
         self._parts = []
         if len(expressions) > 1 and not are_conditions:
-            self._parts = [Evaluator([expression], now, are_conditions=False) for expression in expressions]
+            self._parts = [
+                Evaluator([expression], now, are_conditions=False, time_zone=time_zone) for expression in expressions
+            ]
 
     def evaluate_columns(self, columns: Mapping[str, InputColumn], count: int) -> Results | None:
         """Evaluate `count` rows of Arrow columns. None: they have mixed types or a row fails, so pass them as lists."""
@@ -165,7 +170,7 @@ class Evaluator:
         option = "where" if self._are_conditions else "compute"
         remedy = "simplify the expression, or lower limits.batch_records"
         try:
-            with engine.open_cursor() as cursor:
+            with engine.open_cursor(self._time_zone) as cursor:
                 yield cursor
         except duckdb.InterruptException:
             raise Permanent(

@@ -70,7 +70,7 @@ def _is_allowed(name: str, callers: tuple[str, ...] = ()) -> bool:
     overloads = _load_catalogue().get(name, [])
     if macros := [overload.definition or "" for overload in overloads if overload.kind == "macro"]:
         return all(_is_pure(node, (*callers, name)) for text in macros for node in iter_nodes(parse_own_tree(text)))
-    # An overload for time zones is only "consistent within a query", but our time zone is fixed.
+    # An overload for time zones is only "consistent within a query", but our time zone is fixed for a run.
     stabilities = {overload.stability for overload in overloads if overload.kind == "scalar"}
     return "CONSISTENT" in stabilities and "VOLATILE" not in stabilities
 

@@ -26,6 +26,7 @@ class ExpressionStep:
     """The expressions of one transform in one run. `now`: the start of the run. Both methods may raise Permanent.
 
     `note_changed`: gets a field, a reason and a number of values. It may get the same values more than once.
+    `time_zone`: the zone in which the expressions are evaluated.
     """
 
     def __init__(
@@ -34,14 +35,25 @@ class ExpressionStep:
         now: dt.datetime,
         cast_input: CastInput,
         note_changed: Callable[[str, str, int], None],
+        time_zone: str,
     ) -> None:
         self._cast_input = cast_input
         self._note_changed = note_changed
         self._names = list(expressions.computed)
         self._aliases = {name for expression in expressions.list_all() for name in expression.aliases}
+        self._reads_clock = any(expression.reads_clock for expression in expressions.list_all())
         self._has_conditions = bool(expressions.conditions)
-        self._filter = Evaluator(expressions.conditions, now, are_conditions=True)
-        self._computation = Evaluator(list(expressions.computed.values()), now, are_conditions=False)
+        self._filter = Evaluator(expressions.conditions, now, are_conditions=True, time_zone=time_zone)
+        self._computation = Evaluator(
+            list(expressions.computed.values()), now, are_conditions=False, time_zone=time_zone
+        )
+
+    def depends_on_zone(self, schema: Schema) -> bool:
+        """Check whether an expression reads the clock, or a field with a time zone."""
+        inputs = {*self._filter.inputs, *self._computation.inputs}
+        return self._reads_clock or any(
+            field.name in inputs and field.type.kind == "timestamp" for field in schema.fields
+        )
 
     def apply_to_table(self, table: pa.Table, schema: Schema) -> tuple[pa.Table, Schema] | None:
         """Return the new table and its schema. None: the batch needs `apply_to_records`."""
