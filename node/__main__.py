@@ -68,13 +68,13 @@ def _run_node(config: Config, flags: NodeFlags) -> int:
     tune_interpreter()
 
     from node.files import CannotStart
-    from node.membership.join_server import JoinFailed
+    from node.mesh.membership.join_server import JoinFailed
+    from node.mesh.transport.base import CannotBind
+    from node.mesh.transport.gate import InsecureLibzmq
     from node.security.join_tokens import BadToken
     from node.security.keys import BadKey
     from node.security.roster import BadRoster
     from node.sites.uplink.startup import prepare_site
-    from node.transport.base import CannotBind
-    from node.transport.gate import InsecureLibzmq
     from state.storage.log import LogDamaged, UnreadableStorage
 
     refusals = (CannotStart, BadKey, BadRoster, BadToken, CannotBind, JoinFailed, InsecureLibzmq, UnreadableStorage)
@@ -115,7 +115,7 @@ async def _serve_until_stopped(
 ) -> int:
     """Run the node, and start it again whenever it needs a new address or boot. Returns the exit code."""
     from node.app import NodeApp
-    from node.membership.own_address import OwnAddress
+    from node.mesh.membership.own_address import OwnAddress
     from node.tuning import MAX_NODE_SWEEP_BLOCKS, freeze_loaded_objects, schedule_garbage_sweeps
 
     own_address = OwnAddress()

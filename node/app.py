@@ -31,18 +31,21 @@ from node.execution.host.roots import build_roots
 from node.files import DataDirectory
 from node.local_node import LocalNode
 from node.logs import get_logger
-from node.membership.bootstrap import StartDecision
-from node.membership.clone_guard import CloneGuard
-from node.membership.clones import ORIGINS_FILE, load_addresses, refuse_clone
-from node.membership.founding import remove_founder_mark
-from node.membership.hints import NetworkHints
-from node.membership.join_client import enroll_with_token
-from node.membership.mdns import MdnsAdvert, MdnsDiscovery
-from node.membership.membership import Membership
-from node.membership.own_address import ADDRESS_CHECK_INTERVAL, OwnAddress, read_host_network
-from node.membership.reachability import AddressCheck, IsolationCheck
-from node.membership.seeds import FormerAddresses, SeedDiscovery
-from node.membership.swim_driver import MembershipConfig, NodeCredentials
+from node.mesh.membership.bootstrap import StartDecision
+from node.mesh.membership.clone_guard import CloneGuard
+from node.mesh.membership.clones import ORIGINS_FILE, load_addresses, refuse_clone
+from node.mesh.membership.founding import remove_founder_mark
+from node.mesh.membership.hints import NetworkHints
+from node.mesh.membership.join_client import enroll_with_token
+from node.mesh.membership.mdns import MdnsAdvert, MdnsDiscovery
+from node.mesh.membership.membership import Membership
+from node.mesh.membership.own_address import ADDRESS_CHECK_INTERVAL, OwnAddress, read_host_network
+from node.mesh.membership.reachability import AddressCheck, IsolationCheck
+from node.mesh.membership.seeds import FormerAddresses, SeedDiscovery
+from node.mesh.membership.swim_driver import MembershipConfig, NodeCredentials
+from node.mesh.transport.base import BULK_HWM, MAX_BULK_BYTES
+from node.mesh.transport.gate import ZapHandler
+from node.mesh.transport.plane import ZmqPlane
 from node.runtime.health import CHECK_INTERVAL, StopConditions
 from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
@@ -51,9 +54,6 @@ from node.security.roster import ROSTER_FILE, Roster
 from node.service import BackgroundTasks, Service, ServiceHost, make_services
 from node.services.catalog import SERVICES
 from node.sites.uplink.startup import build_policy, is_site
-from node.transport.base import BULK_HWM, MAX_BULK_BYTES
-from node.transport.gate import ZapHandler
-from node.transport.plane import ZmqPlane
 from plugins.concurrency import wait_for_event
 from plugins.network.net import NetworkRules
 from plugins.registry import Registry

@@ -13,7 +13,7 @@ from node.api.auth import read_token
 from node.api.certificate import load_tls
 from node.config.config import Config
 from node.files import CannotStart, require_usable_directory
-from node.membership.bootstrap import describe_mesh_mismatch
+from node.mesh.membership.bootstrap import describe_mesh_mismatch
 from node.security.data_keys import DataKeys
 from node.security.join_tokens import BadToken, parse_token
 from node.security.keys import BadKey, read_cluster_key

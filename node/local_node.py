@@ -27,7 +27,7 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.workers.runner import INSTALLED_PLUGINS, Runner
 from node.files import CannotStart, DataDirectory
-from node.membership.bootstrap import JoinOptions, StartDecision, TokenJoiner, decide_startup
+from node.mesh.membership.bootstrap import JoinOptions, StartDecision, TokenJoiner, decide_startup
 from node.runtime.compaction import CompactionPolicy
 from node.runtime.driver import CoreDriver
 from node.runtime.events import EventStream
@@ -55,7 +55,7 @@ from sharding.ownership import OwnershipConfig
 from state.replication.antientropy import FAR_INTERVAL
 
 if TYPE_CHECKING:
-    from node.membership.membership import Membership
+    from node.mesh.membership.membership import Membership
 
 
 class LocalNode(abc.ABC):

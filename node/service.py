@@ -47,7 +47,7 @@ from plugins.registry import Registry
 if TYPE_CHECKING:  # `collect copy` loads neither the HTTP server nor the membership protocol
     from node.api.app import Guard, ResponseHook
     from node.api.route import Route
-    from node.membership.membership import Membership
+    from node.mesh.membership.membership import Membership
 
 log = get_logger(__name__)
 

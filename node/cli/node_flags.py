@@ -91,7 +91,7 @@ def run_setup(flags: NodeFlags, environ: Mapping[str, str]) -> int:
 
 
 def _write_new_key(path: Path) -> int:
-    from node.membership.founding import mark_new_key
+    from node.mesh.membership.founding import mark_new_key
     from node.security.keys import generate_cluster_key
 
     key = generate_cluster_key()
@@ -110,7 +110,7 @@ def _write_new_key(path: Path) -> int:
 
 def _appoint_founder(data: Path) -> int:
     """Let the node of this data directory found its mesh at its next start."""
-    from node.membership.founding import FoundingReason, has_met_members, write_founder_mark
+    from node.mesh.membership.founding import FoundingReason, has_met_members, write_founder_mark
     from node.security.keys import CLUSTER_KEY_FILE
     from node.security.roster import BadRoster
 

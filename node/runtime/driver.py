@@ -14,12 +14,12 @@ from node.core.protocol.effects import Effect, Notice, RunJobs, SavePromises, Se
 from node.core.protocol.jobs import BundleReport, Job, JobKey, JobReport
 from node.core.protocol.messages import BadMessage, ReplicaMessage, UnknownKind
 from node.logs import get_logger
+from node.mesh.transport.base import MessageTooLarge
 from node.runtime.calls import Rpc
 from node.runtime.compaction import CompactionPolicy, Compactor
 from node.runtime.handoff import SlotTransfer
 from node.runtime.promises import LeaseFile
 from node.runtime.storage import Storage
-from node.transport.base import MessageTooLarge
 from plugins.concurrency import cancel_and_wait
 from state.envelope import Writer, chunk_by_size
 from state.replay import LogGap

@@ -34,8 +34,8 @@ from node.execution.host.roots import MARKER, UNMARKED, FolderRoots, fingerprint
 from node.execution.host.secrets import Secrets
 from node.files import FORMAT, FORMAT_PROTOCOL, DataDirectory
 from node.logs import get_logger
-from node.membership.clone_guard import CloneGuard
-from node.membership.clones import ORIGINAL_FILE, describe_clone, save_addresses
+from node.mesh.membership.clone_guard import CloneGuard
+from node.mesh.membership.clones import ORIGINAL_FILE, describe_clone, save_addresses
 from node.problems import build_refusal
 from node.runtime.driver import CoreDriver
 from node.security.keys import BadKey, increment_boot

@@ -22,7 +22,7 @@ from node.spec.problems import SpecProblems, escape_pointer
 from node.spec.tenant_grants import DEFAULT
 
 if TYPE_CHECKING:
-    from node.membership.membership import Membership
+    from node.mesh.membership.membership import Membership
 
 T = TypeVar("T")
 

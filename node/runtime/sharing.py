@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from node.problems import Refused, build_problem, build_refusal
 
 if TYPE_CHECKING:
-    from node.membership.enrollment import Enrollment
-    from node.membership.membership import Membership
+    from node.mesh.membership.enrollment import Enrollment
+    from node.mesh.membership.membership import Membership
 
 T = TypeVar("T")
 SAVE_TIMEOUT = 10.0  # seconds for the disk

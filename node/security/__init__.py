@@ -16,7 +16,7 @@ hash. The *cluster key* is 32 random bytes that every member holds. The key pair
 it, and a newcomer proves that it holds it. It can be replaced while nodes run; the mesh id stays. The *roster*
 lists the public keys of the members. It only grows. Each entry counts the *verdicts* on its node: an odd number
 means revoked. Each one-time join token has a *record*: the hash of its secret, its expiry, and the nodes
-that used it. Members keep all of this equal (`node.membership.roster_sync`), and access tokens too.
+that used it. Members keep all of this equal (`node.mesh.membership.roster_sync`), and access tokens too.
 
 Members are trusted. A malicious member can do whatever a member may until it is revoked. This includes revoking
 others, because no operator signs a verdict. It cannot speak as another node, because CURVE names the sender. It

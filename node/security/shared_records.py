@@ -3,8 +3,8 @@
 A kind of record says how two copies merge. The merge is a lattice join: every holder gets the same records, in whatever
 order and however often copies arrive. A withdrawal stays, so no older copy undoes it.
 
-`SharedRecords` holds all records of one kind, and writes them to a file. `node.membership.roster_sync` sends changes to
-all live members at once, and compares the records with those of a member that was away.
+`SharedRecords` holds all records of one kind, and writes them to a file. `node.mesh.membership.roster_sync` sends
+changes to all live members at once, and compares the records with those of a member that was away.
 
 Records change on the membership loop. Any thread may read them.
 """

@@ -1,7 +1,7 @@
 """Controls which nodes may be members: join tokens, the join key, and revocations.
 
-The changes run on the membership thread, in `node.membership.enrollment`. A node is given by its id, a unique prefix of
-its id, or its name.
+The changes run on the membership thread, in `node.mesh.membership.enrollment`. A node is given by its id, a unique
+prefix of its id, or its name.
 """
 
 from collections.abc import Iterable

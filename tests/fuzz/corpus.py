@@ -9,8 +9,8 @@ from gossip.messages import Ack, Nack, Ping, PingRequest, Sync
 from node.config import config
 from node.core.protocol import messages
 from node.core.protocol.jobs import Job, JobBundle, JobCounts, JobKey
-from node.membership.join_server import Hello, JoinRefusal, Welcome
-from node.membership.roster_sync import EntryUpdate, RosterDigest
+from node.mesh.membership.join_server import Hello, JoinRefusal, Welcome
+from node.mesh.membership.roster_sync import EntryUpdate, RosterDigest
 from node.security.roster import RosterEntry
 from state import envelope
 from state.envelope import Envelope, SegmentId, Writer

@@ -21,9 +21,9 @@ from gossip.identity import NodeId
 from node.config import config
 from node.config.sources import ConfigError
 from node.core.protocol import messages
-from node.membership import join_server as joining
-from node.membership.join_client import _decode_reply
-from node.membership.roster_sync import RosterExchange
+from node.mesh.membership import join_server as joining
+from node.mesh.membership.join_client import _decode_reply
+from node.mesh.membership.roster_sync import RosterExchange
 from node.security import join_tokens, roster
 from node.security.access_tokens import AccessTokens
 from node.spec import schedule, units

@@ -13,7 +13,7 @@ from aiohttp import ClientError, ClientSession
 from collect_node import AsyncClient, ProblemError
 from node.api import access
 from node.app import NodeApp
-from node.membership.roster_sync import RosterSync
+from node.mesh.membership.roster_sync import RosterSync
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.support.waiting import HANG_TIMEOUT, wait_until
 

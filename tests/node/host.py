@@ -20,7 +20,7 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.workers.watchdog import MemoryLimits
 from node.files import DataDirectory
-from node.membership.membership import Membership
+from node.mesh.membership.membership import Membership
 from node.runtime.compaction import CompactionPolicy, Compactor
 from node.runtime.driver import CoreDriver
 from node.runtime.events import EventStream

@@ -17,7 +17,7 @@ from collect_node import AsyncClient
 from collect_node.schema.tasks import TERMINAL, Task
 from node.app import NodeApp
 from node.config.config import KEYS, Config, load_config
-from node.membership import membership
+from node.mesh.membership import membership
 from node.runtime import health
 from node.service import Service
 from node.services.catalog import SERVICES

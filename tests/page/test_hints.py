@@ -4,8 +4,8 @@ from contextlib import closing
 from pathlib import Path
 
 from collect_node import AsyncClient
-from node.membership.hints import ALONE_HINT
-from node.membership.unused import list_uses
+from node.mesh.membership.hints import ALONE_HINT
+from node.mesh.membership.unused import list_uses
 from tests.node.running import RunningNode, wait_until_ready
 from tests.page.browser import NEEDS_BROWSER, launch_chromium, new_tab
 

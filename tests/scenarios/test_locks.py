@@ -11,7 +11,7 @@ from collect_node import ProblemError
 from collect_node.schema.cluster import Lock
 from node.cli.node_flags import parse_flags, run_setup
 from node.core.protocol.leases import ElectorateState, VoterRecord
-from node.membership.founding import FOUNDER_FILE
+from node.mesh.membership.founding import FOUNDER_FILE
 from node.runtime.promises import _load_records
 from tests.scenarios.mesh import Mesh, Node, wait_until
 from tests.support.waiting import NEVER

@@ -12,9 +12,9 @@ from gossip.effects import Contact
 from gossip.identity import NodeId
 from gossip.member import LIVE
 from node.address import get_host
-from node.membership.clone_guard import CloneGuard
-from node.membership.clones import POLL_INTERVAL
-from node.membership.own_address import HostNetwork, OwnAddress
+from node.mesh.membership.clone_guard import CloneGuard
+from node.mesh.membership.clones import POLL_INTERVAL
+from node.mesh.membership.own_address import HostNetwork, OwnAddress
 from tests.sim import checkers
 from tests.sim.disk import RecordId
 from tests.sim.node import SimNode

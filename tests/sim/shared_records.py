@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import structs
 
-from node.membership.roster_sync import RosterExchange, encode_records
+from node.mesh.membership.roster_sync import RosterExchange, encode_records
 from node.security.access_tokens import AccessTokenRecord, AccessTokens
 from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing

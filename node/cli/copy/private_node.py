@@ -41,7 +41,7 @@ from node.execution.jobs.trial import build_trial_job
 from node.execution.pipeline.bookmarks import select_names
 from node.files import DataDirectory
 from node.local_node import LocalNode
-from node.membership.bootstrap import StartDecision
+from node.mesh.membership.bootstrap import StartDecision
 from node.problems import Refused
 from node.runtime.task_logs import TaskLogs
 from node.security.keyring import KeyRing
@@ -58,7 +58,7 @@ from state.commands import Command
 from state.facts import BoundNames, PrunedRunsSummary, merge_fields, split_shard_key
 
 if TYPE_CHECKING:
-    from node.membership.membership import Membership
+    from node.mesh.membership.membership import Membership
 
 INSPECT_TIMEOUT = 900.0
 """Seconds. The plugins have their own, shorter timeouts."""

@@ -57,7 +57,7 @@ Electorates
   At least one of them must have voted before. If no member has ever voted, all begin when they have heard from each
   other and no new member has appeared for a while. The node that founds a mesh begins at once.
 - Being alone never makes a node the founder, because it may only be cut off. A founder has made the key itself, was
-  the first to use a new key, or was appointed by an operator; see `node.membership.founding`.
+  the first to use a new key, or was appointed by an operator; see `node.mesh.membership.founding`.
 
 Adding a node while another is absent
 - A change cannot be confirmed while a member is dead, suspected or stopped. New members would count toward the

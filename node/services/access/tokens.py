@@ -18,7 +18,7 @@ from node.api.route import delete, get, post
 from node.calls import Call, handles
 from node.core.task_view import format_timestamp
 from node.logs import get_logger
-from node.membership.enrollment import Enrollment
+from node.mesh.membership.enrollment import Enrollment
 from node.problems import build_not_found, build_refusal
 from node.runtime.sharing import run_enrollment
 from node.security.access_tokens import NAME_PATTERN, AccessTokenRecord, generate_token, hash_access_token

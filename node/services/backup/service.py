@@ -13,7 +13,7 @@ from node.calls import Call, handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.task_view import format_timestamp
 from node.logs import get_logger
-from node.membership.enrollment import Enrollment
+from node.mesh.membership.enrollment import Enrollment
 from node.problems import build_refusal
 from node.runtime.sharing import run_enrollment
 from node.security.roster import BadRoster

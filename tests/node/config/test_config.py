@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from node.config.config import Address, ConfigError, RootConfig, load_config, read_example_config
-from node.membership.seeds import SeedDiscovery
+from node.mesh.membership.seeds import SeedDiscovery
 
 REPOSITORY = Path(__file__).parents[3]
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.identity import NodeId
-from node.membership.roster_sync import RosterExchange, encode_records
+from node.mesh.membership.roster_sync import RosterExchange, encode_records
 from node.security.join_tokens import (
     EXPIRED_RETENTION,
     MAX_JOIN_TOKENS,

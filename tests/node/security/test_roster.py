@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.identity import Boot, NodeId
-from node.membership.roster_sync import RosterExchange
+from node.mesh.membership.roster_sync import RosterExchange
 from node.security.roster import MAX_BOOT, MAX_ENTRIES, BadRoster, Roster, RosterEntry, decode_roster
 
 KEYS = [bytes([65 + number]) * 40 for number in range(6)]

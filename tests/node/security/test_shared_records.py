@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.membership.roster_sync import RosterDigest, RosterExchange, encode_records
+from node.mesh.membership.roster_sync import RosterDigest, RosterExchange, encode_records
 from node.security.access_tokens import (
     EXPIRED_RETENTION,
     MAX_TOKENS,

@@ -27,7 +27,7 @@ UNUSED_PACKAGES = {
     "aiohttp", "cryptography", "cyclopts", "dns", "duckdb", "prometheus_client", "rich", "structlog", "yaml",
     "zeroconf",
 }  # fmt: skip
-UNUSED_PARTS = ("node.api", "node.app", "node.membership.membership", "node.services.catalog")
+UNUSED_PARTS = ("node.api", "node.app", "node.mesh.membership.membership", "node.services.catalog")
 UNUSED_FEATURES = re.compile(r"(collect_node|node|plugins)\b.*[._](site|migrat|structure)")
 
 pytestmark = [

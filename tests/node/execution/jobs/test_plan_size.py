@@ -6,7 +6,7 @@ import pytest
 
 from collect_node.plugin import Permanent, ShardPlan
 from node.execution.checks.plan_size import check_plan_size
-from node.transport.base import MAX_BULK_BYTES
+from node.mesh.transport.base import MAX_BULK_BYTES
 
 pytestmark = pytest.mark.costly
 

@@ -1,0 +1,283 @@
+"""A plane over ZeroMQ with CURVE: one ROUTER socket binds and receives, another connects and sends.
+
+Each connection has its own routing id, `node#n`, because libzmq aborts the process if a connect repeats a routing
+id that still has a pipe. Do not let peers name themselves: a member could then take another's messages.
+
+ZMQ_IMMEDIATE stays off. With it, libzmq makes the pipe after the handshake and ignores the id given for the
+connect, so the peer could never be addressed (libzmq 4.3.5: each send fails with "host unreachable"). So
+messages for a peer that is down are queued up to the high-water mark and may arrive late. Probes carry a
+sequence number and a deadline.
+
+If a peer refuses this node's key, libzmq ends the session without reconnecting, and sends fail with EHOSTUNREACH. A
+later send dials again, after 0.1 to 5 s.
+"""
+
+import asyncio
+import contextlib
+import errno
+import os
+import random
+import socket
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import zmq
+
+from gossip.identity import NodeId
+from node.address import BadAddress, split_address
+from node.mesh.transport.base import (
+    CONTROL_HWM,
+    MAX_CONTROL_BYTES,
+    Backoff,
+    CannotBind,
+    MessageTooLarge,
+    OnMessage,
+    SocketReader,
+    SyncContext,
+    SyncSocket,
+)
+from node.mesh.transport.gate import MESH_ZAP_DOMAIN
+from node.security.keys import KeyPair, NodeKeys
+from node.security.roster import Roster
+
+CURVE_OVERHEAD = 64  # bytes; 33 in libzmq 4.3.5, which applies the limit to the encrypted message
+MIN_ZERO_COPY_BYTES = 65_536  # bytes; below this, copying costs less than keeping Python's buffer alive
+
+REMEDIES = {
+    errno.EADDRINUSE: "choose another port, or stop the program that uses it",
+    errno.EACCES: "this user may not use that port: choose one from 1024 up",
+}
+REMEDY = "choose an address that this host has"
+
+
+@dataclass(frozen=True, slots=True)
+class SocketLimits:
+    """Limits of a socket. `max_message`: bytes of a message. `hwm`: messages queued for each peer."""
+
+    max_message: int
+    hwm: int
+
+
+def bind_server_socket(
+    context: SyncContext, *, bind: str, pair: KeyPair, domain: bytes, limits: SocketLimits
+) -> SyncSocket:
+    """Return a bound ROUTER socket: a CURVE server in an enforced ZAP domain. Raises CannotBind, BadAddress."""
+    host, port = split_address(bind)
+    socket = context.socket(zmq.ROUTER, socket_class=zmq.Socket)
+    _configure_socket(socket, limits)
+    socket.curve_server = True
+    socket.curve_publickey = pair.public
+    socket.curve_secretkey = pair.secret
+    socket.zap_domain = domain
+    socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
+    socket.ipv6 = ":" in host
+    try:
+        socket.bind(f"tcp://{bind}" if port else f"tcp://{bind.removesuffix(':0')}:*")
+    except zmq.ZMQError as error:
+        socket.close()
+        number = error.errno or 0
+        reason = zmq.strerror(number)
+        remedy = REMEDIES.get(number, REMEDY)
+        raise CannotBind(f"cannot listen on {bind}: {reason}; {remedy} (mesh.bind, --mesh)") from error
+    return socket
+
+
+def get_bound_address(socket: SyncSocket) -> str:
+    endpoint = socket.last_endpoint
+    assert isinstance(endpoint, bytes)
+    return endpoint.rstrip(b"\0").decode().removeprefix("tcp://")
+
+
+def _configure_socket(socket: SyncSocket, limits: SocketLimits) -> None:
+    """Set every option whose default does not suit."""
+    socket.linger = 0
+    socket.maxmsgsize = limits.max_message + CURVE_OVERHEAD
+    socket.sndhwm = socket.rcvhwm = limits.hwm
+    socket.handshake_ivl = 5_000
+    socket.heartbeat_ivl = 5_000
+    socket.heartbeat_timeout = 15_000
+    socket.heartbeat_ttl = 15_000
+    socket.setsockopt(zmq.TCP_MAXRT, 10_000)
+    socket.connect_timeout = 3_000  # otherwise a lost SYN is repeated only after up to 32 s
+    socket.reconnect_ivl = 100
+    socket.reconnect_ivl_max = 5_000
+
+
+@dataclass(slots=True)
+class _Link:
+    address: str
+    route: bytes
+
+
+class ZmqPlane:
+    """Implements `node.mesh.transport.base.Transport`.
+
+    Created and used on one thread. Measured between two processes on two cores, with CURVE: 120,000 messages/s of 1
+    kB, 6,700/s of 50 kB, 880/s (440 MB/s) of 500 kB. To repeat: `python -m tests.node.mesh.transport.throughput`.
+    """
+
+    def __init__(
+        self,
+        context: SyncContext,
+        *,
+        bind: str,
+        keys: NodeKeys,
+        roster: Roster,
+        max_message: int = MAX_CONTROL_BYTES,
+        hwm: int = CONTROL_HWM,
+        on_refused: Callable[[NodeId], None] = lambda _: None,
+    ) -> None:
+        limits = SocketLimits(max_message, hwm)
+        self._roster = roster
+        self._max_message = max_message
+        self._receiver = bind_server_socket(context, bind=bind, pair=keys.pair, domain=MESH_ZAP_DOMAIN, limits=limits)
+        self.bound_address = get_bound_address(self._receiver)
+        self._sender = context.socket(zmq.ROUTER, socket_class=zmq.Socket)
+        _configure_socket(self._sender, limits)
+        self._sender.router_mandatory = True
+        self._sender.curve_publickey = keys.pair.public
+        self._sender.curve_secretkey = keys.pair.secret
+        self._links: dict[NodeId, _Link] = {}
+        self._dialled = 0
+        self._refusals: Backoff[NodeId] = Backoff(first=0.1, limit=5.0, rng=random.Random())
+        self._reader = SocketReader(self._receiver, self._deliver_frame)
+        self._on_message: OnMessage
+        self._on_refused = on_refused
+        """called when a peer has refused this node's key, which is not on the peer's roster (yet)"""
+        self.unlisted_drops = 0
+        """messages dropped because their sender is no longer on the roster"""
+        self._sources: dict[NodeId, tuple[bytes, int]] = {}  # routing id and descriptor of the connection
+        self._unsubscribe: Callable[[], None] = lambda: None
+
+    def start(self, on_message: OnMessage) -> None:
+        self._on_message = on_message
+        self._reader.start()
+        loop = asyncio.get_running_loop()
+
+        def on_roster_changed(ids: frozenset[NodeId]) -> None:
+            """Pass the change on from the thread that made it."""
+            with contextlib.suppress(RuntimeError):  # this loop has ended
+                loop.call_soon_threadsafe(self._disconnect_revoked_nodes, ids)
+
+        self._unsubscribe = self._roster.subscribe(on_roster_changed)
+
+    def send(self, to: NodeId, address: str, payload: bytes) -> bool:
+        if len(payload) > self._max_message:
+            raise MessageTooLarge(f"a message of {len(payload)} bytes; this plane carries up to {self._max_message}")
+        if to not in self._roster.keys:
+            self.disconnect(to)
+            return False
+        link = self._links.get(to)
+        if link is None or link.address != address:
+            link = self._dial_peer(to, address)
+        return link is not None and self._queue_message(to, link, payload)
+
+    def drain(self) -> None:
+        self._reader.drain()
+
+    def disconnect(self, node: NodeId) -> None:
+        if (link := self._links.pop(node, None)) is None:
+            return
+        try:
+            self._sender.disconnect(f"tcp://{link.address}")
+        except zmq.ZMQError as error:
+            if error.errno != errno.ENOENT:  # a refused session has already ended
+                raise
+
+    def close(self) -> None:
+        self._unsubscribe()
+        self._reader.stop()
+        self._links.clear()
+        self._sender.close()
+        self._receiver.close()
+
+    def _queue_message(self, to: NodeId, link: _Link, payload: bytes) -> bool:
+        try:
+            self._sender.send(link.route, zmq.SNDMORE | zmq.NOBLOCK)
+        except zmq.Again:
+            return False
+        except zmq.ZMQError as error:
+            if error.errno != zmq.EHOSTUNREACH:
+                raise
+            self.disconnect(to)  # it has refused this node's key
+            self._refusals.record_failure(to, time.monotonic())
+            self._on_refused(to)
+            return False
+        self._sender.send(payload, zmq.NOBLOCK, copy=len(payload) < MIN_ZERO_COPY_BYTES)
+        return True
+
+    def _dial_peer(self, to: NodeId, address: str) -> _Link | None:
+        """Connect to a node. Returns None if it refused too recently, or if `address`, from others, is invalid.
+
+        A peer with a new address is dialled at once, even if it refused at the old one.
+        """
+        moved = to in self._links
+        if not moved and not self._refusals.is_ready(to, time.monotonic()):
+            return None
+        try:
+            host, _ = split_address(address)
+        except BadAddress:
+            return None
+        for node in [node for node, link in self._links.items() if link.address == address]:
+            self.disconnect(node)  # only one node can be at an address, and libzmq disconnects by address
+        self.disconnect(to)
+        self._dialled += 1
+        link = _Link(address, f"{to}#{self._dialled}".encode())
+        self._sender.ipv6 = ":" in host
+        try:
+            self._sender.curve_serverkey = self._roster.keys[to]
+            self._sender.setsockopt(zmq.CONNECT_ROUTING_ID, link.route)
+            self._sender.connect(f"tcp://{address}")
+        except zmq.ZMQError:  # the host name or the key is not valid
+            return None
+        self._links[to] = link
+        return link
+
+    def _deliver_frame(self, route: bytes, frame: zmq.Frame) -> None:
+        sender = NodeId(str(frame.get("User-Id")))
+        if sender not in self._roster.keys:
+            self.unlisted_drops += 1
+            self._close_inbound_connection(_get_descriptor(frame))
+            return
+        source = self._sources.get(sender)
+        if source is None or source[0] != route:
+            self._sources[sender] = (route, _get_descriptor(frame))
+        self._on_message(sender, frame.bytes)
+
+    def _disconnect_revoked_nodes(self, ids: frozenset[NodeId]) -> None:
+        """End the connections, in both directions, with those of `ids` that are no longer on the roster."""
+        for node in ids:
+            if node not in self._roster.keys:
+                self.disconnect(node)
+                if (source := self._sources.pop(node, None)) is not None:
+                    self._close_inbound_connection(source[1])
+
+    def _close_inbound_connection(self, descriptor: int) -> None:
+        close_connection(descriptor, split_address(self.bound_address)[1])
+
+
+def close_connection(descriptor: int, port: int) -> bool:
+    """End a connection that this process accepted on `port`, given its descriptor. Returns whether it did.
+
+    libzmq has no call for this. It owns the descriptor, may have closed it, and the number may belong to
+    another connection by now. So only a connection on the same port is ended. If that was another
+    member's, the member dials again.
+    """
+    with contextlib.suppress(OSError):
+        duplicate = os.dup(descriptor)
+        try:
+            connection = socket.socket(fileno=duplicate)
+        except OSError:
+            os.close(duplicate)
+            raise
+        with connection:
+            if connection.family in (socket.AF_INET, socket.AF_INET6) and connection.getsockname()[1] == port:
+                connection.shutdown(socket.SHUT_RDWR)
+                return True
+    return False
+
+
+def _get_descriptor(frame: zmq.Frame) -> int:
+    """Return the descriptor of the connection on which the message came."""
+    return int(frame.get(zmq.SRCFD))
