@@ -54,9 +54,9 @@ from node.security.roster import ROSTER_FILE, Roster
 from node.service import BackgroundTasks, Service, ServiceHost, make_services
 from node.services.catalog import SERVICES
 from node.sites.uplink.startup import build_policy, is_site
-from plugins.concurrency import wait_for_event
-from plugins.network.net import NetworkRules
 from plugins.registry import Registry
+from plugins.shared.concurrency import wait_for_event
+from plugins.shared.network.net import NetworkRules
 
 log = get_logger(__name__)
 

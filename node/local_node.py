@@ -49,8 +49,8 @@ from node.service import C, Service, ServiceHost
 from node.services.tasks.roots import inspect_plugin
 from plugins.capabilities import ReadsOffsets
 from plugins.entry_points import read_own_version
-from plugins.network.net import NetworkRules
 from plugins.registry import Registry
+from plugins.shared.network.net import NetworkRules
 from sharding.ownership import OwnershipConfig
 from state.replication.antientropy import FAR_INTERVAL
 

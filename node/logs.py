@@ -10,8 +10,8 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from plugins.options.decoding import MASK
-from plugins.options.masking import REQUEST_TABLES, mask_requests
+from plugins.shared.options.decoding import MASK
+from plugins.shared.options.masking import REQUEST_TABLES, mask_requests
 
 if TYPE_CHECKING:
     import asyncio

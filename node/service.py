@@ -41,8 +41,8 @@ from node.security.access_tokens import AccessTokens
 from node.security.keyring import KeyRing
 from node.security.roster import Roster
 from node.security.shared_records import R, SharedRecords
-from plugins.network.net import NetworkRules
 from plugins.registry import Registry
+from plugins.shared.network.net import NetworkRules
 
 if TYPE_CHECKING:  # `collect copy` loads neither the HTTP server nor the membership protocol
     from node.api.app import Guard, ResponseHook

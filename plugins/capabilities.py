@@ -29,8 +29,8 @@ from collect_node.plugin.capabilities import Capability
 from collect_node.plugin.changes import Alteration
 from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.data import SinkContent
-from plugins.tables.definitions import Definitions
-from plugins.tables.row_marks import (
+from plugins.shared.tables.definitions import Definitions
+from plugins.shared.tables.row_marks import (
     RowCheck,
 )
 
@@ -496,7 +496,10 @@ class ChoosesOptions(Capability):
 
 
 class HandlesFutureTimes(Capability):
-    """The source itself keeps a cursor value in the future from hiding later rows. See `plugins.reading.future`."""
+    """The source itself keeps a cursor value in the future from hiding later rows.
+
+    See `plugins.shared.reading.future`.
+    """
 
 
 @dataclass

@@ -26,7 +26,7 @@ from collect_node.schema.spec import NO_SOURCE
 from plugins import maturity
 from plugins.capabilities import BUFFER_SINK, CONVERSION_TRANSFORM
 from plugins.entry_points import rank_entry_point, read_all_entry_points, read_name_and_version
-from plugins.options.decoding import build_schema, find_nearest_name
+from plugins.shared.options.decoding import build_schema, find_nearest_name
 
 BASES: dict[str, type[Plugin]] = {"source": Source, "sink": Sink, "transform": Transform}
 """The kinds of plugins, as the API and the wire name them, and their base classes."""

@@ -19,7 +19,7 @@ from node.spec.model import RequestBody
 from node.spec.problems import SpecProblems, find_closest_word
 from node.spec.toml import parse_toml
 from node.spec.units import parse_amounts
-from plugins.tables.names import check_patterns
+from plugins.shared.tables.names import check_patterns
 
 S = TypeVar("S", bound=msgspec.Struct)
 

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from plugins.files.stores.address import locate_server
 from plugins.files.stores.schemes import get_store_option
-from plugins.network.net import NetworkRules
+from plugins.shared.network.net import NetworkRules
 
 
 def find_host(table: Mapping[str, Any]) -> str | None:

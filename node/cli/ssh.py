@@ -20,7 +20,13 @@ from collect_node.schema.connections import SshTunnel
 from node.cli.failures import CommandError, UsageError
 from node.cli.text_files import read_text_file
 from plugins.files.stores.sftp import parse_sftp_url
-from plugins.network.tunnel import ISOLATED_OPTIONS, SSH_TIMEOUT, explain_ssh_error, parse_host_keys, parse_private_key
+from plugins.shared.network.tunnel import (
+    ISOLATED_OPTIONS,
+    SSH_TIMEOUT,
+    explain_ssh_error,
+    parse_host_keys,
+    parse_private_key,
+)
 
 if TYPE_CHECKING:
     from asyncssh import SSHKey

@@ -37,7 +37,7 @@ from node.remote import sink_calls
 from node.remote.session_calls import MAX_SESSION_BYTES, CloseSession, ExchangeSession, OpenSession, SessionOutput
 from node.remote.sink_calls import RefusedRecord, SentBatch, SinkReply, SinkRequest
 from node.remote.streams import FrameReader, encode_frame
-from plugins.encoding.batches import decode_builtins
+from plugins.shared.encoding.batches import decode_builtins
 
 KEEP_ALIVE_SECONDS = 5.0
 """A session ends after a minute without a call, and a source may be silent for longer. The answer tells an idle job

@@ -18,8 +18,8 @@ from collect_node.plugin.capabilities import Capability
 from collect_node.plugin.faults import NO_FAULT, Fault
 from node.core.protocol.jobs import JobCounts
 from plugins.capabilities import HasReferences, RunsSql, TracksNewestRows
-from plugins.encoding.batches import decode_batch, decode_builtins, encode_batch, encode_builtins
-from plugins.encoding.encoded import EncodedBatch
+from plugins.shared.encoding.batches import decode_batch, decode_builtins, encode_batch, encode_builtins
+from plugins.shared.encoding.encoded import EncodedBatch
 
 MAX_MESSAGE_BYTES = (1 << 32) - 1
 """Members of a mesh trust each other, so this is only what the length of a frame can express."""

@@ -10,7 +10,7 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.nesting import check_packed_depth
 from node.calls import Ask
 from node.remote.session_calls import ReadSession
-from plugins.encoding.limits import MAX_VALUES, count_packed_values
+from plugins.shared.encoding.limits import MAX_VALUES, count_packed_values
 
 M = TypeVar("M")
 InterruptibleWait = Callable[[Callable[[], Awaitable[bytes]]], Awaitable[bytes | None]]

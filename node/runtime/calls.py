@@ -20,7 +20,7 @@ from node.core.protocol import messages
 from node.core.protocol.messages import RpcResponse
 from node.logs import get_logger
 from node.problems import Refused, build_refusal
-from plugins.concurrency import cancel_and_wait
+from plugins.shared.concurrency import cancel_and_wait
 from sharding.slots import get_region, make_slot
 
 log = get_logger(__name__)

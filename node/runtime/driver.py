@@ -20,7 +20,7 @@ from node.runtime.compaction import CompactionPolicy, Compactor
 from node.runtime.handoff import SlotTransfer
 from node.runtime.promises import LeaseFile
 from node.runtime.storage import Storage
-from plugins.concurrency import cancel_and_wait
+from plugins.shared.concurrency import cancel_and_wait
 from state.envelope import Writer, chunk_by_size
 from state.replay import LogGap
 from state.replication.messages import Append, Resend, Send, SendSnapshot, WriteSettled

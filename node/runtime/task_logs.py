@@ -20,8 +20,8 @@ from node.core.task_view import format_timestamp
 from node.logs import get_logger
 from node.problems import Refused, build_refusal
 from node.runtime.task_log_file import FUNCTION, GAP, MAX_RUN_BYTES, LineQuery, LoggedRun, LogLine, TaskLogFile
-from plugins.output_lines import FUNCTION_OUTPUT
-from plugins.tables.scopes import name_main_task
+from plugins.shared.output_lines import FUNCTION_OUTPUT
+from plugins.shared.tables.scopes import name_main_task
 from sharding.ids import parse_task_id
 
 log = get_logger(__name__)

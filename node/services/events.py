@@ -30,7 +30,7 @@ from node.problems import Refused
 from node.runtime.calls import NoAnswer, Rpc
 from node.runtime.events import EventStream, StreamEvent
 from node.service import Service, ServiceHost
-from plugins.concurrency import cancel_and_wait
+from plugins.shared.concurrency import cancel_and_wait
 
 LOCAL_EVENT_KINDS = ("member", "settings", "settings-conflict", "reset")
 """Kinds of events that each node generates on its own. They are not passed on."""

@@ -37,7 +37,7 @@ from node.remote.session_calls import (
 from node.runtime.calls import NoAnswer
 from node.service import Service, ServiceHost
 from node.spec.effective import decode_spec
-from plugins.concurrency import TaskSet
+from plugins.shared.concurrency import TaskSet
 
 T = TypeVar("T")
 POLL_SECONDS = 10.0

@@ -12,7 +12,7 @@ from collect_node.platform.paths import to_native_path, to_slashes
 from collect_node.plugin import System
 from node.systems import load_systems
 from plugins.files.stores.schemes import STORE_OPTIONS
-from plugins.tables.names import ALL_SCHEMAS
+from plugins.shared.tables.names import ALL_SCHEMAS
 from plugins.traits import TRAITS, get_traits
 
 STANDARD_STREAM = "-"

@@ -67,8 +67,8 @@ from node.spec.streams import has_stream_keys
 from node.spec.tenant_grants import DEFAULT, UPSTREAM, restrict_context
 from node.spec.units import parse_amounts
 from plugins.capabilities import BUFFER_SINK
-from plugins.options.decoding import classify_validation_error
 from plugins.registry import Registry
+from plugins.shared.options.decoding import classify_validation_error
 
 S = TypeVar("S", bound=msgspec.Struct)
 T = TypeVar("T")

@@ -28,9 +28,9 @@ from node.spec.problems import redact_value
 from node.spec.tenant_grants import DEFAULT, UPSTREAM
 from node.systems import load_systems
 from plugins.files.stores.schemes import STORE_OPTIONS, get_store_option
-from plugins.options.credential_names import Certainty, is_credential, rate_credential
-from plugins.options.decoding import OptionErrors, decode_options, list_recipients, list_routed_hosts
 from plugins.registry import PluginRegistry
+from plugins.shared.options.credential_names import Certainty, is_credential, rate_credential
+from plugins.shared.options.decoding import OptionErrors, decode_options, list_recipients, list_routed_hosts
 from plugins.traits import TRAITS
 
 CONNECTION_KEYS = frozenset({"connection", "connection_url"})

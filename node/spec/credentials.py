@@ -8,7 +8,7 @@ from urllib.parse import parse_qsl, urlsplit
 from collect_node.plugin.remedies import Phrase
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.problems import SpecProblems
-from plugins.options.credential_names import Certainty, is_credential, rate_credential
+from plugins.shared.options.credential_names import Certainty, is_credential, rate_credential
 
 MIN_KEY_LENGTH = 16
 """Characters. In the address of a web page, a shorter value of `key` is an id or a search term."""

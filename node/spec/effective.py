@@ -23,7 +23,7 @@ from collect_node.schema.spec import (
     TaskSpec,
 )
 from plugins.capabilities import BUFFER_SINK
-from plugins.options.decoding import build_converter
+from plugins.shared.options.decoding import build_converter
 from plugins.traits import get_traits
 from state.coverage import Interval, find_gaps
 from state.facts import CommandFact, Fact, RunFact, SubmitPart

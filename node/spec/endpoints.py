@@ -8,7 +8,7 @@ from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import Task, TaskEndpoint
 from node.systems import load_systems
-from plugins.tables.names import ALL_SCHEMAS
+from plugins.shared.tables.names import ALL_SCHEMAS
 from plugins.traits import TRAITS
 
 _PLUGIN_TITLES = {

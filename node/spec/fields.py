@@ -7,7 +7,7 @@ from collect_node.plugin import Transform
 from collect_node.plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE
 from collect_node.schema.spec import PluginTable
 from node.spec.problems import SpecProblems, redact_value
-from plugins.options.decoding import decode_options
+from plugins.shared.options.decoding import decode_options
 
 FIELD_OPTIONS = ("key", "partition", "columns", "types")
 """The options of sinks that name fields. In `partition`, a time unit may follow the name."""

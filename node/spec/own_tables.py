@@ -18,7 +18,7 @@ from node.spec.streams import fill_stream_name, get_stream_label
 from node.spec.target_templates import MARK
 from node.systems import load_systems
 from plugins.registry import Registry
-from plugins.tables.names import ALL_SCHEMAS, DEFAULT_SCHEMAS, split_name
+from plugins.shared.tables.names import ALL_SCHEMAS, DEFAULT_SCHEMAS, split_name
 
 OWN_TABLES = "would write into the tables that the source"
 _PORTS = {"postgres": 5432, "postgresql": 5432, "mysql": 3306, "mariadb": 3306}

@@ -36,7 +36,8 @@ from node.spec.problems import IGNORED_OPTION, MASK, SpecProblems, describe_type
 from node.spec.stream_sources import has_endpoints
 from node.spec.streams import has_stream_keys
 from node.spec.tenant_grants import UPSTREAM, explain_grant, get_tenant_folder, owns_secret
-from plugins.options.decoding import (
+from plugins.registry import Registry, UnknownPlugin
+from plugins.shared.options.decoding import (
     HOST_REMEDY,
     OptionErrors,
     check_recipients,
@@ -44,7 +45,6 @@ from plugins.options.decoding import (
     list_recipients,
     list_secrets,
 )
-from plugins.registry import Registry, UnknownPlugin
 
 MAX_CHECKED_FILES = 100
 """Files that a submit checks when a pattern matches many."""

@@ -11,7 +11,7 @@ from typing import Any
 
 from collect_node.schema.tasks import ProblemItem
 from node.problems import MAX_ERRORS, build_validation_error
-from plugins.options.credential_names import Certainty, rate_credential
+from plugins.shared.options.credential_names import Certainty, rate_credential
 
 MASK = "***"
 IGNORED_OPTION = "ignored"

@@ -3,7 +3,7 @@
 import re
 
 from collect_node.schema.spec import StreamSpec, TaskSpec
-from plugins.tables.names import list_matching_patterns
+from plugins.shared.tables.names import list_matching_patterns
 
 _WILDCARDS = re.compile(r"[*?]|\[.+?\]")
 

@@ -13,7 +13,7 @@ from node.spec.connections import make_connection_key
 from node.spec.own_tables import OWN_TABLES, explain_own_tables, writes_into_source
 from node.spec.plugins import SINK_MODES, PluginChecker
 from node.spec.problems import SpecProblems, escape_pointer
-from plugins.tables.names import check_patterns
+from plugins.shared.tables.names import check_patterns
 from plugins.traits import TRAITS, get_traits
 
 _NEVER_PUBLISHED = (

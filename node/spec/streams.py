@@ -30,9 +30,9 @@ from node.spec.stream_patterns import is_stream_pattern, list_stream_rules
 from node.spec.stream_sources import build_stream_source, has_endpoints, list_defining_options, omits_endpoint
 from node.spec.target_templates import build_sample_source
 from plugins.capabilities import BUFFER_SINK, ReadsOffsets
-from plugins.options.decoding import OptionErrors, decode_options
 from plugins.registry import PluginRegistry, Registry
-from plugins.tables.names import ALL_SCHEMAS, list_matching_patterns, matches_name
+from plugins.shared.options.decoding import OptionErrors, decode_options
+from plugins.shared.tables.names import ALL_SCHEMAS, list_matching_patterns, matches_name
 from plugins.traits import get_traits
 from state.facts import SinkSettings, StreamPlan
 

@@ -15,9 +15,9 @@ from urllib.parse import quote
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.hosts import InvalidHost, has_parent_segment, parse_hosts
 from collect_node.schema.spec import PluginTable
-from plugins.options.decoding import list_routed_hosts
-from plugins.options.texts import ValuePath, walk_texts
-from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
+from plugins.shared.options.decoding import list_routed_hosts
+from plugins.shared.options.texts import ValuePath, walk_texts
+from plugins.shared.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
 from plugins.traits import get_traits
 
 Scalar = str | int | float | bool

@@ -22,7 +22,7 @@ from node.spec.credentials import has_url_password, list_url_credentials
 from node.spec.problems import suggest_closest_word
 from node.spec.stream_sources import build_stream_source, has_endpoints, list_endpoint_names, list_stream_options
 from node.spec.target_templates import MARK, Scalar, SourceRenderer, TemplateError, list_used_fields
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 
 MAX_TARGETS = 1_000_000
 MAX_LOGS = 64

@@ -20,7 +20,7 @@ from node.targets.logs import add_saved_names, read_checkpoint, read_identity
 from node.targets.scope import enter_target
 from node.targets.states import read_table_state
 from node.targets.store import TargetStore
-from plugins.tables.scopes import add_scope_to_key
+from plugins.shared.tables.scopes import add_scope_to_key
 from state.facts import StreamPlan
 
 

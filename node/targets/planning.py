@@ -21,7 +21,7 @@ from node.targets.moves import count_allowed_moves
 from node.targets.scope import TARGETS_PER_NODE
 from node.targets.slots import require_free_slots
 from node.targets.store import TargetStore
-from plugins.tables.scopes import hash_scope
+from plugins.shared.tables.scopes import hash_scope
 
 LIST_TIMEOUT = 900.0
 """Seconds."""

@@ -19,7 +19,7 @@ from node.targets.model import ListedTarget, TargetStatus
 from node.targets.scope import enter_scope
 from node.targets.slots import release_target
 from node.targets.store import TargetStore, open_scopes
-from plugins.tables.names import JOURNAL_TABLE
+from plugins.shared.tables.names import JOURNAL_TABLE
 
 MAX_PAGE_BYTES = 700 << 10
 """A page travels in one message, and the cursor of a Python function may have 64 KiB."""

@@ -13,7 +13,7 @@ from node.execution.host.plugin_context import RateLimiter
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.target_list import render_spec
 from node.spec.targets import Target
-from plugins.tables.scopes import make_scope_task_id
+from plugins.shared.tables.scopes import make_scope_task_id
 
 TARGETS_PER_NODE = 16
 """The targets that a node runs at once, unless the task has `limits.concurrency`."""

@@ -32,7 +32,7 @@ from node.targets.planning import TARGETS_PER_SHARD, hash_list
 from node.targets.runs import TargetRun
 from node.targets.store import TargetStore
 from node.targets.warnings import TargetWarnings
-from plugins.tables.scopes import hash_scope
+from plugins.shared.tables.scopes import hash_scope
 from state.facts import MAX_TARGET_ERRORS, TargetTotals, Totals
 
 SLOW_FAILURE = 10.0

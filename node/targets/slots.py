@@ -16,7 +16,7 @@ from node.targets.model import ListedTarget, TargetStatus
 from node.targets.scope import enter_scope, enter_target
 from node.targets.store import TargetStore
 from plugins.capabilities import CountsSlots, FreeSlots, require_capability
-from plugins.tables.scopes import make_scope_task_id
+from plugins.shared.tables.scopes import make_scope_task_id
 
 SYNC_INTERVAL = 2.0
 """Seconds between two times that a shard which follows logs reads the stored list, and saves its statuses."""

@@ -12,8 +12,8 @@ from node.execution.pipeline.bookmarks import hash_parts
 from node.spec.streams import has_placeholder
 from node.targets.model import ListedTarget, TargetStatus
 from plugins.capabilities import SCOPE_DIGESTS, KeepsScopes, ScopePart, require_capability
-from plugins.network.net import is_command
-from plugins.tables.scopes import hash_scope
+from plugins.shared.network.net import is_command
+from plugins.shared.tables.scopes import hash_scope
 
 _decode_listing = msgspec.json.Decoder(ListedTarget).decode
 _decode_status = msgspec.json.Decoder(TargetStatus).decode

@@ -26,7 +26,7 @@ from collect_node.plugin.faults import LOCAL_FAULT
 from collect_node.plugin.options import AnySecret, about
 from collect_node.plugin.remedies import Phrase
 from plugins.bridges.rotation import ConfigWatcher
-from plugins.output_lines import MAX_LINE_LENGTH, OutputLines, find_level, remove_colours
+from plugins.shared.output_lines import MAX_LINE_LENGTH, OutputLines, find_level, remove_colours
 
 CONFIG_FILE = "config.json"
 MANIFEST_COMMAND = "source-declarative-manifest"

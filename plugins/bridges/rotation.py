@@ -13,8 +13,8 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import PluginContext
-from plugins.concurrency import wait_for_event
-from plugins.options.texts import ValuePath, walk_texts
+from plugins.shared.concurrency import wait_for_event
+from plugins.shared.options.texts import ValuePath, walk_texts
 
 POLL_INTERVAL = 0.05
 """Seconds between two looks at the config file."""

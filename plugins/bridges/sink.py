@@ -19,7 +19,7 @@ from collect_node.plugin import AppendSink, Checkpoint, PluginContext, Position
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, about
 from plugins.bridges.process import Invocation, ProgramOptions, ProgramProcess
-from plugins.tables.scopes import name_main_task
+from plugins.shared.tables.scopes import name_main_task
 
 PART_PLACEHOLDER = b"{part}"
 

@@ -40,8 +40,8 @@ from collect_node.plugin.options import about
 from plugins.bridges.process import CheckConfig, Invocation, ProgramOptions, ProgramProcess
 from plugins.bridges.rotation import REFRESH_TOKEN
 from plugins.http.body import decode_json
-from plugins.reading.states import ProgramCheckpoint, load_checkpoint
-from plugins.records import messages
+from plugins.shared.reading.states import ProgramCheckpoint, load_checkpoint
+from plugins.shared.records import messages
 
 MAX_STATE_BYTES = 256 << 10
 """Bytes. A state is part of a fact, and no fact may be larger than 1 MiB."""

@@ -28,8 +28,8 @@ from collect_node.plugin.options import about
 from collect_node.plugin.packing import ValueCodec
 from collect_node.plugin.values import to_json_value
 from collect_node.schema.channel import FrameKind
-from plugins.reading.selection import RecordFilter, build_record_filter, check_field_exists
-from plugins.records.json_batches import convert_inferred_fields
+from plugins.shared.reading.selection import RecordFilter, build_record_filter, check_field_exists
+from plugins.shared.records.json_batches import convert_inferred_fields
 
 MANIFEST = "manifest.json"
 POLL_INTERVAL = 0.01

@@ -70,8 +70,8 @@ from plugins.changes.log import (
     Truncate,
 )
 from plugins.changes.stops import DELIVERY_CODE, UNMASKED_CODE, TableStops
-from plugins.options.decoding import find_nearest_name, suggest_nearest_name
-from plugins.records.messages import to_idle_seconds
+from plugins.shared.options.decoding import find_nearest_name, suggest_nearest_name
+from plugins.shared.records.messages import to_idle_seconds
 
 WINDOW_SECONDS = 0.2
 WINDOW_EVENTS = 25_000

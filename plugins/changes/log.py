@@ -11,7 +11,7 @@ from collect_node.plugin.changes import Alteration, ChangePosition, Renames, Tab
 from collect_node.plugin.faults import CHANGES_LOST, Fault
 from collect_node.plugin.remedies import Rerun, SetOption
 from plugins.changes.stops import StopsTables
-from plugins.tables.names import INTERNAL_PREFIX, matches_name
+from plugins.shared.tables.names import INTERNAL_PREFIX, matches_name
 
 
 class Change(NamedTuple):

@@ -16,7 +16,7 @@ from collect_node.plugin.tables import (
     merge_fields,
 )
 from plugins.clickhouse.connection import Connection, quote_name, quote_text
-from plugins.tables.names import INTERNAL_PREFIX
+from plugins.shared.tables.names import INTERNAL_PREFIX
 
 MARK = "collect-node"
 """The comment of the tables that the sink has created, and the start of its comments on columns."""

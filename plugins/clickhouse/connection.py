@@ -18,8 +18,8 @@ from collect_node.plugin.options import InvalidOption, Secret, about, check_driv
 from collect_node.plugin.remedies import THE_URL
 from collect_node.schema.connections import TlsFiles
 from plugins.clickhouse.system import SYSTEM
-from plugins.network.net import explain_certificate_error, get_route, resolve_host
-from plugins.network.tls import build_plain_scheme_error, create_client_context
+from plugins.shared.network.net import explain_certificate_error, get_route, resolve_host
+from plugins.shared.network.tls import build_plain_scheme_error, create_client_context
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -63,8 +63,8 @@ from plugins.clickhouse.tables import (
     find_storage,
     refuse_user_table,
 )
-from plugins.options.kinds import LOGIN
-from plugins.tables.names import INTERNAL_PREFIX
+from plugins.shared.options.kinds import LOGIN
+from plugins.shared.tables.names import INTERNAL_PREFIX
 
 _REPAIR_ATTEMPTS = 5
 """Each commit of the running task makes a repair begin again."""

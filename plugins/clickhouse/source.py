@@ -35,10 +35,10 @@ from plugins.clickhouse.columns import (
 from plugins.clickhouse.connection import ClickHouseOptions, Connection, quote_name, quote_text
 from plugins.clickhouse.state import VERSIONS
 from plugins.clickhouse.tables import find_storage
-from plugins.options.decoding import suggest_nearest_name
-from plugins.options.kinds import LOGIN
-from plugins.reading.snapshots import hash_columns, require_planned_columns
-from plugins.tables.names import INTERNAL_PREFIX
+from plugins.shared.options.decoding import suggest_nearest_name
+from plugins.shared.options.kinds import LOGIN
+from plugins.shared.reading.snapshots import hash_columns, require_planned_columns
+from plugins.shared.tables.names import INTERNAL_PREFIX
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -17,7 +17,7 @@ from collect_node.plugin.evolution import SchemaEvolution
 from plugins.clickhouse.columns import Table, choose_field, choose_shared_field, format_column, format_type, unwrap_type
 from plugins.clickhouse.state import DELETED, DURABLE, VERSION, VERSIONS
 from plugins.clickhouse.tables import StagedWrite, TablePreparer
-from plugins.tables.names import INTERNAL_PREFIX
+from plugins.shared.tables.names import INTERNAL_PREFIX
 
 if TYPE_CHECKING:
     import pyarrow as pa

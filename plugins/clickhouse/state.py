@@ -25,7 +25,7 @@ from collect_node.plugin.journal import Journal
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from plugins.clickhouse.columns import MARK, describe_tables, format_column
 from plugins.clickhouse.connection import Connection, quote_name, quote_text
-from plugins.tables.names import INTERNAL_PREFIX
+from plugins.shared.tables.names import INTERNAL_PREFIX
 
 STATE = f"{INTERNAL_PREFIX}state"
 VERSION = f"{INTERNAL_PREFIX}version"

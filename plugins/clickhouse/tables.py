@@ -48,8 +48,8 @@ from plugins.clickhouse.state import (
     Transfer,
     build_view,
 )
-from plugins.tables.names import INTERNAL_PREFIX
-from plugins.tables.scopes import is_shared_owner, name_shared_owner
+from plugins.shared.tables.names import INTERNAL_PREFIX
+from plugins.shared.tables.scopes import is_shared_owner, name_shared_owner
 
 
 @dataclasses.dataclass

@@ -7,10 +7,10 @@ from collect_node.plugin import Type
 from collect_node.plugin.types import NULL
 from plugins.duckdb import types
 from plugins.duckdb.session import Session
+from plugins.shared.tables.definitions import Definitions
+from plugins.shared.tables.names import ALL_SCHEMAS
 from plugins.sql.catalog import build_definitions
 from plugins.sql.database import PLACEHOLDER, Database
-from plugins.tables.definitions import Definitions
-from plugins.tables.names import ALL_SCHEMAS
 
 
 async def read_definitions(db: Database, session: Session, schema: str | None, table: str | None) -> Definitions:

@@ -17,6 +17,8 @@ from plugins.duckdb import types as duckdb_types
 from plugins.duckdb.definitions import read_definitions
 from plugins.duckdb.file import quote_text
 from plugins.duckdb.session import ArrowParameter, Session, bind_parameters, fetch_result
+from plugins.shared.tables.definitions import Definitions
+from plugins.shared.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
 from plugins.sql.database import (
     PLACEHOLDER,
     STATE_MARKER,
@@ -46,8 +48,6 @@ from plugins.sql.database import (
 )
 from plugins.sql.url import ConnectionSettings, Dialect
 from plugins.sql.values import describe_decimal
-from plugins.tables.definitions import Definitions
-from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -8,7 +8,7 @@ from pathlib import Path
 from plugins.files.writing.commits import OWNER_FILE, WORK_SUFFIX
 from plugins.files.writing.manifest import MANIFEST_FILE
 from plugins.files.writing.scope_list import SCOPES_FOLDER
-from plugins.tables.scopes import is_shared_owner
+from plugins.shared.tables.scopes import is_shared_owner
 
 __all__ = ["MANIFEST_FILE", "NO_PARTS", "WORK_SUFFIX", "is_table_of_targets", "locate_parts", "remove_work_folders"]
 

@@ -13,7 +13,7 @@ from plugins.http.echo import EchoFilter
 from plugins.http.fetch import HttpRequest, HttpResponse, fetch_response, limit_response_size
 from plugins.http.session import require_session, throttle_request
 from plugins.http.sign_in import Auth, Credentials, get_auth_session
-from plugins.options.masking import mask_text
+from plugins.shared.options.masking import mask_text
 
 _PLAIN_PATH = re.compile(r"[\w.:-]*")
 

@@ -16,8 +16,8 @@ from yarl import URL
 
 from collect_node.platform.sockets import enable_keepalive
 from collect_node.plugin.hosts import normalize_host
-from plugins.network.net import NetworkRules, Route, require_valid_host
-from plugins.network.tls import build_plain_scheme_error, create_client_context
+from plugins.shared.network.net import NetworkRules, Route, require_valid_host
+from plugins.shared.network.tls import build_plain_scheme_error, create_client_context
 
 CONNECT_TIMEOUT = 10.0
 """Seconds to connect."""

@@ -16,8 +16,8 @@ from yarl import URL
 
 from collect_node.plugin import PluginContext
 from plugins.http.fetch import HttpResponse
-from plugins.options.decoding import MASK
-from plugins.options.masking import MIN_LENGTH, MIN_LENGTH_IN_DATA, mask_text, may_contain_secret
+from plugins.shared.options.decoding import MASK
+from plugins.shared.options.masking import MIN_LENGTH, MIN_LENGTH_IN_DATA, mask_text, may_contain_secret
 
 
 class EchoFilter:

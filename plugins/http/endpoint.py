@@ -27,7 +27,7 @@ from plugins.http.records import PageContent, extract_content, split_items
 from plugins.http.sign_in import Credentials
 from plugins.http.template import TemplateValues, render_params, render_template, render_url
 from plugins.http.urls import parse_url, remove_params, resolve_link, set_params
-from plugins.options.decoding import MASK
+from plugins.shared.options.decoding import MASK
 
 PAST_END_STATUSES = frozenset({400, 416, 422})
 """Some APIs return these statuses, or 404, past the last page."""

@@ -29,9 +29,9 @@ from plugins.http.body import (
 )
 from plugins.http.session import MAX_REDIRECTS
 from plugins.http.urls import resolve_link
-from plugins.network.net import explain_connection_error
-from plugins.options.credential_names import Certainty, rate_credential
-from plugins.options.masking import MIN_LENGTH_IN_DATA, mask_text
+from plugins.shared.network.net import explain_connection_error
+from plugins.shared.options.credential_names import Certainty, rate_credential
+from plugins.shared.options.masking import MIN_LENGTH_IN_DATA, mask_text
 
 if TYPE_CHECKING:
     import aiohttp

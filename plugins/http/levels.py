@@ -13,13 +13,13 @@ from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from typing import Any, NamedTuple
 
 from collect_node.plugin import CollectError, Dropped, Permanent
-from plugins.concurrency import cancel_and_wait
 from plugins.http.endpoint import ApiPage, EndpointReader
 from plugins.http.fetch import HttpResponse
 from plugins.http.paging import PageState, RepeatGuard
 from plugins.http.selector import Selector
 from plugins.http.session import MAX_CONNECTIONS
 from plugins.http.template import TemplateValues
+from plugins.shared.concurrency import cancel_and_wait
 
 NOT_FOUND_CODES = frozenset({"http-404", "http-410"})
 DEFAULT_CONCURRENCY = 5

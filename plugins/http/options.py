@@ -30,7 +30,7 @@ from plugins.http.template import (
     find_unknown_formats,
     find_unknown_placeholder,
 )
-from plugins.records.formats import check_layouts
+from plugins.shared.records.formats import check_layouts
 
 MAX_RESPONSE_BYTES = 1 << 30
 """Bytes of a response. It is held in memory as a whole."""

@@ -51,7 +51,7 @@ from plugins.http.records import PageContent
 from plugins.http.selector import Selector, is_truthy
 from plugins.http.template import PAGING_PLACEHOLDERS
 from plugins.http.urls import resolve_link
-from plugins.options.decoding import MASK
+from plugins.shared.options.decoding import MASK
 
 PageState = dict[str, Any]
 

@@ -20,7 +20,7 @@ from collect_node.plugin import Batch, CollectContext, Dropped, Record, ordering
 from collect_node.plugin.faults import CHANGED_LATER
 from collect_node.plugin.ordering import get_column
 from collect_node.plugin.spelling import spell_like
-from plugins.reading import future, selection
+from plugins.shared.reading import future, selection
 
 
 class TimeFilter:

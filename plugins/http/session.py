@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, cast
 
 from collect_node.plugin import Permanent, PluginContext, Retryable
 from collect_node.plugin.context import Permit
-from plugins.network.net import NetworkRules
+from plugins.shared.network.net import NetworkRules
 
 if TYPE_CHECKING:
     import aiohttp

@@ -36,7 +36,7 @@ from collect_node.plugin.options import (
 from plugins.http.answer import check_selector, classify_response
 from plugins.http.fetch import HttpRequest, HttpResponse
 from plugins.http.selector import Selector
-from plugins.options.decoding import MASK
+from plugins.shared.options.decoding import MASK
 
 Send = Callable[[HttpRequest], Awaitable[HttpResponse]]
 

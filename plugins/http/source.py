@@ -49,8 +49,8 @@ from plugins.http.options import HttpOptions, parse_origin
 from plugins.http.paging import PageState
 from plugins.http.selection import TimeFilter, format_timestamp
 from plugins.http.template import TemplateValues, find_placeholders, render_template
-from plugins.reading.future import MAX_CLOCK_SKEW, MAX_UTC_OFFSET, has_zone, is_ahead, is_unix_time_ahead
-from plugins.reading.selection import slice_range
+from plugins.shared.reading.future import MAX_CLOCK_SKEW, MAX_UTC_OFFSET, has_zone, is_ahead, is_unix_time_ahead
+from plugins.shared.reading.selection import slice_range
 
 DONE: PageState = {"done": True}
 NEEDS_CHOICES = "needs a version after 3.1.0"

@@ -18,9 +18,9 @@ from collect_node.plugin import Permanent, ordering
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.times import EPOCH
 from plugins.http.urls import SAFE_IN_SEGMENT
-from plugins.options.decoding import find_nearest_name
-from plugins.options.texts import walk_texts
-from plugins.records.formats import EPOCHS, compile_layout
+from plugins.shared.options.decoding import find_nearest_name
+from plugins.shared.options.texts import walk_texts
+from plugins.shared.records.formats import EPOCHS, compile_layout
 
 PLACEHOLDER_NAMES = ("cursor", "now", "offset", "page", "parent", "record", "records", "since", "token", "until")
 PAGING_PLACEHOLDERS = ("page", "offset", "cursor")

@@ -10,13 +10,13 @@ from yarl import URL
 
 from collect_node.plugin import Permanent, PluginContext, Retryable
 from collect_node.plugin.remedies import Phrase
-from plugins.credentials.aws import sign_request
 from plugins.files.stores.bucket import S3
 from plugins.http.answer import classify_response
 from plugins.http.client import HttpClient
 from plugins.http.fetch import HttpRequest, HttpResponse
 from plugins.http.sign_in import Credentials
 from plugins.iceberg.options import IcebergCatalog
+from plugins.shared.credentials.aws import sign_request
 
 REQUEST_SECONDS = 60
 MAX_METADATA_BYTES = 256 << 20

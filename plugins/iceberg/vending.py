@@ -11,11 +11,11 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Permanent, PluginContext
 from collect_node.plugin.context import AwsKeys
-from plugins.credentials.renewal import Issued, Renewable
 from plugins.files.stores.bucket import S3
 from plugins.iceberg.files import normalize_location
 from plugins.iceberg.options import name_table
 from plugins.iceberg.rest import RestSession
+from plugins.shared.credentials.renewal import Issued, Renewable
 
 _STAGED_SCHEMA = {"type": "struct", "fields": [{"id": 1, "name": "id", "type": "long", "required": False}]}
 

@@ -42,7 +42,7 @@ from plugins.kafka.debezium_decoder import ChangeEvent, DebeziumDecoder, EventLa
 from plugins.kafka.debezium_merging import GAP_CODE, MergedReader, Tombstone, TopicItem
 from plugins.kafka.debezium_omitted import KnownValues, fill_omitted_values
 from plugins.kafka.registry import RegistryOptions, SchemaRegistry, UnreadableMessage
-from plugins.options.kinds import LOGIN
+from plugins.shared.options.kinds import LOGIN
 
 POLL_SECONDS = 0.2
 SAMPLE_MESSAGES = 1000

@@ -14,8 +14,8 @@ from collect_node.plugin.hosts import is_allowed_host, normalize_host
 from collect_node.plugin.remedies import THE_URL
 from plugins.kafka.options import KafkaOptions, build_client_config
 from plugins.kafka.resolver import attach_brokers
-from plugins.network.net import NetworkRules, explain_certificate_error, get_route, is_command, resolve_host
-from plugins.options.decoding import find_nearest_name
+from plugins.shared.network.net import NetworkRules, explain_certificate_error, get_route, is_command, resolve_host
+from plugins.shared.options.decoding import find_nearest_name
 
 if TYPE_CHECKING:
     from confluent_kafka import Consumer, KafkaError, Producer

@@ -15,7 +15,7 @@ from collect_node.plugin.values import convert_value
 from plugins.kafka import debezium_names as names
 from plugins.kafka.debezium_columns import convert_avro_schema, describe_column, parse_row
 from plugins.kafka.registry import HEADER_BYTES, SchemaRegistry, UnreadableMessage, is_avro, read_avro_record
-from plugins.records.avro import AvroSchema
+from plugins.shared.records.avro import AvroSchema
 
 Order = tuple[int, int]
 """When the connector has made an event, in nanoseconds, and its position in the log of the database."""

@@ -13,7 +13,7 @@ from collect_node.plugin import Columns, Field, Permanent, Record, Rejected, Sch
 from collect_node.plugin.types import NULL, Type, widen_type
 from collect_node.plugin.values import infer_type
 from plugins.kafka.registry import NO_REGISTRY, SchemaRegistry, UnreadableMessage, is_avro, read_avro_record
-from plugins.records.messages import decode_message
+from plugins.shared.records.messages import decode_message
 
 MIN_AVRO_MESSAGES = 10
 """So many messages in a row do not look like Avro by chance. Without a registry, they would all be dead letters."""

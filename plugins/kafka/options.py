@@ -11,7 +11,7 @@ from collect_node.plugin.remedies import THE_URL
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.connections import TlsFiles
 from plugins.kafka.system import SYSTEM
-from plugins.network.tls import build_plain_scheme_error, create_client_context
+from plugins.shared.network.tls import build_plain_scheme_error, create_client_context
 
 TOPIC_NAME = re.compile(r"(?!\.\.?$)[A-Za-z0-9._-]{1,249}")
 """The names that Kafka allows."""

@@ -14,7 +14,7 @@ from plugins.http.client import HttpClient
 from plugins.http.fetch import HttpRequest
 from plugins.http.sign_in import Auth, Credentials
 from plugins.kafka.options import KafkaOptions
-from plugins.records.avro import AvroSchema
+from plugins.shared.records.avro import AvroSchema
 
 MAGIC = b"\0"
 HEADER_BYTES = 5

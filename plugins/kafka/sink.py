@@ -48,8 +48,8 @@ from plugins.kafka.options import TOPIC_NAME, KafkaOptions
 from plugins.kafka.state import Key, StateTopic, StoredPosition
 from plugins.kafka.topics import BROKER_DEFAULT, TopicRules, count_partitions, create_topic, read_topic_rules
 from plugins.kafka.transactions import MessagesRefused, TransactionalWriter
-from plugins.options.kinds import LOGIN
-from plugins.records.json_batches import to_json_batch
+from plugins.shared.options.kinds import LOGIN
+from plugins.shared.records.json_batches import to_json_batch
 
 MAX_TRANSACTION_BYTES = 16 << 20
 """A commit is due when its messages have this size."""

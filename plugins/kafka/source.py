@@ -38,8 +38,8 @@ from plugins.kafka.metadata import MetadataFields, Property
 from plugins.kafka.offsets import TopicOffsets, TopicRange, choose_range, plan_shards
 from plugins.kafka.reader import OffsetReader
 from plugins.kafka.registry import NO_REGISTRY, RegistryOptions, SchemaRegistry, is_avro
-from plugins.options.kinds import LOGIN
-from plugins.records.messages import MessageFormat
+from plugins.shared.options.kinds import LOGIN
+from plugins.shared.records.messages import MessageFormat
 
 if TYPE_CHECKING:
     from confluent_kafka import Message

@@ -63,9 +63,9 @@ from plugins.lakes.state import (
     name_writer,
 )
 from plugins.lakes.table import LakeSinkOptions, LakeTable, Snapshot
-from plugins.options.kinds import STORE_ACCESS
-from plugins.tables.names import JOURNAL_TABLE
-from plugins.tables.scopes import name_shared_owner
+from plugins.shared.options.kinds import STORE_ACCESS
+from plugins.shared.tables.names import JOURNAL_TABLE
+from plugins.shared.tables.scopes import name_shared_owner
 
 if TYPE_CHECKING:
     from plugins.lakes.publishing import TablePublisher

@@ -23,8 +23,8 @@ from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from plugins.files.stores import address
 from plugins.files.stores.store import FileStore
 from plugins.lakes.table import LakeSourceOptions, LakeTable, Snapshot
-from plugins.options.kinds import STORE_ACCESS
-from plugins.tables.names import decode_folder_name
+from plugins.shared.options.kinds import STORE_ACCESS
+from plugins.shared.tables.names import decode_folder_name
 
 if TYPE_CHECKING:
     import pyarrow as pa

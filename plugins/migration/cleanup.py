@@ -8,9 +8,9 @@ from collect_node.plugin import Permanent
 from plugins.migration.guards import remove_guards
 from plugins.migration.record import RECORD_TABLE, MigrationRecord, RecordTable, is_postgresql
 from plugins.postgresql.slot import ReplicationSlot
+from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.sql.database import STATE_SCHEMA, Database
 from plugins.structure.building import get_sqlstate
-from plugins.tables.names import INTERNAL_PREFIX
 
 _POSTGRESQL_OBJECTS = """
 SELECT format('DROP %s IF EXISTS %s', CASE type WHEN 'statistics object' THEN 'statistics' ELSE type END, identity)

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 from collect_node.plugin import Permanent
 from plugins.migration.record import is_postgresql
+from plugins.shared.tables.names import matches_name
 from plugins.sql.database import Database
 from plugins.structure.catalog import read_catalog
 from plugins.structure.inventory import choose_schema, is_own_table
-from plugins.tables.names import matches_name
 
 _POSTGRESQL = """
 SELECT nspname::text, relation::text, kind, name::text, md5(coalesce(definition, '')) FROM (

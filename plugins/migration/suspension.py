@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from collect_node.plugin import Permanent
 from plugins.migration.record import MigrationRecord, RecordTable, SuspendedRule, is_postgresql
 from plugins.mysql.dialect import Mysql
+from plugins.shared.tables.names import ALL_SCHEMAS
 from plugins.sql.database import PLACEHOLDER, Database
 from plugins.structure.plan import Finding, StructurePlan, TablePair
-from plugins.tables.names import ALL_SCHEMAS
 
 _POSTGRESQL_RULES = f"""
 WITH named AS (SELECT to_regclass(name) AS root FROM unnest({PLACEHOLDER}::text[]) AS name),

@@ -17,9 +17,9 @@ from collect_node.plugin.changes import CHANGE, ChangePosition, TableState
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.values import to_json_value
 from plugins.changes.log import CatalogChange, Change, Commit, LogSource
-from plugins.concurrency import cancel_and_wait
 from plugins.migration.record import is_postgresql
 from plugins.mysql.position import BinlogPosition
+from plugins.shared.concurrency import cancel_and_wait
 from plugins.sql.database import Database, TableName, group_rows, split_tables
 from plugins.sql.reading.small_tables import describe_tables
 

@@ -48,7 +48,7 @@ from plugins.mongodb.values import (
     split_page,
     to_position,
 )
-from plugins.options.kinds import LOGIN
+from plugins.shared.options.kinds import LOGIN
 
 EVENTS_PER_READ = 2000
 BYTES_PER_READ = 4 << 20

@@ -15,7 +15,7 @@ from collect_node.plugin.faults import LOCAL_FAULT
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url
 from collect_node.plugin.remedies import THE_URL, Rerun
 from plugins.mongodb.system import SYSTEM
-from plugins.network.net import (
+from plugins.shared.network.net import (
     Route,
     SocketOpener,
     describe_os_error,
@@ -24,9 +24,9 @@ from plugins.network.net import (
     is_command,
     resolve_host,
 )
-from plugins.network.tls import create_client_context, join_client_files
-from plugins.options.decoding import suggest_nearest_name
-from plugins.tables.names import INTERNAL_PREFIX
+from plugins.shared.network.tls import create_client_context, join_client_files
+from plugins.shared.options.decoding import suggest_nearest_name
+from plugins.shared.tables.names import INTERNAL_PREFIX
 
 if TYPE_CHECKING:
     from pymongo import AsyncMongoClient

@@ -2,8 +2,8 @@
 
 The bound is the highest value of the cursor field at planning time, in the order of `collect_node.plugin.ordering`.
 BSON orders values differently: by type first, and text without regard to what it means. Documents above the bound were
-written during the run, and the next run collects them. `plugins.reading.boundary` explains what happens to those at the
-bound.
+written during the run, and the next run collects them. `plugins.shared.reading.boundary` explains what happens to those
+at the bound.
 """
 
 from collections.abc import AsyncIterator, Callable
@@ -16,9 +16,9 @@ from collect_node.plugin import Batch, Record, Rejected, Since, ordering
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.queries import MongoFilter, match_range_superset
 from plugins.mongodb.values import decode_documents
-from plugins.reading import future
-from plugins.reading.boundary import BoundaryRows, KeyGroup, find_future_limit
-from plugins.reading.future import HighestValue
+from plugins.shared.reading import future
+from plugins.shared.reading.boundary import BoundaryRows, KeyGroup, find_future_limit
+from plugins.shared.reading.future import HighestValue
 
 _TEXT_TYPES = ["string", "binData"]
 """BSON types whose highest value the server cannot tell."""

@@ -42,7 +42,7 @@ from plugins.mongodb.upserts import (
 )
 from plugins.mongodb.values import RAW_OPTIONS
 from plugins.mongodb.verify import has_other_writer, refuse_case_twin
-from plugins.tables.names import INTERNAL_PREFIX
+from plugins.shared.tables.names import INTERNAL_PREFIX
 
 KEY_INDEX = "collect_key"
 TRANSACTION_WRITES = 10_000

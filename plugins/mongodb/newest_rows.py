@@ -1,4 +1,4 @@
-"""Stores and looks up the marks of a collection; see `plugins.tables.row_marks`.
+"""Stores and looks up the marks of a collection; see `plugins.shared.tables.row_marks`.
 
 They are in the task's document of `_collect_tasks`: in `marks`, and by shard in `candidates`.
 """
@@ -17,7 +17,7 @@ from plugins.mongodb.connection import Collection
 from plugins.mongodb.copies import list_bson_forms
 from plugins.mongodb.incremental import find_present_maximum
 from plugins.mongodb.scopes import TASKS
-from plugins.tables.row_marks import (
+from plugins.shared.tables.row_marks import (
     PUBLISHED_MARKS,
     RowCheck,
     RowMark,

@@ -24,7 +24,7 @@ from plugins.mongodb.staging import POSITIONS, RUNS, match_run
 from plugins.mongodb.upserts import Upsert, build_upsert, match_key
 from plugins.mongodb.values import RAW_OPTIONS
 from plugins.mongodb.verify import is_collection_shared, read_history, record_deletions
-from plugins.tables.names import INTERNAL_PREFIX
+from plugins.shared.tables.names import INTERNAL_PREFIX
 
 KEYS = f"{INTERNAL_PREFIX}keys"
 

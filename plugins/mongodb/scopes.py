@@ -14,8 +14,8 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.context import Scope
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.values import RAW_OPTIONS
-from plugins.tables.names import INTERNAL_PREFIX
-from plugins.tables.scopes import name_main_task, name_shared_owner
+from plugins.shared.tables.names import INTERNAL_PREFIX
+from plugins.shared.tables.scopes import name_main_task, name_shared_owner
 
 TASKS = f"{INTERNAL_PREFIX}tasks"
 SOURCE_ID = "_source_id"

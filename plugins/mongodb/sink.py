@@ -81,9 +81,9 @@ from plugins.mongodb.newest_rows import CollectionMarks
 from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, open_bookmarks, publish_run
 from plugins.mongodb.types import NATIVE, OBJECT_ID, DocumentEncoder, check_type_name, choose_bson_field
 from plugins.mongodb.upserts import Upsert, UpsertTarget, build_upsert, find_existing
-from plugins.options.kinds import LOGIN
-from plugins.tables.buffer import BufferedBatch, WriteBuffer
-from plugins.tables.row_marks import (
+from plugins.shared.options.kinds import LOGIN
+from plugins.shared.tables.buffer import BufferedBatch, WriteBuffer
+from plugins.shared.tables.row_marks import (
     RowCheck,
     RowMark,
     mark_newest_rows,

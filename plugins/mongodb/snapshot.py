@@ -11,7 +11,7 @@ from typing import Any
 from bson import Timestamp
 
 from plugins.mongodb.connection import Collection
-from plugins.reading.snapshots import ShardSnapshot, SnapshotLost
+from plugins.shared.reading.snapshots import ShardSnapshot, SnapshotLost
 
 MAJORITY_WAIT_MS = 5000
 """Milliseconds to wait until a majority of the replica set has reached the cluster time."""

@@ -57,11 +57,11 @@ from plugins.mongodb.values import (
     read_document_size,
     to_position,
 )
-from plugins.options.kinds import LOGIN
-from plugins.reading.boundary import BoundaryRows, BoundaryState, find_future_limit, plan_boundary
-from plugins.reading.future import HighestValue
-from plugins.reading.selection import RecordFilter, build_record_filter, check_field_exists, slice_range
-from plugins.reading.snapshots import ShardSnapshot, SnapshotOption, assign_snapshot, read_shard, wants_snapshot
+from plugins.shared.options.kinds import LOGIN
+from plugins.shared.reading.boundary import BoundaryRows, BoundaryState, find_future_limit, plan_boundary
+from plugins.shared.reading.future import HighestValue
+from plugins.shared.reading.selection import RecordFilter, build_record_filter, check_field_exists, slice_range
+from plugins.shared.reading.snapshots import ShardSnapshot, SnapshotOption, assign_snapshot, read_shard, wants_snapshot
 
 MAX_SHARDS = 1024
 SAMPLES_PER_SHARD = 20

@@ -21,7 +21,7 @@ from collect_node.plugin.tables import DELETED_AT, check_added_values
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.scopes import SOURCE_ID, TASKS, match_scope
 from plugins.mongodb.values import JSON_OPTIONS, RAW_OPTIONS
-from plugins.tables.names import INTERNAL_PREFIX
+from plugins.shared.tables.names import INTERNAL_PREFIX
 
 FIELDS = f"{INTERNAL_PREFIX}fields"
 KEYS_PER_QUERY = 2000

@@ -14,10 +14,10 @@ from collections.abc import Iterator
 from typing import Self
 
 from collect_node.plugin import Permanent, Retryable
-from plugins.concurrency import wait_for_event
 from plugins.mysql.binlog_charsets import read_collations
 from plugins.mysql.binlog_events import BinlogEvent, EventParser, Rows
 from plugins.mysql.dialect import Mysql
+from plugins.shared.concurrency import wait_for_event
 from plugins.sql.database import PLACEHOLDER, close_on_error
 
 MAX_QUEUED_BYTES = 8 << 20

@@ -6,9 +6,9 @@ from typing import Any
 
 from plugins.mysql import types
 from plugins.mysql.statements import unquote_name
+from plugins.shared.tables.definitions import Definitions
 from plugins.sql.catalog import build_definitions
 from plugins.sql.database import PLACEHOLDER, Database, Row
-from plugins.tables.definitions import Definitions
 
 
 async def read_definitions(db: Database, schema: str | None, table: str | None, *, is_mariadb: bool) -> Definitions:

@@ -30,9 +30,10 @@ from plugins.mysql import types as mysql_types
 from plugins.mysql.definitions import read_definitions
 from plugins.mysql.time_zones import format_zone, identify_zone
 from plugins.mysql.types import MAX_SCALE
-from plugins.network.tunnel import TunnelLoop
-from plugins.reading.snapshots import SnapshotLost
-from plugins.records.mysql_json import respell_numbers
+from plugins.shared.network.tunnel import TunnelLoop
+from plugins.shared.reading.snapshots import SnapshotLost
+from plugins.shared.records.mysql_json import respell_numbers
+from plugins.shared.tables.definitions import Definitions
 from plugins.sql.catalog import END_OF_TABLE, split_columns
 from plugins.sql.coercion import ValueCheck, build_fraction_check
 from plugins.sql.database import (
@@ -76,7 +77,6 @@ from plugins.sql.values import (
     to_base64,
     trim_fraction,
 )
-from plugins.tables.definitions import Definitions
 
 BINARY_CHARSET = 63
 """The character set of columns that hold bytes."""

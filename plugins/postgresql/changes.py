@@ -68,7 +68,6 @@ from plugins.changes.log import (
     build_gap_error,
 )
 from plugins.changes.packing import pack_definition, unpack_definition
-from plugins.concurrency import cancel_and_wait
 from plugins.postgresql import catalog as postgresql_catalog
 from plugins.postgresql import pgoutput
 from plugins.postgresql.catalog import CatalogTable
@@ -92,14 +91,15 @@ from plugins.postgresql.visibility import (
     wait_for_primary,
     wait_for_writers,
 )
-from plugins.reading.row_security import HIDDEN_ROWS
+from plugins.shared.concurrency import cancel_and_wait
+from plugins.shared.reading.row_security import HIDDEN_ROWS
+from plugins.shared.tables.definitions import describe_omitted_tables
+from plugins.shared.tables.names import ALL_SCHEMAS, qualify_name, split_name
 from plugins.sql.connection import connect_database
 from plugins.sql.database import PLACEHOLDER, Column, Database, close_on_error
 from plugins.sql.reading import relation
 from plugins.sql.reading.change_source import SqlChangesOptions, SqlChangeSource
 from plugins.sql.reading.relation import Relation
-from plugins.tables.definitions import describe_omitted_tables
-from plugins.tables.names import ALL_SCHEMAS, qualify_name, split_name
 
 EVENTS_PER_READ = 1000
 BYTES_PER_READ = 1 << 20

@@ -1,10 +1,10 @@
 """Reads the columns and the other objects of all tables with one statement."""
 
 from plugins.postgresql import types
+from plugins.shared.tables.definitions import Definitions
+from plugins.shared.tables.names import ALL_SCHEMAS
 from plugins.sql.catalog import build_definitions
 from plugins.sql.database import PLACEHOLDER, Database
-from plugins.tables.definitions import Definitions
-from plugins.tables.names import ALL_SCHEMAS
 
 
 async def read_definitions(db: Database, schema: str | None, table: str | None) -> Definitions:

@@ -24,7 +24,6 @@ from collect_node.plugin.text_times import has_zone
 from collect_node.plugin.time_zones import UTC
 from collect_node.plugin.types import Field, Type
 from collect_node.plugin.values import ZERO_DATE
-from plugins.network.tunnel import TunnelLoop
 from plugins.postgresql import copy as postgresql_copy
 from plugins.postgresql import descriptions
 from plugins.postgresql import types as postgresql_types
@@ -45,7 +44,10 @@ from plugins.postgresql.session import (
 from plugins.postgresql.snapshot import ImportedSnapshot, export_snapshot
 from plugins.postgresql.survey import survey_tables
 from plugins.postgresql.wire import parse_type_modifiers, record_messages
-from plugins.reading import row_security
+from plugins.shared.network.tunnel import TunnelLoop
+from plugins.shared.reading import row_security
+from plugins.shared.tables.definitions import Definitions
+from plugins.shared.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
 from plugins.sql.coercion import ValueCheck, build_fraction_check
 from plugins.sql.database import (
     ALIAS,
@@ -93,8 +95,6 @@ from plugins.sql.values import (
     shorten_float32,
     to_base64,
 )
-from plugins.tables.definitions import Definitions
-from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
 
 if TYPE_CHECKING:
     import pyarrow as pa

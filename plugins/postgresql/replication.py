@@ -10,8 +10,8 @@ import struct
 from collections import deque
 
 from collect_node.plugin import CollectError, Retryable
-from plugins.concurrency import wait_for_event
 from plugins.postgresql.dialect import Postgresql
+from plugins.shared.concurrency import wait_for_event
 
 MAX_QUEUED_BYTES = 8 << 20
 """The server is not read while this much waits to be decoded."""

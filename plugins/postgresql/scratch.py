@@ -7,8 +7,8 @@ the commit, so no other session sees them, and a crash leaves none behind.
 import hashlib
 import secrets
 
+from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.sql.database import PLACEHOLDER, STATE_SCHEMA, Database, TableName
-from plugins.tables.names import INTERNAL_PREFIX
 
 _TEMPORARY_SCHEMA = "pg_temp"
 _CHOOSE_SCHEMA = f"""

@@ -17,7 +17,7 @@ import zlib
 from collections.abc import AsyncIterator
 
 from collect_node.plugin import Permanent
-from plugins.reading.snapshots import SnapshotLost
+from plugins.shared.reading.snapshots import SnapshotLost
 from plugins.sql.database import PLACEHOLDER, Connect, Database, JoinedSnapshot
 
 POOLER_WAIT = 3.0

@@ -15,7 +15,7 @@ from collect_node.client.rows import is_frame, normalize_row, to_mapping
 from collect_node.plugin import Batch, CollectContext, Permanent, Record, Schema
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.types import Field
-from plugins.reading.states import ProgramCheckpoint
+from plugins.shared.reading.states import ProgramCheckpoint
 
 MAX_STATE_BYTES = 64 << 10
 MAX_HELD_ROWS = 100_000

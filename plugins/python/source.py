@@ -25,8 +25,8 @@ from collect_node.plugin.local_faults import may_be_local
 from collect_node.plugin.options import AnySecret, InvalidOption, about
 from plugins.python.call import FunctionCall, select_arguments
 from plugins.python.segments import RowsDiffer, RowSegments
-from plugins.reading.states import ProgramCheckpoint, load_checkpoint
-from plugins.records.json_batches import convert_inferred_fields
+from plugins.shared.reading.states import ProgramCheckpoint, load_checkpoint
+from plugins.shared.records.json_batches import convert_inferred_fields
 from plugins.transforms.function_code import REFERENCE, REFERENCE_FORMS
 from plugins.transforms.function_output import FunctionOutput
 from plugins.transforms.function_threads import submit_call

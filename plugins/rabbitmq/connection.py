@@ -11,9 +11,9 @@ from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryabl
 from collect_node.plugin.context import Network
 from collect_node.plugin.options import Secret, about, check_driver_url, require_package
 from collect_node.plugin.remedies import THE_URL
-from plugins.network.net import Route, explain_certificate_error, get_route, resolve_host
-from plugins.network.tls import build_plain_scheme_error, create_client_context
 from plugins.rabbitmq.system import SYSTEM
+from plugins.shared.network.net import Route, explain_certificate_error, get_route, resolve_host
+from plugins.shared.network.tls import build_plain_scheme_error, create_client_context
 
 if TYPE_CHECKING:
     from aiormq.abc import AbstractChannel, AbstractConnection

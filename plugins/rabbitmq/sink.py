@@ -12,9 +12,9 @@ from collect_node.plugin import AppendSink, Batch, Checkpoint, PluginContext, Re
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import about
 from collect_node.plugin.runs import encode_position
-from plugins.options.kinds import LOGIN
 from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, RabbitConnection, RabbitOptions, translate_amqp_errors
-from plugins.records.messages import fill_key_template
+from plugins.shared.options.kinds import LOGIN
+from plugins.shared.records.messages import fill_key_template
 
 MAX_UNCONFIRMED = 500
 """Messages that wait for a confirmation together."""

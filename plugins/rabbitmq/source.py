@@ -25,9 +25,9 @@ from collect_node.plugin import (
     Stream,
 )
 from collect_node.plugin.options import Idle, about
-from plugins.options.kinds import LOGIN
 from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, RabbitConnection, RabbitOptions, translate_amqp_errors
-from plugins.records.messages import CONNECTED, MessageFormat, decode_message
+from plugins.shared.options.kinds import LOGIN
+from plugins.shared.records.messages import CONNECTED, MessageFormat, decode_message
 
 if TYPE_CHECKING:
     from aiormq.abc import DeliveredMessage

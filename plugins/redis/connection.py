@@ -15,10 +15,10 @@ from collect_node.plugin.errors import NOT_ADMITTED, READ_ONLY
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import Secret, about, check_driver_url
 from collect_node.plugin.remedies import THE_URL
-from plugins.network.net import Route, explain_certificate_error, get_route, resolve_host
-from plugins.network.tls import build_plain_scheme_error, create_client_context
-from plugins.options.kinds import LOGIN
 from plugins.redis.system import SYSTEM
+from plugins.shared.network.net import Route, explain_certificate_error, get_route, resolve_host
+from plugins.shared.network.tls import build_plain_scheme_error, create_client_context
+from plugins.shared.options.kinds import LOGIN
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis

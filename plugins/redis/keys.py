@@ -11,8 +11,8 @@ import msgspec
 
 from collect_node.plugin import Batch, CollectContext, Dropped, Effect, Record, Rejected, Schema, Stream
 from collect_node.plugin.options import about
-from plugins.records.messages import decode_message
 from plugins.redis.connection import Client, RedisBaseSource, RedisOptions, build_decoder, decode_fields
+from plugins.shared.records.messages import decode_message
 
 END_POSITION = "end"
 """The position after the last page."""

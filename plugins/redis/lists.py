@@ -14,8 +14,8 @@ from typing import Annotated, Any, Literal
 
 from collect_node.plugin import Batch, CollectContext, PluginContext, Position, Rejected, Stream
 from collect_node.plugin.options import Idle, about
-from plugins.records.messages import CONNECTED, MessageFormat, decode_message, to_idle_seconds
 from plugins.redis.connection import CancellationWatch, Client, RedisBaseSource, RedisOptions, decode_value
+from plugins.shared.records.messages import CONNECTED, MessageFormat, decode_message, to_idle_seconds
 
 MOVE_BATCH_SIZE = 1000
 """Elements that are moved together."""

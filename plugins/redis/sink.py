@@ -40,10 +40,10 @@ from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin.runs import encode_position, is_same_position
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
-from plugins.options.kinds import LOGIN
-from plugins.records.messages import PLACEHOLDER, fill_key_template
 from plugins.redis.connection import Client, RedisConnection, RedisOptions, decode_fields, decode_value, encode_fields
-from plugins.tables.buffer import BufferedBatch, WriteBuffer
+from plugins.shared.options.kinds import LOGIN
+from plugins.shared.records.messages import PLACEHOLDER, fill_key_template
+from plugins.shared.tables.buffer import BufferedBatch, WriteBuffer
 
 if TYPE_CHECKING:
     from redis.asyncio.client import Pipeline

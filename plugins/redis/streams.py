@@ -13,7 +13,6 @@ import msgspec
 
 from collect_node.plugin import Batch, CollectContext, Dropped, Record, Schema, Stream
 from collect_node.plugin.options import Idle, about
-from plugins.records.messages import to_idle_seconds
 from plugins.redis.connection import (
     CancellationWatch,
     Client,
@@ -23,6 +22,7 @@ from plugins.redis.connection import (
     decode_fields,
     decode_value,
 )
+from plugins.shared.records.messages import to_idle_seconds
 
 POLL_INTERVAL = 1.0
 """Seconds to wait for new entries before checking again."""

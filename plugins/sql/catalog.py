@@ -4,9 +4,9 @@ import functools
 from collections.abc import Callable, Iterable, Sequence
 
 from collect_node.plugin import Field, Type
+from plugins.shared.tables.definitions import STANDALONE_KINDS, DatabaseObject, Definitions
+from plugins.shared.tables.names import ALL_SCHEMAS
 from plugins.sql.database import Column, Database, Row
-from plugins.tables.definitions import STANDALONE_KINDS, DatabaseObject, Definitions
-from plugins.tables.names import ALL_SCHEMAS
 
 END_OF_TABLE = "_collect_end_of_table"
 """The column that follows those of each table, in a SELECT that describes many."""

@@ -19,9 +19,10 @@ from collect_node.plugin.options import (
     about,
     report_ignored,
 )
-from plugins.network.net import get_route, is_command, resolve_host
-from plugins.options.kinds import LOGIN
-from plugins.reading.row_security import AllowHiddenRows
+from plugins.shared.network.net import get_route, is_command, resolve_host
+from plugins.shared.options.kinds import LOGIN
+from plugins.shared.reading.row_security import AllowHiddenRows
+from plugins.shared.tables.names import ALL_SCHEMAS
 from plugins.sql.database import Database
 from plugins.sql.pool import SCOPE_LINGER, ConnectionPool
 from plugins.sql.server import ServerDatabase
@@ -37,7 +38,6 @@ from plugins.sql.url import (
     load_dialects,
     parse_database_url,
 )
-from plugins.tables.names import ALL_SCHEMAS
 
 COMMAND_CONNECT_TIMEOUT = 10
 """Seconds to connect while a user waits. A server of another kind may never answer."""

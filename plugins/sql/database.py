@@ -26,9 +26,9 @@ from collect_node.grouping import chunk_by_count, group_pairs
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from collect_node.plugin.time_zones import UTC
 from collect_node.plugin.types import NULL, Field, Type
+from plugins.shared.tables.definitions import Definitions
+from plugins.shared.tables.names import ALL_SCHEMAS, qualify_name, split_name
 from plugins.sql.coercion import ValueCheck, build_fraction_check
-from plugins.tables.definitions import Definitions
-from plugins.tables.names import ALL_SCHEMAS, qualify_name, split_name
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -198,7 +198,7 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TableSurvey(msgspec.Struct, kw_only=True):
-    """The tables of all schemas. Their names are qualified; see `plugins.tables.names`.
+    """The tables of all schemas. Their names are qualified; see `plugins.shared.tables.names`.
 
     `tables`: those to copy, with their estimated row counts. `extension_tables`: for each extension, its tables. They
     are left out, unless `user_rows` has a subquery that selects the rows which the user has added.

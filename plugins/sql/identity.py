@@ -3,9 +3,9 @@
 import contextlib
 
 from collect_node.plugin import PluginContext
-from plugins.network.endpoint_errors import blame_endpoint
+from plugins.shared.network.endpoint_errors import blame_endpoint
+from plugins.shared.tables.names import ALL_SCHEMAS, split_name
 from plugins.sql.connection import connect_database
-from plugins.tables.names import ALL_SCHEMAS, split_name
 
 
 async def is_same_table(source: PluginContext, sink: PluginContext, names: tuple[str, str], schema: str | None) -> bool:

@@ -16,7 +16,7 @@ import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from typing import NamedTuple
 
-from plugins.concurrency import TaskSet
+from plugins.shared.concurrency import TaskSet
 from plugins.sql.database import Database, build_lock_wait_error
 
 MAX_CONNECTIONS = 8

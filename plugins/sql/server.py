@@ -21,7 +21,7 @@ from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.errors import READ_ONLY
 from collect_node.plugin.faults import Fault
 from collect_node.plugin.remedies import Remedy, format_remedy
-from plugins.network.net import explain_certificate_error
+from plugins.shared.network.net import explain_certificate_error
 from plugins.sql.database import Database
 from plugins.sql.pool import ConnectionPool, PooledConnection
 from plugins.sql.url import ConnectionSettings

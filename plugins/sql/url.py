@@ -17,8 +17,8 @@ from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.types import Field
 from collect_node.schema.connections import TlsFiles
 from plugins.entry_points import read_entry_points
-from plugins.network.net import CA_REMEDY, DIRECT, Route, describe_os_error, explain_certificate_error
-from plugins.network.tls import load_tls_files
+from plugins.shared.network.net import CA_REMEDY, DIRECT, Route, describe_os_error, explain_certificate_error
+from plugins.shared.network.tls import load_tls_files
 from plugins.sql.database import (
     ALIAS,
     Database,
@@ -270,7 +270,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
     `renewed_password`: takes the place of `password`, if that comes from a command.
     `route`: the SSH tunnel and the TLS files of a named connection.
     `replication`: the connection will read the server's log. `alert`: tells the user that a file is locked.
-    `allow_hidden_rows`: row-level security may hide rows; see `plugins.reading.row_security`.
+    `allow_hidden_rows`: row-level security may hide rows; see `plugins.shared.reading.row_security`.
     `excludes_child_rows`: the rows of tables that inherit from a sink's table are not its own; they have their copies.
     """
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Field, JsonText, Permanent, Record, Schema, Type, types
 from collect_node.plugin.exact_json import from_json, to_json
 from collect_node.plugin.values import build_converter, to_json_value
-from plugins.records.mysql_json import respell_numbers
+from plugins.shared.records.mysql_json import respell_numbers
 
 MAX_KEY_LENGTH = 250
 """Characters of all texts of a primary key. Firebird's smallest page allows 253."""

@@ -17,9 +17,9 @@ from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOp
 from collect_node.plugin.faults import LOCAL_FAULT
 from collect_node.plugin.options import NEEDS_SECRET, InvalidOption, Secret, about, check_hosts, require_package
 from collect_node.plugin.remedies import THE_URL
-from plugins.network.net import get_route, is_command
-from plugins.options.credential_names import is_credential
-from plugins.reading import row_security
+from plugins.shared.network.net import get_route, is_command
+from plugins.shared.options.credential_names import is_credential
+from plugins.shared.reading import row_security
 from plugins.sqlalchemy.system import SYSTEM
 
 if TYPE_CHECKING:

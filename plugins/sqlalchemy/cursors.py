@@ -1,4 +1,4 @@
-"""Chooses the rows of an incremental run. `plugins.reading.boundary` explains what happens to the rows at its boundary.
+"""Chooses the rows of an incremental run. `plugins.shared.reading.boundary` explains what happens to the rows at its boundary.
 
 The database selects a few rows too many, because a driver may round times. The values that it returns then decide.
 """
@@ -16,10 +16,10 @@ import sqlalchemy as sa
 from collect_node.plugin import Batch, Permanent, Position, Record, Rejected, Schema, Since, ordering
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.values import convert_value, to_json_value
-from plugins.options.decoding import find_nearest_name
-from plugins.reading import future
-from plugins.reading.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
-from plugins.reading.future import HighestValue
+from plugins.shared.options.decoding import find_nearest_name
+from plugins.shared.reading import future
+from plugins.shared.reading.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
+from plugins.shared.reading.future import HighestValue
 from plugins.sqlalchemy.columns import build_loader, dump_value, select_records
 
 _TIME_KINDS = ("date", "datetime", "timestamp")

@@ -17,7 +17,8 @@ from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext,
 from collect_node.plugin.duplicate_keys import report_duplicate_keys
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.values import to_json_value
-from plugins.options.decoding import suggest_nearest_name
+from plugins.shared.options.decoding import suggest_nearest_name
+from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.sqlalchemy.columns import (
     adjust_column,
     build_loader,
@@ -28,7 +29,6 @@ from plugins.sqlalchemy.columns import (
     select_records,
 )
 from plugins.sqlalchemy.cursors import TableCursor
-from plugins.tables.names import INTERNAL_PREFIX
 
 
 def list_tables(db: sa.Connection, schema: str | None) -> list[str]:

@@ -34,11 +34,11 @@ from collect_node.plugin.tables import (
     find_unsupported_deletes,
 )
 from plugins.capabilities import ListsCopies, ReopensGenerations, TracksNewestRows
-from plugins.reading.future import is_ahead
+from plugins.shared.reading.future import is_ahead
+from plugins.shared.tables.buffer import MAX_BUFFERED_BYTES, MAX_BUFFERED_RECORDS
+from plugins.shared.tables.names import INTERNAL_PREFIX
+from plugins.shared.tables.row_marks import RowCheck
 from plugins.sqlalchemy.connection import DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
-from plugins.tables.buffer import MAX_BUFFERED_BYTES, MAX_BUFFERED_RECORDS
-from plugins.tables.names import INTERNAL_PREFIX
-from plugins.tables.row_marks import RowCheck
 
 if TYPE_CHECKING:
     import sqlalchemy as sa

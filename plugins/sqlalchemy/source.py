@@ -18,10 +18,10 @@ from collect_node.plugin import (
     about,
 )
 from plugins.capabilities import HandlesFutureTimes, ListsColumns
-from plugins.reading.boundary import BoundaryPlan, BoundaryState, find_future_limit
-from plugins.reading.snapshots import hash_columns, require_planned_columns
+from plugins.shared.reading.boundary import BoundaryPlan, BoundaryState, find_future_limit
+from plugins.shared.reading.snapshots import hash_columns, require_planned_columns
+from plugins.shared.tables.names import select_plain_names
 from plugins.sqlalchemy.connection import DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
-from plugins.tables.names import select_plain_names
 
 if TYPE_CHECKING:
     import sqlalchemy as sa

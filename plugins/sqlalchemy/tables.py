@@ -25,12 +25,17 @@ from collect_node.plugin.tables import (
     merge_fields,
 )
 from collect_node.plugin.values import build_converter
+from plugins.shared.tables.names import INTERNAL_PREFIX
+from plugins.shared.tables.scopes import (
+    build_collation_error,
+    build_missing_column_error,
+    name_main_task,
+    name_shared_owner,
+)
 from plugins.sqlalchemy.columns import build_loader, declare_column, dump_value, is_text_column, select_records
 from plugins.sqlalchemy.connection import describe_error
 from plugins.sqlalchemy.reading import describe_table, reflect_table, split_records
 from plugins.sqlalchemy.state import Chunk, CommitFirst, SinkTableState, TargetState, TargetStore
-from plugins.tables.names import INTERNAL_PREFIX
-from plugins.tables.scopes import build_collation_error, build_missing_column_error, name_main_task, name_shared_owner
 
 _MAX_PARAMETERS = 200
 """Of a statement that looks up keys. Firebird nests a list of conditions, and limits the depth."""

@@ -45,11 +45,11 @@ from collect_node.plugin.tables import (
     explain_kept_rows,
     explain_lost_values,
 )
+from plugins.shared.tables.scopes import build_lost_rows_error, get_scope_type
 from plugins.sqlalchemy import columns
 from plugins.sqlalchemy.reading import split_records
 from plugins.sqlalchemy.state import Chunk, CommitFirst, TargetState, TargetStore, Task
 from plugins.sqlalchemy.tables import DestinationTable, build_chunk, is_refusal, merge_columns
-from plugins.tables.scopes import build_lost_rows_error, get_scope_type
 
 
 class _Write(NamedTuple):

@@ -2,11 +2,11 @@
 
 import re
 
+from plugins.shared.tables.definitions import Definitions
 from plugins.sql.catalog import build_definitions
 from plugins.sql.database import PLACEHOLDER, Database
 from plugins.sqlite import types
 from plugins.sqlite.virtual_tables import parse_virtual_table
-from plugins.tables.definitions import Definitions
 
 _CHECK_OR_TEXT = re.compile(
     r"""'[^']*'|"[^"]*"|`[^`]*`|\[[^]]*]|--[^\n]*|/\*.*?\*/|\b(CHECK)\b""", re.IGNORECASE | re.DOTALL

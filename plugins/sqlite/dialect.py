@@ -28,6 +28,8 @@ from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, has_lost_member
 from collect_node.plugin.exact_json import JsonText, from_json
 from collect_node.plugin.types import MAX_PRECISION, NULL, Field, Type
+from plugins.shared.tables.definitions import Definitions
+from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.sql.coercion import ValueCheck
 from plugins.sql.database import (
     PLACEHOLDER,
@@ -56,8 +58,6 @@ from plugins.sql.values import serialize_values, to_base64
 from plugins.sqlite import types as sqlite_types
 from plugins.sqlite.definitions import read_definitions
 from plugins.sqlite.virtual_tables import VirtualTable, is_prepared_by_module, parse_virtual_table
-from plugins.tables.definitions import Definitions
-from plugins.tables.names import INTERNAL_PREFIX
 
 T = TypeVar("T")
 

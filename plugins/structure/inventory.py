@@ -6,13 +6,13 @@ from collections.abc import Mapping, Sequence
 from collect_node.plugin import Permanent
 from plugins.mysql.dialect import Mysql
 from plugins.mysql.statements import parse_cascades
-from plugins.options.decoding import suggest_nearest_name
 from plugins.postgresql.catalog import read_tables
 from plugins.postgresql.dialect import Postgresql
+from plugins.shared.options.decoding import suggest_nearest_name
+from plugins.shared.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX, matches_name
 from plugins.sql.database import STATE_MARKER, STATE_SCHEMA, Database, TableSchema
 from plugins.structure.parsing import parse_table
 from plugins.structure.plan import LEAVE_OUT, Finding, TablePair
-from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX, matches_name
 
 
 @dataclasses.dataclass

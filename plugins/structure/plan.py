@@ -96,7 +96,8 @@ class Conversion(msgspec.Struct, frozen=True, kw_only=True):
 class CatalogEntry(msgspec.Struct, frozen=True):
     """An object in the catalogue of a database, such as a constraint, an index or a trigger.
 
-    `table`: qualified as in `plugins.tables.names`; "" if it belongs to none. `definition`: "" if it is not compared.
+    `table`: qualified as in `plugins.shared.tables.names`; "" if it belongs to none. `definition`: "" if it is not
+    compared.
     `is_in_force`: it is valid and enabled.
     """
 
@@ -127,7 +128,7 @@ class DdlStatement(msgspec.Struct, frozen=True):
 
 
 class TablePair(msgspec.Struct, frozen=True):
-    """A table whose rows are loaded. Names in PostgreSQL are qualified as in `plugins.tables.names`.
+    """A table whose rows are loaded. Names in PostgreSQL are qualified as in `plugins.shared.tables.names`.
 
     `columns`: each column of the source that is loaded -> its name in the sink. `skipped_columns`: the others.
     `rows`: an estimate. `log_gap`: why the source's log misses some changes of the table; "" if it has all.

@@ -5,6 +5,7 @@ from collections.abc import Collection, Sequence
 from collect_node.plugin.remedies import Phrase
 from plugins.mysql.dialect import Mysql
 from plugins.postgresql.dialect import Postgresql
+from plugins.shared.tables.names import ALL_SCHEMAS
 from plugins.sql.database import Database
 from plugins.structure.emoji import restore_defaults, restore_members
 from plugins.structure.inventory import Inventory, is_own_table, take_inventory
@@ -13,7 +14,6 @@ from plugins.structure.prepared import match_names, plan_prepared, try_prepared_
 from plugins.structure.same_mysql import plan_same_mysql
 from plugins.structure.same_postgresql import plan_same_postgresql
 from plugins.structure.translation import plan_translation
-from plugins.tables.names import ALL_SCHEMAS
 
 _ORDER = ("obstacle", "loss", "note")
 _PAIRS = {("postgresql", "postgresql"), ("mysql", "postgresql"), ("sqlite", "postgresql"), ("mysql", "mysql")}

@@ -10,9 +10,9 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from collect_node.plugin import Permanent
-from plugins.options.credential_names import Certainty, rate_credential
 from plugins.postgresql.dialect import Postgresql
 from plugins.postgresql.types import FIRST_USER_OID, is_built_in
+from plugins.shared.options.credential_names import Certainty, rate_credential
 from plugins.sql.database import PLACEHOLDER, Column, Database, TableSchema
 from plugins.structure.inventory import quote_table
 from plugins.structure.plan import Finding, TablePair, advise_correction

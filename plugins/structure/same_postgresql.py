@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from collect_node.plugin import Permanent
-from plugins.options.credential_names import Certainty, rate_credential
 from plugins.postgresql.dialect import Postgresql
+from plugins.shared.options.credential_names import Certainty, rate_credential
 from plugins.sql.database import PLACEHOLDER, Database, Row
 from plugins.structure.catalog import read_catalog
 from plugins.structure.inventory import Inventory, quote_table

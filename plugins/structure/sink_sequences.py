@@ -8,12 +8,12 @@ import shlex
 from collections.abc import Collection, Mapping
 
 from collect_node.plugin import Permanent
-from plugins.options.decoding import suggest_nearest_name
 from plugins.postgresql.dialect import Postgresql
+from plugins.shared.options.decoding import suggest_nearest_name
+from plugins.shared.tables.names import matches_name
 from plugins.sql.database import Database
 from plugins.structure.inventory import quote_table
 from plugins.structure.plan import SINK_SEQUENCE, Finding, SequencePair, StructurePlan
-from plugins.tables.names import matches_name
 
 _USES = """
 WITH uses(id, relation, number) AS (

@@ -16,8 +16,8 @@ from collect_node.plugin import Field, Type, types
 from collect_node.plugin.evolution import convert_column, holds_plain_text, parse_json_texts
 from collect_node.plugin.values import ZERO_DATE, convert_value, has_python_form
 from plugins.mysql.dialect import Mysql
-from plugins.options.credential_names import Certainty, rate_credential
 from plugins.postgresql.dialect import Postgresql
+from plugins.shared.options.credential_names import Certainty, rate_credential
 from plugins.sql.database import EVERY_ROW, TIME_KINDS, Column, Database, SqlCondition, TableSchema
 from plugins.sql.reading.keyless_scan import SnapshotScan
 from plugins.sql.reading.probing import probe_fields

@@ -47,7 +47,7 @@ from collect_node.plugin.ordering import NUMBER
 from collect_node.plugin.types import NULL, TEXT, parse_type
 from collect_node.plugin.values import infer_type, to_json_value
 from plugins.files.reading.casts import get_domain
-from plugins.records import formats
+from plugins.shared.records import formats
 from plugins.transforms.expressions.syntax import Expressions, parse_expressions
 from plugins.transforms.hash_texts import list_hash_texts
 from plugins.transforms.json_forms import list_json_forms

@@ -25,7 +25,7 @@ from collect_node.plugin import Retryable
 from collect_node.plugin.functions import LIBRARY_FOLDERS, InvalidFunction, MissingCode, describe_exception
 from collect_node.plugin.remedies import Phrase
 from collect_node.schema.code import CodeBundle
-from plugins.options.decoding import find_nearest_name
+from plugins.shared.options.decoding import find_nearest_name
 
 CALLER = "<caller>"
 """Stands for the module of a function that runs in the process which has called `collect_node.copy`. Its name is that

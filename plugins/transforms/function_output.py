@@ -26,7 +26,7 @@ from typing import Any, TextIO
 from weakref import WeakSet
 
 from collect_node.plugin import PluginContext
-from plugins.output_lines import FUNCTION_OUTPUT, MAX_LINE_LENGTH, OutputLines
+from plugins.shared.output_lines import FUNCTION_OUTPUT, MAX_LINE_LENGTH, OutputLines
 
 MAX_WAIT_SECONDS = 0.25
 """How long a function waits for the delivery of its lines, in all."""

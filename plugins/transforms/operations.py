@@ -13,7 +13,7 @@ from collect_node.plugin import Type, types
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.values import convert_value
 from plugins.files.reading.casts import ColumnType, build_cast
-from plugins.records import formats
+from plugins.shared.records import formats
 
 LAYOUT_WORDS: dict[str, ColumnType] = {
     **dict.fromkeys(types.INTEGER_RANGES, "integer"),

@@ -22,7 +22,7 @@ from yarl import URL
 from collect_node.platform.machine import is_root_user
 from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.faults import LOCAL_FAULT
-from plugins.options.masking import mask_text
+from plugins.shared.options.masking import mask_text
 from plugins.web.client import SiteClient, SiteRequest, SiteResponse
 from plugins.web.urls import get_origin, get_site, is_login_url, normalize_url
 

@@ -33,7 +33,7 @@ from plugins.http.fetch import (
     translate_http_errors,
 )
 from plugins.http.session import require_session, throttle_request
-from plugins.options.masking import mask_text
+from plugins.shared.options.masking import mask_text
 from plugins.web.options import CrawlOptions
 from plugins.web.urls import get_origin
 

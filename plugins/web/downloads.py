@@ -20,13 +20,13 @@ from urllib.parse import unquote
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Rejected, Retryable
-from plugins.concurrency import cancel_and_wait
 from plugins.files.stores.address import open_store
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.store import FileStore, rename_file, translate_disk_errors
 from plugins.http.cached import build_conditional_headers
 from plugins.http.fetch import HttpRequest
-from plugins.options.masking import mask_text, may_contain_secret
+from plugins.shared.concurrency import cancel_and_wait
+from plugins.shared.options.masking import mask_text, may_contain_secret
 from plugins.web.client import SiteClient, SiteRequest, SiteResponse
 from plugins.web.login import LoginSession
 from plugins.web.options import Download

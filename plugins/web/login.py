@@ -13,7 +13,7 @@ from yarl import URL
 
 from collect_node.plugin import CollectError, Permanent
 from plugins.http.fetch import REDIRECT_STATUSES, is_same_origin
-from plugins.options.masking import mask_text
+from plugins.shared.options.masking import mask_text
 from plugins.web.client import SiteClient, SiteRequest, SiteResponse
 from plugins.web.options import Login
 from plugins.web.page import parse_html

@@ -4,7 +4,7 @@ from typing import NamedTuple, Self
 
 from tests.combinations.sources import SOURCES
 from tests.combinations.transforms import TRANSFORMS
-from tests.plugins.tables.targets import TARGETS
+from tests.plugins.shared.tables.targets import TARGETS
 
 PARTS = {
     "source": tuple(name for name in SOURCES if name not in ("python", "http")),

@@ -21,7 +21,7 @@ from collect_node.plugin import Record
 from tests.combinations.cases import GROUP_SINKS
 from tests.combinations.transforms import MASK_KEY, MASK_SECRET
 from tests.node.cli.copy.conftest import COMMAND
-from tests.plugins.tables.targets import TARGETS, MongoTarget, SqlTarget
+from tests.plugins.shared.tables.targets import TARGETS, MongoTarget, SqlTarget
 from tests.support.waiting import HANG_TIMEOUT
 
 _CURSOR = ("--incremental", "version")

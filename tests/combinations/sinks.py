@@ -9,7 +9,7 @@ from collect_node.plugin import Field, Record, Schema
 from collect_node.plugin.types import INT64, TEXT
 from tests.combinations.cases import Case
 from tests.combinations.sources import SOURCES, TABLE
-from tests.plugins.tables.targets import TARGETS, MongoTarget, SqlTarget
+from tests.plugins.shared.tables.targets import TARGETS, MongoTarget, SqlTarget
 
 SITE = "berlin"
 TARGET = "acme"

@@ -17,7 +17,7 @@ from tests.combinations.outcomes import REFUSALS, STOPS, ends_early, find_refusa
 from tests.combinations.plan import explore_cases, plan_cases
 from tests.combinations.rounds import MAX_CASES, play_round
 from tests.combinations.sources import SOURCES
-from tests.plugins.tables.targets import TARGETS
+from tests.plugins.shared.tables.targets import TARGETS
 
 pytestmark = [pytest.mark.costly, pytest.mark.core]
 

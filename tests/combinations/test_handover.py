@@ -18,7 +18,7 @@ from tests.combinations.sources import SOURCES
 from tests.combinations.test_combinations import ROUNDS
 from tests.combinations.transforms import MASK_KEY, MASK_SECRET
 from tests.node.cli.copy.conftest import COMMAND
-from tests.plugins.tables.targets import TARGETS
+from tests.plugins.shared.tables.targets import TARGETS
 from tests.support.waiting import HANG_TIMEOUT
 
 pytestmark = pytest.mark.core

@@ -20,7 +20,7 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.testing import make_context
 from collect_node.schema.connections import SshTunnel
 from plugins.clickhouse.source import ClickHouseSource
-from plugins.network.net import NetworkRules
+from plugins.shared.network.net import NetworkRules
 from tests.connectors.clickhouse_server import Database
 from tests.connectors.clickhouse_server import db as db  # noqa: PLC0414 -- a fixture
 from tests.connectors.clickhouse_server import port as port  # noqa: PLC0414 -- a fixture

@@ -24,9 +24,9 @@ from node.spec.check import SpecChecker
 from node.spec.connections import make_connection_key
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
-from plugins.options.decoding import OptionErrors, build_schema, decode_options
-from plugins.options.reference import describe_tables
 from plugins.registry import PluginInfo
+from plugins.shared.options.decoding import OptionErrors, build_schema, decode_options
+from plugins.shared.options.reference import describe_tables
 from tests.docs.blocks import ALL_PAGES, DOCS, PLUGIN, read_blocks, read_examples
 from tests.tools.reference import PAGES, PART, ROOT, load_project_plugins, regenerate_page
 

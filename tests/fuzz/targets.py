@@ -32,7 +32,7 @@ from node.spec.problems import InvalidSpec
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.http.source import HttpSource
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from plugins.sql.reading.source import SqlSource
 from state import envelope
 from state import facts as model

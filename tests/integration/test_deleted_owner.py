@@ -11,7 +11,7 @@ import pytest
 from collect_node import AsyncClient, Unconfirmed
 from tests.plugins.databases import query_sqlite
 from tests.plugins.sample_data import read_published_jsonl
-from tests.plugins.tables.targets import TARGETS
+from tests.plugins.shared.tables.targets import TARGETS
 from tests.scenarios.mesh import Mesh, submit_task, wait_for_end
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]

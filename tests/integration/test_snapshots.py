@@ -18,7 +18,7 @@ import pytest
 from collect_node import AsyncClient
 from collect_node.plugin.testing import make_context
 from collect_node.schema.tasks import Task
-from plugins.reading.snapshots import SnapshotLost
+from plugins.shared.reading.snapshots import SnapshotLost
 from plugins.sql.connection import connect_database
 from plugins.sql.reading.source import SqlSourceOptions
 from tests.plugins.databases import ScratchDatabase, Session, connect_session

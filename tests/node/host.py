@@ -37,7 +37,7 @@ from node.security.roster import Roster
 from node.security.shared_records import R, SharedRecords
 from node.service import BackgroundTasks, Service, ServiceHost, make_services
 from node.services.catalog import SERVICES
-from plugins.network.net import NetworkRules
+from plugins.shared.network.net import NetworkRules
 from state.storage.archive import ArchiveRow, compress_facts
 from tests.node.core.harness import CoreHarness
 from tests.node.fake_plugins import registry

@@ -12,8 +12,8 @@ from collect_node.plugin.context import NO_CACHE, Cache
 from plugins.http.options import HttpOptions
 from plugins.http.session import SessionPool
 from plugins.http.source import HttpSource
-from plugins.network.net import NetworkRules
-from plugins.options.decoding import resolve_options
+from plugins.shared.network.net import NetworkRules
+from plugins.shared.options.decoding import resolve_options
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 NOW = 1_700_000_000.0

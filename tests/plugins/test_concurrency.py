@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from plugins.concurrency import wait_for_event
+from plugins.shared.concurrency import wait_for_event
 
 
 @pytest.mark.parametrize("rounds", range(4))

@@ -24,8 +24,8 @@ from yarl import URL
 from collect_node.plugin import Batch, Checkpoint, CollectContext, Retryable, RunSummary, SinkContext
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.http.session import SessionPool
-from plugins.network.net import NetworkRules
-from plugins.options.decoding import resolve_options
+from plugins.shared.network.net import NetworkRules
+from plugins.shared.options.decoding import resolve_options
 from tests.plugins.buckets import Files
 from tests.plugins.http_server import respond_with, serve_api
 from tests.plugins.queues import ScratchQueue

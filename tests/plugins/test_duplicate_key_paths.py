@@ -35,7 +35,7 @@ from collect_node.plugin.testing import FolderRoots, make_context
 from node.execution.host.dead_letters import DeadLetters
 from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.mongodb.types import DocumentEncoder
-from plugins.options.decoding import decode_options
+from plugins.shared.options.decoding import decode_options
 from plugins.sql.writing.sink import SqlSink
 from plugins.sqlalchemy.sink import SqlAlchemySink
 from plugins.transforms.fields import FieldsTransform

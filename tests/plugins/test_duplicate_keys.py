@@ -26,8 +26,8 @@ from plugins.kafka.debezium_decoder import DebeziumDecoder
 from plugins.kafka.debezium_encoder import DebeziumEncoder, EventFormat
 from plugins.kafka.registry import SchemaRegistry, UnreadableMessage
 from plugins.kafka.source import KafkaSource
-from plugins.options.decoding import decode_options
-from plugins.records.json_batches import to_json_batch
+from plugins.shared.options.decoding import decode_options
+from plugins.shared.records.json_batches import to_json_batch
 from plugins.sql.reading.source import SqlSource
 from plugins.sqlalchemy.source import SqlAlchemySource
 from plugins.transforms.fields import FieldsTransform

@@ -23,8 +23,8 @@ from collect_node.plugin import Batch, Checkpoint, CollectError, RunSummary, Sin
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.files.stores.bucket import S3, Bucket
 from plugins.http.session import SessionPool
-from plugins.network.net import NetworkRules
-from plugins.options.decoding import OptionErrors, decode_options, resolve_options
+from plugins.shared.network.net import NetworkRules
+from plugins.shared.options.decoding import OptionErrors, decode_options, resolve_options
 from tests.plugins.buckets import bucket
 from tests.plugins.databases import ScratchDatabase, postgres
 from tests.plugins.http_server import respond_with, serve_api

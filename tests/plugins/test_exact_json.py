@@ -15,8 +15,8 @@ from collect_node.plugin import Batch, Checkpoint, Record, RecordsRefused, RunSu
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.mongodb.sink import MongoSink
 from plugins.rabbitmq.sink import RabbitSink
-from plugins.records.messages import decode_message
 from plugins.redis.sink import RedisSink
+from plugins.shared.records.messages import decode_message
 from plugins.sql.writing.sink import SqlSink
 from tests.plugins.databases import ScratchDatabase, base
 from tests.plugins.queues import ScratchQueue

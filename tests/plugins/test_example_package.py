@@ -14,7 +14,7 @@ PACKAGE = ROOT / "examples" / "plugin"
 SCRIPT = """
 import asyncio, json, sys
 from collect_node.plugin import Batch, RecordError
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from plugins.registry import Registry
 from collect_node.plugin.testing import check_source, make_context
 

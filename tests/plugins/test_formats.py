@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from collect_node.plugin.ordering import INSTANT, NUMBER, from_sort_key
-from plugins.records.formats import AmbiguousLayout, compile_layout, detect_layout
+from plugins.shared.records.formats import AmbiguousLayout, compile_layout, detect_layout
 
 
 @pytest.mark.parametrize(

@@ -20,9 +20,9 @@ from plugins.files.formats.jsonl import JsonlSource
 from plugins.http.sink import WebhookSink
 from plugins.http.source import HttpSource
 from plugins.mongodb.connection import MongoOptions
-from plugins.options.decoding import OptionErrors, check_recipients, decode_options, list_recipients
 from plugins.rabbitmq.connection import RabbitOptions
 from plugins.redis.connection import RedisOptions
+from plugins.shared.options.decoding import OptionErrors, check_recipients, decode_options, list_recipients
 
 AUTH = {"type": "oauth2", "token_url": "https://login.example.org/t", "client_secret": {"secret": "S"}}
 

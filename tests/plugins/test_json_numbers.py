@@ -11,7 +11,7 @@ from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.json import JsonSource
 from plugins.files.formats.jsonl import JsonlSource
 from plugins.http import body
-from plugins.records import messages
+from plugins.shared.records import messages
 from tests.plugins.sample_data import collect_run
 
 KEPT = ["1e400", "-1.5E+309", "1e-400", "1.2345678e-320", "9007199254740993e0", "0e999", "1e22", "9" * 30]

@@ -13,7 +13,7 @@ from pymongo import MongoClient
 
 from collect_node.plugin import Permanent
 from plugins.mongodb.source import MongoSource
-from plugins.reading import boundary
+from plugins.shared.reading import boundary
 from plugins.sql.reading import scan
 from plugins.sql.reading.source import SqlSource
 from tests.plugins.copies import CopyRunner

@@ -18,8 +18,8 @@ from plugins.files.stores.bucket import S3, Bucket, check_network
 from plugins.files.stores.sftp import SftpServer
 from plugins.files.stores.sftp_store import SftpStore
 from plugins.mongodb.connection import MongoConnection, MongoOptions, translate_mongo_errors
-from plugins.network.net import NetworkRules
-from plugins.network.tunnel import Tunnel
+from plugins.shared.network.net import NetworkRules
+from plugins.shared.network.tunnel import Tunnel
 from tests.plugins.buckets import SftpFolder
 
 LOCAL = NetworkRules(allow=["127.0.0.1"])

@@ -24,7 +24,7 @@ from node.spec.check import parse_json
 from plugins.files.formats.json import JsonOptions, JsonSource
 from plugins.files.formats.jsonl import JsonlOptions, JsonlSource
 from plugins.http.body import UnreadableBody, parse_body
-from plugins.records.messages import parse_message_body
+from plugins.shared.records.messages import parse_message_body
 from state.envelope import BadEnvelope, Envelope, SegmentId, Writer, decode_envelope, encode_envelope
 from state.facts import CommandFact, decode_fact, encode_fact
 from tests.plugins.sample_data import collect_run

@@ -5,7 +5,7 @@ import pytest
 
 from collect_node.plugin import PluginOptions, Retryable
 from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret
-from plugins.options.decoding import OptionErrors, build_schema, decode_options, list_secrets, resolve_options
+from plugins.shared.options.decoding import OptionErrors, build_schema, decode_options, list_secrets, resolve_options
 from plugins.sql.writing.sink import SqlSinkOptions
 
 CANARY = "canary-8f2e"

@@ -23,9 +23,9 @@ from collect_node.plugin import CollectContext, CollectError, Permanent, Retryab
 from collect_node.plugin.testing import FolderRoots, make_context
 from collect_node.schema.connections import SshTunnel, TlsFiles
 from plugins.http.session import SessionPool
-from plugins.network.net import NetworkRules, Route
-from plugins.network.tunnel import Tunnel
-from plugins.options.decoding import resolve_options
+from plugins.shared.network.net import NetworkRules, Route
+from plugins.shared.network.tunnel import Tunnel
+from plugins.shared.options.decoding import resolve_options
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.sample_data import make_request
 from tests.plugins.test_deadlines import FOR_EVER, PLUGINS, prepare_server

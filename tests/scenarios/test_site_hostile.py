@@ -27,10 +27,10 @@ from node.remote.streams import FrameReader, encode_frame
 from node.sites.main.sealed_errors import PLACEHOLDER
 from node.sites.protocol import deliveries as wire
 from node.sites.protocol.site_tokens import build_site_headers
-from plugins.encoding.batches import encode_batch
+from plugins.shared.encoding.batches import encode_batch
 from tests.node.sites.main.caller import SiteCaller, join_site
 from tests.plugins.databases import ScratchDatabase
-from tests.plugins.encoding.test_encoding import pack_table
+from tests.plugins.shared.encoding.test_encoding import pack_table
 from tests.scenarios.mesh import wait_until
 from tests.scenarios.sites import SiteMesh, SiteNode, run_sql, start_site_mesh
 

@@ -31,10 +31,10 @@ from plugins.files.stores.schemes import STORE_OPTIONS
 from plugins.maturity import ENVIRONMENTS
 from plugins.mongodb import types as mongodb_types
 from plugins.mysql import types as mysql_types
-from plugins.options.decoding import build_schema
-from plugins.options.reference import OptionDoc, TableDoc, describe_tables
 from plugins.postgresql import types as postgresql_types
 from plugins.registry import PluginInfo, Registry
+from plugins.shared.options.decoding import build_schema
+from plugins.shared.options.reference import OptionDoc, TableDoc, describe_tables
 from plugins.sqlite import types as sqlite_types
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -13,7 +13,7 @@ from collect_node import AsyncClient
 from collect_node.plugin.faults import Fault
 from collect_node.schema.cluster import Concern
 from collect_node.schema.tasks import AvoidedHost, RecentRun, TaskEndpoint
-from plugins.concurrency import cancel_and_wait
+from plugins.shared.concurrency import cancel_and_wait
 from tests.node.running import RunningNode, wait_until_ready
 from tests.scenarios.mesh import wait_until
 from tests.tui.shapes import make_cluster, make_node, make_snapshot, make_task

@@ -166,7 +166,7 @@ def _drop_found_keys(given: ConnectionSpec, spec: ConnectionSpec, store: str) ->
 
 def _build_spec(url: str, settings: Settings) -> ConnectionSpec:
     from node.cli.ssh import build_ssh_tunnel
-    from plugins.network.tls import create_client_context
+    from plugins.shared.network.tls import create_client_context
 
     password = sys.stdin.read().rstrip("\r\n") if settings.password_stdin else None
     if password == "":

@@ -20,7 +20,7 @@ from node.config.config import Config
 from node.execution.jobs.trial import Sample, build_trial_job
 from node.spec.connector_config import get_part, list_choices, list_required, list_types, parse_manifest_options
 from node.spec.toml import format_task_file
-from plugins.options.credential_names import is_credential
+from plugins.shared.options.credential_names import is_credential
 
 MAX_DEPTH = 4
 """Levels of nested options that are shown."""

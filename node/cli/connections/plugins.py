@@ -16,8 +16,8 @@ from node.cli.output import format_pairs, print_items, print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh, is_mesh_named
 
 if TYPE_CHECKING:
-    from plugins.options.reference import OptionDoc
     from plugins.registry import PluginInfo
+    from plugins.shared.options.reference import OptionDoc
 
 SHARED_FILES = ("README.md", "pyproject.toml", "__init__.py", "tests/__init__.py")
 """Files of `plugins.starter` that both kinds of packages get."""
@@ -89,7 +89,7 @@ def show_plugin(
 
 
 def _describe_plugin(info: "PluginInfo") -> Iterator[str]:
-    from plugins.options.reference import describe_tables
+    from plugins.shared.options.reference import describe_tables
 
     role = info.kind
     head = {
@@ -119,7 +119,7 @@ def _wrap_text(text: str) -> str:
 
 
 def _build_option_rows(info: "PluginInfo") -> Iterator[dict[str, Any]]:
-    from plugins.options.reference import describe_tables
+    from plugins.shared.options.reference import describe_tables
 
     for path, _, options in describe_tables(info.options, info.kind):
         for option in options:

@@ -40,10 +40,10 @@ from node.systems import find_table_option, load_systems
 from plugins.caller import CALLER
 from plugins.capabilities import ReadsOffsets
 from plugins.files.outputs import MANIFEST_FILE, is_table_of_targets
-from plugins.options.credential_names import Certainty, is_credential, rate_credential
-from plugins.options.decoding import list_secrets, suggest_nearest_name
 from plugins.registry import Registry
-from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX, decode_folder_name, matches_name, qualify_name
+from plugins.shared.options.credential_names import Certainty, is_credential, rate_credential
+from plugins.shared.options.decoding import list_secrets, suggest_nearest_name
+from plugins.shared.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX, decode_folder_name, matches_name, qualify_name
 from plugins.traits import get_traits
 
 Table = dict[str, Any]

@@ -21,7 +21,7 @@ from node.cli.failures import UsageError
 from node.spec.streams import list_all_transforms
 from plugins.caller.sink import POLL_INTERVAL, SENDING, encode_part, read_outbox
 from plugins.caller.source import MANIFEST, SentData, SentPart, locate_request
-from plugins.concurrency import cancel_and_wait
+from plugins.shared.concurrency import cancel_and_wait
 from plugins.traits import get_traits
 from state.storage.durable import replace_file
 

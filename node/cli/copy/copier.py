@@ -43,8 +43,8 @@ from node.cli.copy.twins import find_twin_name
 from node.core.starts.answers import StartAction
 from node.core.stream_view import describe_with_streams
 from node.execution.jobs.inspection import InspectedStream, InspectJob
-from plugins.concurrency import wait_for_event
 from plugins.registry import Registry
+from plugins.shared.concurrency import wait_for_event
 from plugins.traits import get_traits
 
 POLL_INTERVAL = 0.2

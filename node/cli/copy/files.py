@@ -27,7 +27,7 @@ from node.spec import addresses
 from plugins.files.outputs import WORK_SUFFIX, remove_work_folders
 from plugins.files.stores.compression import detect_codec_by_suffix
 from plugins.files.stores.inputs import COMPRESSORS, CORRUPTION_ERRORS, StoredFile, list_members
-from plugins.tables.names import INTERNAL_PREFIX
+from plugins.shared.tables.names import INTERNAL_PREFIX
 from state.storage.durable import replace_file
 
 HOST_ROOT = "host"

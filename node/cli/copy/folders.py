@@ -11,7 +11,7 @@ from node.cli.failures import UsageError
 from node.spec import addresses
 from plugins.files.outputs import MANIFEST_FILE, is_table_of_targets
 from plugins.files.stores.schemes import STORE_OPTIONS
-from plugins.tables.names import decode_folder_name
+from plugins.shared.tables.names import decode_folder_name
 
 PART_FORMATS = ("parquet", "csv", "jsonl")
 

@@ -38,7 +38,7 @@ from node.execution.jobs.saved_logs import SavedLog
 from node.spec.addresses import reads_all_schemas
 from node.spec.streams import fill_stream_name
 from node.spec.units import format_size
-from plugins.options.decoding import find_nearest_name
+from plugins.shared.options.decoding import find_nearest_name
 from plugins.traits import get_traits
 from state import merge
 from state.commands import AbandonRun, Command, ReplaceSpec, StartRun

@@ -50,7 +50,7 @@ from plugins.caller import CALLER, PRINTER
 from plugins.files.outputs import MANIFEST_FILE
 from plugins.files.stores.schemes import get_store_option
 from plugins.registry import Registry
-from plugins.tables.names import ALL_SCHEMAS
+from plugins.shared.tables.names import ALL_SCHEMAS
 from plugins.traits import get_traits
 
 OPERATIONAL_KEYS = ("steps", "limits", "retry", "targets")

@@ -16,7 +16,7 @@ from collect_node.plugin.remedies import Rerun, SetOption
 from collect_node.schema.copy import CopyResult
 from node.cli.copy.files import hash_value, locate_state_folder
 from node.cli.copy.job import CopyJob
-from plugins.tables.definitions import STANDALONE_KINDS, ObjectKind, abbreviate_names
+from plugins.shared.tables.definitions import STANDALONE_KINDS, ObjectKind, abbreviate_names
 
 MAX_TYPES = 8
 """Replaced types that the summary names."""

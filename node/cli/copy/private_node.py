@@ -51,8 +51,8 @@ from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
 from node.spec.check import CheckedSpec
 from node.spec.kept_history import dismiss_history
-from plugins.network.net import NetworkRules
 from plugins.registry import Registry
+from plugins.shared.network.net import NetworkRules
 from state import merge
 from state.commands import Command
 from state.facts import BoundNames, PrunedRunsSummary, merge_fields, split_shard_key

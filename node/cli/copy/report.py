@@ -18,8 +18,8 @@ from node.cli.failures import sanitize_text
 from node.spec.addresses import find_url_table
 from node.systems import find_table_option
 from plugins.caller import CALLER
-from plugins.tables.definitions import abbreviate_names
-from plugins.tables.names import ALL_SCHEMAS
+from plugins.shared.tables.definitions import abbreviate_names
+from plugins.shared.tables.names import ALL_SCHEMAS
 
 if TYPE_CHECKING:
     from rich.progress import Progress

@@ -72,7 +72,7 @@ from plugins.caller import CALLER, PRINTER
 from plugins.caller.registry import build_registry
 from plugins.files.outputs import NO_PARTS
 from plugins.registry import Registry
-from plugins.tables.definitions import abbreviate_names
+from plugins.shared.tables.definitions import abbreviate_names
 from plugins.traits import get_traits
 from state.storage.log import LogDamaged, UnreadableStorage
 

@@ -12,7 +12,7 @@ from node.execution.host.secrets import VARIABLE_PREFIX
 from node.spec.addresses import STANDARD_STREAM, split_suffix
 from node.spec.target_templates import has_variable_host
 from node.spec.targets import name_login_secret
-from plugins.network.net import METADATA_NETWORKS
+from plugins.shared.network.net import METADATA_NETWORKS
 from plugins.traits import get_traits
 
 Table = dict[str, Any]

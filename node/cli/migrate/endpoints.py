@@ -27,12 +27,12 @@ from plugins.changes.log import LogSource
 from plugins.migration.record import MigrationRecord, is_postgresql
 from plugins.migration.suspension import locate_sink_table
 from plugins.registry import Registry
+from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.sql.connection import SqlOptions, connect_database
 from plugins.sql.database import Database
 from plugins.structure.conversions import ConversionTransform
 from plugins.structure.inventory import choose_schema
 from plugins.structure.planning import explain_unsupported_pair
-from plugins.tables.names import INTERNAL_PREFIX
 from plugins.traits import get_traits
 
 STATEMENT_SECONDS = 86_400

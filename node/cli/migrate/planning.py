@@ -18,6 +18,7 @@ from plugins.migration.definitions import describe_structure
 from plugins.migration.record import MigrationRecord, is_postgresql
 from plugins.migration.suspension import find_foreign_triggers, locate_sink_table
 from plugins.postgresql.catalog import read_tables
+from plugins.shared.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
 from plugins.sql.database import PLACEHOLDER, Database, TableSchema, split_tables
 from plugins.sql.reading.small_tables import describe_tables
 from plugins.sql.server import ServerDatabase
@@ -27,7 +28,6 @@ from plugins.structure.inventory import choose_schema, quote_table
 from plugins.structure.plan import LEAVE_OUT, Finding, TablePair
 from plugins.structure.planning import plan_structure
 from plugins.structure.sink_sequences import advance_sink_sequences
-from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
 
 MIN_UPSERTED_ROWS = 10_000
 """A smaller table is loaded faster together with others, although its rows are then written twice."""

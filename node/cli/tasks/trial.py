@@ -105,7 +105,7 @@ def _allow_source_host(config: "Config", source: dict[str, Any]) -> "Config":
     """Allow the private addresses of the source, as `collect copy` does, and say that a node would not."""
     from node.cli.hosts import find_host, list_private_addresses
     from node.spec.target_templates import has_variable_host
-    from plugins.network.net import METADATA_NETWORKS, NetworkRules
+    from plugins.shared.network.net import METADATA_NETWORKS, NetworkRules
 
     if has_variable_host(source):
         print_warning("a node reaches the private hosts of a list only if [network] allow has their addresses")
@@ -187,8 +187,8 @@ async def open_job(
     from node.execution.jobs.job import classify_error
     from node.security.data_keys import load_secrets_cipher
     from plugins.http.session import SessionPool
-    from plugins.network.net import NetworkRules
     from plugins.registry import Registry
+    from plugins.shared.network.net import NetworkRules
 
     rules = NetworkRules(**msgspec.structs.asdict(config.network), is_command=is_command)
     web = SessionPool(rules)

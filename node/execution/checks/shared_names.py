@@ -19,7 +19,7 @@ from node.execution.host.records import close_stream
 from node.execution.pipeline.transforms import ShardTransforms, check_batch_type
 from node.spec import streams
 from node.spec.stream_patterns import is_stream_pattern
-from plugins.tables.names import matches_name
+from plugins.shared.tables.names import matches_name
 
 MAX_SAMPLED_SHARDS = 16
 _TABLES = "\0tables"

@@ -41,8 +41,8 @@ from node.core.protocol.jobs import Job
 from node.spec import streams
 from node.spec.fields import list_needed_fields
 from plugins.capabilities import BUFFER_SINK
-from plugins.options.decoding import find_nearest_name
 from plugins.registry import PluginRegistry
+from plugins.shared.options.decoding import find_nearest_name
 from plugins.transforms.schema import MAX_NEW_FIELDS, remove_fields
 from state.facts import WHOLE_RECORD, BoundNames, Fields
 

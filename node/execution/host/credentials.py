@@ -19,8 +19,14 @@ from node.execution.host.plugin_host import PluginHost
 from node.problems import Refused
 from node.spec import connections
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_use_connection, may_use_secret
-from plugins.credentials.renewal import Renewable
-from plugins.options.decoding import HOST_REMEDY, OptionErrors, check_recipients, list_recipients, resolve_options
+from plugins.shared.credentials.renewal import Renewable
+from plugins.shared.options.decoding import (
+    HOST_REMEDY,
+    OptionErrors,
+    check_recipients,
+    list_recipients,
+    resolve_options,
+)
 
 _Secret = tuple[str, tuple[str, ...] | None]
 """A value, and the hosts that it is bound to."""

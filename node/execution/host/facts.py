@@ -32,7 +32,7 @@ from node.spec.streams import (
 from node.spec.tenant_grants import UPSTREAM
 from plugins.capabilities import BUFFER_SINK, ReadsOffsets
 from plugins.registry import PluginRegistry
-from plugins.tables.scopes import add_scope_to_key, name_main_task
+from plugins.shared.tables.scopes import add_scope_to_key, name_main_task
 from state.facts import split_shard_key
 
 _decode = msgspec.json.Decoder(TaskSpec).decode

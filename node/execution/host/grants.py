@@ -17,10 +17,10 @@ from node.config.credentials import CredentialsConfig
 from node.execution.host.environment import read_original_variables
 from node.spec.connections import Connection, list_endpoints, make_connection_key
 from node.spec.tenant_grants import DEFAULT
-from plugins.credentials.aws import CallerIdentity, issue_command_keys, issue_role_keys
-from plugins.credentials.commands import SecretCommand
-from plugins.credentials.renewal import Renewable
 from plugins.files.stores.schemes import get_store_option
+from plugins.shared.credentials.aws import CallerIdentity, issue_command_keys, issue_role_keys
+from plugins.shared.credentials.commands import SecretCommand
+from plugins.shared.credentials.renewal import Renewable
 
 
 class Grant(NamedTuple):

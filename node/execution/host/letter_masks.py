@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from collect_node.plugin.exact_json import to_text
-from plugins.options.masking import mask_text
+from plugins.shared.options.masking import mask_text
 from state.facts import HIDDEN_VALUE, WHOLE_RECORD
 
 MIN_UNQUOTED_LENGTH = 3

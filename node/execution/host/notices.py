@@ -16,8 +16,8 @@ from node.execution.host.plugin_calls import AlertEnd, RaiseAlert
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.secrets import mask_record, mask_secrets, replace_surrogates
 from node.spec.masks import hides_cursor, hides_values
-from plugins.options.masking import mask_requests
-from plugins.output_lines import FUNCTION_OUTPUT
+from plugins.shared.options.masking import mask_requests
+from plugins.shared.output_lines import FUNCTION_OUTPUT
 from state.facts import SinkWrites, merge_fields
 
 MAX_NOTICE_LENGTH = 300

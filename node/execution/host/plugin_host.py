@@ -18,8 +18,8 @@ from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets
 from node.spec import connections
 from node.spec.tenant_grants import UPSTREAM
-from plugins.network.net import NetworkRules
 from plugins.registry import PluginRegistry
+from plugins.shared.network.net import NetworkRules
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -63,8 +63,8 @@ from node.spec.streams import bind_transform, fill_stream_name, has_placeholder,
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program
 from plugins.capabilities import DisposableState, DisposesState
 from plugins.http.session import CONNECTIONS_PER_HOST, MAX_CONNECTIONS
-from plugins.options.decoding import decode_options
-from plugins.tables.names import ALL_SCHEMAS
+from plugins.shared.options.decoding import decode_options
+from plugins.shared.tables.names import ALL_SCHEMAS
 from plugins.traits import TRAITS, get_traits
 from state.facts import Fields
 

@@ -17,7 +17,7 @@ from node.execution.host.plugin_host import PluginHost
 from node.problems import Refused
 from node.security.rotations import KEY_BYTES, RotationFile, RotationRecord, list_rotation_files, pick_newest
 from node.spec.tenant_grants import DEFAULT
-from plugins.network.net import is_command
+from plugins.shared.network.net import is_command
 from state.storage.cipher import Cipher, Undecryptable
 
 ROTATION_EVENT = "a server has replaced a token"

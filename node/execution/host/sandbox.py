@@ -14,7 +14,7 @@ from node.spec.connections import Connection, list_endpoints, list_servers, list
 from node.spec.tenant_grants import UPSTREAM, explain_grant, list_tenant_folders
 from plugins.http.fetch import is_same_origin
 from plugins.http.session import SessionPool
-from plugins.network.net import (
+from plugins.shared.network.net import (
     METADATA_ADDRESS,
     NetworkRules,
     Route,
@@ -103,7 +103,7 @@ class ConnectionRules(NetworkRules):
         granted = connection.info.granted and node.arguments["connection_grants"]
         self._own = GrantedRules(**node.arguments) if granted else usual
         if spec.ssh or spec.tls:
-            from plugins.network.tunnel import Tunnel
+            from plugins.shared.network.tunnel import Tunnel
 
             self.route = Route(*list_servers(spec)[0], Tunnel(spec.ssh, self) if spec.ssh else None, spec.tls)
 

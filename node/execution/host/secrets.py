@@ -27,8 +27,8 @@ from collect_node.platform.paths import find_case_twin, require_no_case_twin
 from collect_node.plugin import Permanent, Retryable
 from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo
 from node.spec.connections import Connection, make_connection_key
-from plugins.options.decoding import MASK
-from plugins.options.masking import MIN_LENGTH, mask_text
+from plugins.shared.options.decoding import MASK
+from plugins.shared.options.masking import MIN_LENGTH, mask_text
 from state.storage.cipher import PLAIN, Cipher, Undecryptable
 from state.storage.durable import replace_file
 

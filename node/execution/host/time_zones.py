@@ -27,7 +27,7 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.notices import JobNotices
 from node.spec.streams import fill_stream_name, has_placeholder
 from plugins.capabilities import HasTimeZone, require_capability
-from plugins.network.endpoint_errors import blame_endpoint
+from plugins.shared.network.endpoint_errors import blame_endpoint
 from plugins.traits import get_traits
 
 _RUN_KINDS = ("plan", "shard", "solo", "publish", "steps")

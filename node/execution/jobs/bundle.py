@@ -36,7 +36,7 @@ from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.execution.stages.assembly import can_skip_stages
 from node.spec.effective import SpecShape
 from plugins.capabilities import require_capability
-from plugins.records.json_batches import to_json_batch
+from plugins.shared.records.json_batches import to_json_batch
 
 _EMPTY_BATCH = Batch("", [], None, None)
 

@@ -39,7 +39,7 @@ from node.spec.companions import (
 )
 from plugins.diff import results
 from plugins.diff.comparison import MAX_KEPT_KEYS
-from plugins.tables.names import matches_name
+from plugins.shared.tables.names import matches_name
 from state.facts import make_shard_key, split_shard_key
 
 RESULT_BYTES = 3 << 20

@@ -34,7 +34,7 @@ from node.execution.pipeline.sink_check import decode_identity, read_hashed_hist
 from node.spec import streams
 from node.spec.companions import explain_incomparable_sink
 from plugins.capabilities import ReadsDefinitions, require_capability
-from plugins.tables.definitions import explain_other_fields, may_be_composite
+from plugins.shared.tables.definitions import explain_other_fields, may_be_composite
 
 
 class StreamRows:

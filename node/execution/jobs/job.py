@@ -83,8 +83,8 @@ from node.problems import Refused
 from node.spec.companions import is_companion
 from node.spec.streams import needs_source_key
 from plugins.capabilities import BUFFER_SINK, BuffersRecords, HasReferences, require_capability
-from plugins.network.endpoint_errors import EndpointUnavailable
 from plugins.registry import format_plugin_error
+from plugins.shared.network.endpoint_errors import EndpointUnavailable
 from state.facts import merge_schema_changes
 
 MAX_MESSAGE_LENGTH = 1000

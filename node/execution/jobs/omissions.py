@@ -23,8 +23,8 @@ from node.spec.addresses import has_schemas
 from node.spec.streams import merge_stream_rules
 from node.systems import find_table_option
 from plugins.capabilities import OmitsTables, ReadsDefinitions, require_capability
-from plugins.concurrency import gather_results
-from plugins.tables.definitions import (
+from plugins.shared.concurrency import gather_results
+from plugins.shared.tables.definitions import (
     STANDALONE_KINDS,
     CopiedPlace,
     Definitions,
@@ -32,7 +32,7 @@ from plugins.tables.definitions import (
     compare_definitions,
     describe_omitted_tables,
 )
-from plugins.tables.names import ALL_SCHEMAS, DEFAULT_SCHEMAS, matches_name, split_name
+from plugins.shared.tables.names import ALL_SCHEMAS, DEFAULT_SCHEMAS, matches_name, split_name
 
 
 class OmissionsJob(JobCall[Differences]):

@@ -65,8 +65,8 @@ from plugins.capabilities import (
     References,
 )
 from plugins.files.stores.inputs import NoMatchingFile
-from plugins.options.decoding import suggest_nearest_name
-from plugins.tables.names import matches_name
+from plugins.shared.options.decoding import suggest_nearest_name
+from plugins.shared.tables.names import matches_name
 from state.facts import StreamPlan, StreamProfile, StreamState, make_publish_key, make_shard_key
 
 PATIENT_ATTEMPTS = 2

@@ -19,7 +19,7 @@ from node.execution.host.plugins import JobPlugins
 from node.spec.addresses import choose_change_source
 from node.spec.connections import build_probe_table, choose_probe_role
 from plugins.capabilities import require_capability
-from plugins.reading.row_security import HIDDEN_ROWS
+from plugins.shared.reading.row_security import HIDDEN_ROWS
 from plugins.traits import TRAITS
 
 if TYPE_CHECKING:

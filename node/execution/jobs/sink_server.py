@@ -40,7 +40,7 @@ from node.remote.sink_calls import (
     encode_value,
 )
 from node.remote.streams import FrameReader, SessionEnd
-from plugins.encoding.batches import decode_builtins
+from plugins.shared.encoding.batches import decode_builtins
 
 _COMMITS = ("commit", "flush", "publish")
 """These are never interrupted; see `pipeline`."""

@@ -61,7 +61,7 @@ from node.execution.stages.assembly import build_pipeline
 from node.spec.effective import deletes_rows
 from node.spec.streams import has_placeholder
 from plugins.capabilities import CommitsGroups, RunCommit, require_capability
-from plugins.records.json_batches import to_json_batch
+from plugins.shared.records.json_batches import to_json_batch
 from state.facts import merge_fields
 
 MAX_RECORDS = 10_000

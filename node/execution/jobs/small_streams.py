@@ -53,7 +53,7 @@ from plugins.capabilities import (
     RunCommit,
     SmallStream,
 )
-from plugins.reading.snapshots import explain_other_snapshot
+from plugins.shared.reading.snapshots import explain_other_snapshot
 from state.facts import StreamProfile, Totals
 
 CONCURRENT_STREAMS = 8

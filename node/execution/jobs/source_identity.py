@@ -27,7 +27,7 @@ from node.spec.write_modes import hash_filter
 from node.systems import find_table_option
 from plugins.capabilities import IdentifiesServer, ServerIdentity
 from plugins.registry import PluginRegistry
-from plugins.tables.names import ALL_SCHEMAS, split_name
+from plugins.shared.tables.names import ALL_SCHEMAS, split_name
 from plugins.traits import get_traits
 from plugins.transforms.function_code import locate_function
 

@@ -13,7 +13,7 @@ from node.spec import streams
 from node.spec.connections import CONNECTION_KEYS
 from node.spec.stream_patterns import is_stream_pattern
 from node.systems import load_systems
-from plugins.tables.names import INTERNAL_PREFIX, matches_name
+from plugins.shared.tables.names import INTERNAL_PREFIX, matches_name
 
 _NARROWING_OPTIONS = frozenset({"exclude", "key", "query", "stream"})
 

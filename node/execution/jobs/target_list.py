@@ -14,8 +14,8 @@ from node.execution.host.records import close_stream
 from node.execution.pipeline.transforms import check_batch_type
 from node.spec.problems import suggest_closest_word
 from node.spec.targets import ListBuilder, Target, build_list_spec, build_targets, list_login_secrets, render_task
-from plugins.network.net import is_command
-from plugins.records.json_batches import to_json_batch
+from plugins.shared.network.net import is_command
+from plugins.shared.records.json_batches import to_json_batch
 
 
 async def read_targets(plugins: JobPlugins) -> list[Target]:

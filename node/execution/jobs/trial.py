@@ -53,7 +53,7 @@ from node.execution.pipeline.transforms import check_batch_type
 from node.execution.stages.choices import propose_key
 from node.spec.effective import compute_lower_bound
 from plugins.capabilities import ChoosesOptions, require_capability
-from plugins.records.json_batches import to_json_batch
+from plugins.shared.records.json_batches import to_json_batch
 from plugins.traits import TRAITS, get_traits
 
 TRIAL_TIMEOUT = 15.0

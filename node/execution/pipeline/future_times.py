@@ -1,6 +1,6 @@
 """Keeps a time in the future from silently hiding later rows, for sources that do not see to that themselves.
 
-Their clock is unknown, so that of the node stands in for it. See `plugins.reading.future`.
+Their clock is unknown, so that of the node stands in for it. See `plugins.shared.reading.future`.
 """
 
 from typing import Any
@@ -10,7 +10,7 @@ from collect_node.plugin.spelling import spell_like
 from collect_node.plugin.values import to_json_value
 from node.execution.host.plugins import JobPlugins
 from plugins.capabilities import HandlesFutureTimes
-from plugins.reading import future
+from plugins.shared.reading import future
 
 
 def select_present_values(plugins: JobPlugins, batch: Batch, highest: Any) -> list[Any] | None:

@@ -27,7 +27,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.highest_value import find_highest_value
 from node.spec.effective import compute_lower_bound, deletes_rows, has_keys_in_all_sinks
 from plugins.capabilities import TracksNewestRows
-from plugins.tables.row_marks import RowCheck
+from plugins.shared.tables.row_marks import RowCheck
 
 DISMISS_RESTORED = "rewind-000000"
 """In `expect.dismiss`, it lets an append go on in a restored table. Version 3.1.0 decodes only ids of this form."""

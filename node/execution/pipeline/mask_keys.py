@@ -29,7 +29,7 @@ from node.execution.host.plugins import JobPlugins
 from node.spec.masks import get_mask_secret, list_mask_secrets
 from node.spec.streams import find_last_reset, list_all_transforms
 from plugins.changes.stops import MASK_KEY_CODE
-from plugins.tables.scopes import name_main_task
+from plugins.shared.tables.scopes import name_main_task
 
 _ITERATIONS = 100_000
 """Of PBKDF2 (RFC 8018): some tens of milliseconds, once in a process for each task and key."""

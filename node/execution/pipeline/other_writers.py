@@ -18,7 +18,7 @@ from node.core.starts.facts import FoundTable, Intent, Owner, StartFacts
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from plugins.capabilities import require_capability
-from plugins.tables.scopes import name_main_task
+from plugins.shared.tables.scopes import name_main_task
 
 
 class SinkTaken(Permanent):

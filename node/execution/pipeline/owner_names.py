@@ -5,7 +5,7 @@ from collect_node.plugin.tables import OwnedByTask
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.other_writers import read_all_writers
 from node.execution.pipeline.sink_check import decode_identity
-from plugins.tables.scopes import name_main_task, name_shared_owner
+from plugins.shared.tables.scopes import name_main_task, name_shared_owner
 
 
 async def insert_owner_name(plugins: JobPlugins, error: Exception) -> None:

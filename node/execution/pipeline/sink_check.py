@@ -76,7 +76,7 @@ from node.spec.effective import deletes_rows
 from node.spec.streams import has_several_streams
 from node.spec.write_modes import hash_filter
 from plugins.capabilities import TracksNewestRows, require_capability
-from plugins.tables.row_marks import RowCheck
+from plugins.shared.tables.row_marks import RowCheck
 from state.facts import FIRST_RUN, Millis
 
 RESUBMIT_WINDOW_MS = 86_400_000

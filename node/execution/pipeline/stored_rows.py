@@ -12,7 +12,7 @@ from collect_node.plugin.text_times import has_zone
 from collect_node.plugin.time_zones import UTC_ZONES, TableZones
 from collect_node.plugin.values import to_json_value
 from node.execution.host.plugins import JobPlugins
-from plugins.tables.scopes import add_scope_to_key
+from plugins.shared.tables.scopes import add_scope_to_key
 
 
 async def read_rows_by_key(

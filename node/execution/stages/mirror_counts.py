@@ -26,7 +26,7 @@ from node.execution.host.change_rules import holds_mirror
 from node.execution.host.facts import JobFacts
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
-from plugins.network.endpoint_errors import blame_endpoint
+from plugins.shared.network.endpoint_errors import blame_endpoint
 
 RECOUNT_SECONDS = 30.0
 """The time between two counts of a table that was stopped because of added rows."""

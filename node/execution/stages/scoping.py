@@ -7,7 +7,7 @@ from collect_node.plugin.changes import PREVIOUS_KEY
 from collect_node.plugin.context import Scope
 from collect_node.plugin.data import list_batch_fields
 from node.execution.pipeline.stage import Stage
-from plugins.tables.scopes import add_scope_to_key, get_scope_type, is_scope_field
+from plugins.shared.tables.scopes import add_scope_to_key, get_scope_type, is_scope_field
 
 
 class ScopeStage(Stage):
@@ -39,7 +39,7 @@ def add_scope(batch: Batch, scope: Scope) -> Batch:
         records = list(records)
 
     if isinstance(records, Columns):
-        from plugins.encoding.batches import append_constant
+        from plugins.shared.encoding.batches import append_constant
 
         table = records.table.select([name for name in records.table.column_names if not is_scope_field(name, column)])
         records = Columns(append_constant(table, column, scope.value))

@@ -41,8 +41,8 @@ from node.execution.workers.worker_protocol import WorkerSetup
 from node.spec.companions import is_companion
 from node.spec.functions import list_sent_offers
 from plugins.http.session import SessionPool
-from plugins.network.net import NetworkRules
 from plugins.registry import PluginRegistry
+from plugins.shared.network.net import NetworkRules
 
 INSTALLED_PLUGINS = "plugins.registry:Registry.from_entry_points"
 """The function with which a worker finds its plugins, unless the node names another."""

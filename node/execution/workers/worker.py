@@ -54,9 +54,9 @@ from node.execution.workers.worker_protocol import (
 )
 from node.logs import mask_library_logs, report_loop_error
 from node.tuning import schedule_garbage_sweeps, tune_arrow, tune_interpreter
-from plugins.concurrency import TaskSet
 from plugins.http.session import SessionPool
-from plugins.network.net import NetworkRules
+from plugins.shared.concurrency import TaskSet
+from plugins.shared.network.net import NetworkRules
 from plugins.transforms import function_output
 from plugins.transforms.function_threads import running_calls
 from state.storage.cipher import Cipher

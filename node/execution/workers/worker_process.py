@@ -40,7 +40,7 @@ from node.execution.workers.worker_protocol import (
     answer_call,
     encode_frame,
 )
-from plugins.concurrency import TaskSet
+from plugins.shared.concurrency import TaskSet
 
 HOLD_TIMEOUT = 60.0
 """Seconds after which a worker that has stopped asking about a run no longer counts as holding its snapshot."""

@@ -40,7 +40,7 @@ from node.security.join_tokens import OneTimeToken
 from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey, KeyPair, load_node_keys, store_cluster_key, unpack_cluster_key
 from node.security.roster import ROSTER_FILE, Roster, RosterEntry
-from plugins.concurrency import cancel_and_wait
+from plugins.shared.concurrency import cancel_and_wait
 
 HANDSHAKE_FAILURES = (
     zmq.EVENT_HANDSHAKE_FAILED_AUTH,

@@ -39,7 +39,7 @@ from node.security.join_tokens import JoinTokenRecord, JoinTokenRefused, JoinTok
 from node.security.keyring import KeyRing
 from node.security.keys import KeyPair
 from node.security.roster import BadRoster, Roster, RosterEntry
-from plugins.concurrency import TaskSet
+from plugins.shared.concurrency import TaskSet
 
 VERSION = 2
 

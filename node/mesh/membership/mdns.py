@@ -29,7 +29,7 @@ from gossip.identity import NodeId
 from node.address import LOOPBACK, BadAddress, list_local_addresses, split_address
 from node.logs import get_logger
 from node.mesh.membership.seeds import ProposeAddresses
-from plugins.concurrency import cancel_and_wait, wait_for_event
+from plugins.shared.concurrency import cancel_and_wait, wait_for_event
 
 SERVICE = "_collect-node._tcp.local."
 MAX_CANDIDATES = 256

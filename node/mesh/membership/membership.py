@@ -24,7 +24,7 @@ from node.mesh.membership.own_address import Admission
 from node.mesh.membership.swim_driver import MembershipConfig, NodeCredentials, SwimDriver
 from node.mesh.membership.timer import LoopHeartbeat
 from node.mesh.transport.base import SyncContext
-from plugins.concurrency import TaskSet
+from plugins.shared.concurrency import TaskSet
 
 OnChange = Callable[[Member, MemberState | None], None]
 """(member, its state before, or None if it was unknown)"""

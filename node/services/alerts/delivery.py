@@ -21,8 +21,8 @@ from node.execution.host.secrets import Secrets, mask_secrets
 from node.services.alerts.messages import AlertMessage
 from node.services.alerts.settings import Receiver
 from plugins.http.connector import open_session
-from plugins.network.net import NetworkRules, explain_connection_error
-from plugins.options import decoding as option_decoding
+from plugins.shared.network.net import NetworkRules, explain_connection_error
+from plugins.shared.options import decoding as option_decoding
 
 TIMEOUT = 15.0
 """Seconds. `collect alert test` must have its answer before the client gives up."""
@@ -148,7 +148,7 @@ async def _send_with_apprise(url: str, message: AlertMessage, rules: NetworkRule
     pipe = asyncio.subprocess.PIPE
     devnull = asyncio.subprocess.DEVNULL
     # -P: tasks write into the current folder, so no module may come from there.
-    command = (sys.executable, "-P", "-m", "collect_node.launcher", "plugins.network.apprise_process")
+    command = (sys.executable, "-P", "-m", "collect_node.launcher", "plugins.shared.network.apprise_process")
     process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=devnull, env=environment)
     try:
         refusal, _ = await process.communicate(payload)

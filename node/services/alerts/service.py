@@ -16,7 +16,7 @@ from node.services.alerts.scan import SymptomScanner
 from node.services.alerts.settings import SETTINGS, WAIT
 from node.services.alerts.steward import AlertSteward, ListAlertGroups
 from node.services.alerts.store import AlertLog, AlertStore
-from plugins.concurrency import cancel_and_wait, wait_for_event
+from plugins.shared.concurrency import cancel_and_wait, wait_for_event
 
 log = get_logger(__name__)
 

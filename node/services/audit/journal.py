@@ -26,8 +26,8 @@ from node.core.task_view import format_timestamp
 from node.logs import get_logger
 from node.services.audit.chain import AuditChain, LogTampered
 from node.spec.problems import MASK, escape_pointer
-from plugins.options.credential_names import Certainty, rate_credential
-from plugins.options.masking import REQUEST_TABLES, mask_requests
+from plugins.shared.options.credential_names import Certainty, rate_credential
+from plugins.shared.options.masking import REQUEST_TABLES, mask_requests
 
 REFUSED_STATUSES = (401, 403)
 READ_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})

@@ -26,7 +26,7 @@ from node.services.audit.chain import AuditChain
 from node.services.audit.heads import DAY, AuditHead, AuditHeads
 from node.services.audit.journal import AuditJournal, ReadAuditEntries
 from node.spec.units import parse_duration
-from plugins.concurrency import wait_for_event
+from plugins.shared.concurrency import wait_for_event
 
 T = TypeVar("T")
 

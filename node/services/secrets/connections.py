@@ -49,7 +49,7 @@ from node.spec.connections import (
 from node.spec.problems import MASK, suggest_closest_word
 from node.spec.target_templates import match_names
 from node.spec.tenant_grants import DEFAULT, UPSTREAM
-from plugins.options.masking import MIN_LENGTH_IN_DATA
+from plugins.shared.options.masking import MIN_LENGTH_IN_DATA
 
 MAX_CONNECTIONS_PER_TENANT = 200
 """Connections that the admin of a tenant may add. Every node sends all others their names."""

@@ -93,7 +93,7 @@ from node.spec.streams import (
 )
 from node.spec.tenant_grants import UPSTREAM
 from plugins.registry import Registry, UnknownPlugin
-from plugins.tables.names import list_matching_patterns, matches_name
+from plugins.shared.tables.names import list_matching_patterns, matches_name
 from sharding.ids import parse_task_id
 from state import merge
 from state.commands import (

@@ -46,7 +46,7 @@ from node.spec.companions import (
 )
 from node.spec.model import RequestBody
 from plugins.registry import Registry
-from plugins.tables.names import check_patterns, matches_name
+from plugins.shared.tables.names import check_patterns, matches_name
 from sharding.ids import TaskId, parse_task_id
 from state import merge
 from state.commands import COMMAND_TYPES, StartRun

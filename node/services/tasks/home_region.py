@@ -8,8 +8,8 @@
 A task with `on_partition = "pause"` goes only to a region with enough replicas for it.
 
 One node of each region measures the time of a TCP connect to the host, and sends nothing. The address must pass the
-rules of `plugins.network.net`. A submit does not wait for the measurement, so rule 4 decides for the first task of a
-new host.
+rules of `plugins.shared.network.net`. A submit does not wait for the measurement, so rule 4 decides for the first task
+of a new host.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ from node.runtime.calls import Rpc
 from node.services.tasks.replicas import Replicas
 from node.spec.check import CheckedSpec
 from node.spec.rules import MIN_PAUSE_REPLICAS
-from plugins.network.net import NetworkRules
+from plugins.shared.network.net import NetworkRules
 
 HostPort = tuple[str, int]
 

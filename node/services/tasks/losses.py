@@ -58,7 +58,7 @@ from node.spec.stream_sources import build_stream_source, has_endpoints, omits_e
 from node.spec.write_modes import Content, PlannedWrite, describe_question, find_stated_mode, hash_filter
 from plugins.capabilities import BUFFER_SINK
 from plugins.registry import Registry
-from plugins.tables.names import list_matching_patterns
+from plugins.shared.tables.names import list_matching_patterns
 from state import merge
 from state.commands import Command, CommandSites, Delete, Home, ReplaceSpec, ReplayLetters, SetHome, StartRun
 from state.facts import StreamPlan, split_shard_key

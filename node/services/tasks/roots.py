@@ -18,8 +18,8 @@ from node.spec.plugins import RESERVED_KEYS
 from node.spec.streams import list_all_transforms
 from node.spec.target_templates import build_sample_source
 from plugins.capabilities import RunsSql
-from plugins.options.decoding import OptionErrors, decode_options
 from plugins.registry import Registry
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from plugins.traits import get_traits
 
 _MAY_HAVE_PATH = re.compile(rb'"(path"|sqlite:|duckdb:)')

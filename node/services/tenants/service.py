@@ -25,7 +25,7 @@ from node.services.tenants.deletion import TenantDeletions
 from node.services.tenants.usage import UsageTracker
 from node.spec.problems import SpecProblems
 from node.spec.tenant_grants import DEFAULT, UPSTREAM, get_tenant_folder
-from plugins.concurrency import wait_for_event
+from plugins.shared.concurrency import wait_for_event
 
 PATH = "/v1/tenants/{tenant}"
 COUNT_INTERVAL = 0.5

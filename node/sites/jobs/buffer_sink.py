@@ -31,7 +31,7 @@ from node.remote.streams import encode_frame
 from node.sites.protocol import buffer_calls as calls
 from node.sites.protocol.deliveries import SiteRun, Write
 from plugins.capabilities import BuffersRecords
-from plugins.encoding.encoded import EncodedBatch
+from plugins.shared.encoding.encoded import EncodedBatch
 
 CHUNK_BYTES = 1 << 20
 """Compressed bytes that are sent to the node at once."""
@@ -208,7 +208,7 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
 
 def encode_parts(batch: Batch) -> Iterator[tuple[EncodedBatch, int]]:
     """Encode a batch, in halves if it is too large, and yield each part with its weight. Raises RecordError."""
-    from plugins.encoding.batches import encode_batch, weigh_site_batch
+    from plugins.shared.encoding.batches import encode_batch, weigh_site_batch
 
     records = batch.records
     encoded = encode_batch(batch)

@@ -22,9 +22,9 @@ from node.remote.streams import FrameReader, SessionEnd
 from node.sites.jobs.rules import SiteRules, add_site, add_site_to_key, select_site_rows
 from node.sites.protocol import source_calls as calls
 from node.sites.protocol.deliveries import MAX_FRAME_BYTES
-from plugins.encoding.batches import decode_site_batch, encode_builtins
-from plugins.tables.definitions import may_be_composite
-from plugins.tables.scopes import make_scope_task_id
+from plugins.shared.encoding.batches import decode_site_batch, encode_builtins
+from plugins.shared.tables.definitions import may_be_composite
+from plugins.shared.tables.scopes import make_scope_task_id
 from state.facts import StreamPlan
 
 JOIN_SECONDS = 90.0

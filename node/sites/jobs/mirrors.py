@@ -10,7 +10,7 @@ from collect_node.plugin.changes import TableState
 from node.execution.host.plugins import JobPlugins
 from node.execution.stages.mirror_counts import MirrorCounts
 from node.sites.protocol.deliveries import Head
-from plugins.tables.scopes import build_lost_rows_error
+from plugins.shared.tables.scopes import build_lost_rows_error
 
 CHECK_SECONDS = 10.0
 CHECK_SECONDS_PER_TABLE = 0.1

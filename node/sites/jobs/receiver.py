@@ -42,11 +42,11 @@ from node.sites.jobs.spool import Spool
 from node.sites.jobs.stopped_tables import TableGate
 from node.sites.protocol import deliveries as wire
 from node.spec.effective import decode_spec, deletes_rows
-from plugins.encoding.batches import decode_site_batch
-from plugins.options.masking import mask_text
-from plugins.records.json_batches import to_json_batch
 from plugins.registry import format_plugin_error
-from plugins.tables.scopes import make_scope_task_id
+from plugins.shared.encoding.batches import decode_site_batch
+from plugins.shared.options.masking import mask_text
+from plugins.shared.records.json_batches import to_json_batch
+from plugins.shared.tables.scopes import make_scope_task_id
 from state.facts import StreamPlan
 
 MAX_UNCOMMITTED_WEIGHT = 512 << 20

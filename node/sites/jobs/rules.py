@@ -13,9 +13,9 @@ from node.execution.stages.scoping import add_scope
 from node.sites.protocol.deliveries import SiteRun
 from node.spec import streams
 from node.spec.effective import keeps_rows
-from plugins.encoding.batches import select_by_text
 from plugins.registry import PluginRegistry
-from plugins.tables.scopes import add_scope_to_key
+from plugins.shared.encoding.batches import select_by_text
+from plugins.shared.tables.scopes import add_scope_to_key
 from plugins.traits import get_traits
 
 _CHANGE_FIELDS = frozenset({*CHANGE_FIELDS, SEQUENCE, TABLE})

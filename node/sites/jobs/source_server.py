@@ -25,8 +25,8 @@ from node.sites.jobs.site_field import free_site_field
 from node.sites.protocol import source_calls as calls
 from node.sites.protocol.buffer_calls import AwaitDelivery
 from node.sites.protocol.deliveries import MAX_FRAME_BYTES, SiteRun
-from plugins.encoding.batches import decode_builtins
-from plugins.encoding.encoded import EncodedBatch
+from plugins.shared.encoding.batches import decode_builtins
+from plugins.shared.encoding.encoded import EncodedBatch
 
 REPLY_BYTES = 1 << 20
 """A reply takes further batches until they have this size before compression."""

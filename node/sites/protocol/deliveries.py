@@ -20,8 +20,8 @@ from msgspec import Meta
 from collect_node.plugin.changes import TableState
 from node.core.protocol.jobs import DeadLetter
 from node.remote.session_calls import SessionOutput
-from plugins.encoding.encoded import EncodedBatch
-from plugins.encoding.limits import MAX_BATCH_BYTES
+from plugins.shared.encoding.encoded import EncodedBatch
+from plugins.shared.encoding.limits import MAX_BATCH_BYTES
 
 MAX_FRAME_BYTES = MAX_BATCH_BYTES + (4 << 20)
 MAX_STATE_BYTES = 256 << 10

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Meta
 
 from node.sites.protocol.deliveries import SiteRun
-from plugins.encoding.encoded import EncodedBatch
+from plugins.shared.encoding.encoded import EncodedBatch
 
 _Text = Annotated[str, Meta(max_length=2000)]
 _Count = Annotated[int, Meta(ge=0, lt=1 << 50)]

@@ -44,7 +44,7 @@ from node.sites.uplink.state import Invitation, SiteState, save_state
 from node.sites.uplink.tasks import AssignedTasks
 from node.source_slots import SLOT_LAG, SourceReleases
 from node.spec.units import format_duration
-from plugins.concurrency import wait_for_event
+from plugins.shared.concurrency import wait_for_event
 
 if TYPE_CHECKING:
     from node.sites.uplink.forwarder import Forwarder

@@ -24,8 +24,8 @@ from node.spec.functions import DIGEST_MARK, get_function_name
 from node.spec.model import SpecContext, split_path
 from node.spec.problems import InvalidSpec
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program, may_use_connection
-from plugins.options.decoding import decode_options
 from plugins.registry import Registry
+from plugins.shared.options.decoding import decode_options
 from plugins.traits import get_traits
 
 _ASSIGNABLE_KEYS = frozenset({

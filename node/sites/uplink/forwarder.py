@@ -41,8 +41,8 @@ from node.sites.uplink.recovery import Verdict
 from node.sites.uplink.sending import Link, Sender, build_begin, iter_frames
 from node.spec.masks import list_mask_secrets
 from node.spec.streams import list_all_transforms
-from plugins.concurrency import wait_for_event
-from plugins.tables.names import matches_name
+from plugins.shared.concurrency import wait_for_event
+from plugins.shared.tables.names import matches_name
 from sharding.ownership import NO_TOKEN
 from state.facts import make_shard_key
 from state.storage.cipher import Undecryptable

@@ -25,7 +25,7 @@ from yarl import URL
 from collect_node.platform.sockets import enable_keepalive, limit_unacknowledged_time
 from collect_node.schema.tasks import Problem
 from node.problems import Refused, build_refusal
-from plugins.network.net import describe_os_error
+from plugins.shared.network.net import describe_os_error
 
 CONNECT_TIMEOUT = 15.0
 ANSWER_TIMEOUT = 30.0

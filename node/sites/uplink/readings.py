@@ -26,7 +26,7 @@ from node.sites.protocol.source_calls import SourceReply
 from node.sites.uplink.reports import redact_error
 from node.sites.uplink.sending import Link, Sender
 from node.spec.companions import REQUESTED, Comparison, build_companion
-from plugins.concurrency import TaskSet
+from plugins.shared.concurrency import TaskSet
 from sharding.ownership import NO_TOKEN
 
 MAX_READINGS = 8

@@ -27,7 +27,7 @@ from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import FileSource, FilterFactory
 from plugins.files.stores.inputs import InputFile
 from plugins.files.stores.zstd import open_zstd_reader
-from plugins.records.avro import AvroSchema
+from plugins.shared.records.avro import AvroSchema
 
 MAGIC = b"Obj\x01"
 SYNC_BYTES = 16

@@ -50,7 +50,7 @@ from plugins.files.stores.inputs import InputFile
 from plugins.files.stores.store import NewFile
 from plugins.files.writing.parts import PartWriter
 from plugins.files.writing.sink import COPY_BYTES, FileSink, FileSinkOptions
-from plugins.records.formats import STANDARD, compile_layout
+from plugins.shared.records.formats import STANDARD, compile_layout
 
 MIN_SCAN_BYTES = 1 << 23
 """From this size on, it pays to import pyarrow to find the ends of records."""

@@ -41,8 +41,8 @@ from plugins.files.reading.source import SAMPLE_RECORDS, FilterFactory, ReadResu
 from plugins.files.stores.charset import is_ascii_superset
 from plugins.files.stores.inputs import build_file_changed_error
 from plugins.files.writing.partitions import parse_partition_path
-from plugins.reading.selection import check_field_exists, choose_layout
-from plugins.records.formats import STANDARD, ValueLayout
+from plugins.shared.reading.selection import check_field_exists, choose_layout
+from plugins.shared.records.formats import STANDARD, ValueLayout
 
 MAX_FIELD_CHARS = 1 << 24
 """The most characters in one field. A longer one means that a quote was never closed."""

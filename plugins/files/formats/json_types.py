@@ -7,8 +7,8 @@ from collect_node.plugin import CollectContext, Record, Rejected, Schema, about,
 from collect_node.plugin.tables import check_type_names
 from plugins.files.reading.casts import Cast, build_declared_cast, declare_fields, get_domain
 from plugins.files.reading.source import FileOptions, ReadResult, SegmentReader
-from plugins.reading.selection import choose_layout
-from plugins.records.formats import STANDARD
+from plugins.shared.reading.selection import choose_layout
+from plugins.shared.records.formats import STANDARD
 
 
 class TypedJsonOptions(FileOptions, kw_only=True):

@@ -38,7 +38,7 @@ from plugins.files.reading.source import (
     SegmentReader,
 )
 from plugins.files.stores.inputs import CORRUPTION_ERRORS, translate_read_error
-from plugins.reading.selection import check_field_exists
+from plugins.shared.reading.selection import check_field_exists
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -11,7 +11,7 @@ from collect_node.plugin import Field, ordering, parse_type, types
 from collect_node.plugin.duplicate_keys import DuplicateKey, parse_unique_json
 from collect_node.plugin.exact_json import FLOAT_DIGITS, OutOfRange, to_text
 from collect_node.plugin.values import BOOLEAN_WORDS, WouldBeRounded, build_converter, to_json_value
-from plugins.records import formats
+from plugins.shared.records import formats
 
 ColumnType = Literal["text", "integer", "number", "boolean", "date", "timestamp", "json"]
 DOMAINS: dict[str, int] = {

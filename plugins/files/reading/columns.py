@@ -14,7 +14,7 @@ from collect_node.plugin import Columns, Dropped, Type, ordering
 from collect_node.plugin.arrow import build_array, list_json_values, require_arrow_value
 from collect_node.plugin.values import build_converter
 from plugins.files.writing.partitions import report_unused_value
-from plugins.reading.selection import RecordFilter
+from plugins.shared.reading.selection import RecordFilter
 
 
 def build_column(values: Sequence[Any], target: Type) -> pa.Array | None:

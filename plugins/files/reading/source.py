@@ -99,9 +99,9 @@ from plugins.files.writing.partitions import (
     flag_integer_columns,
     parse_partition_path,
 )
-from plugins.options.kinds import STORE_ACCESS
-from plugins.reading.selection import RecordFilter, Sample, build_record_filter, choose_layout, slice_range
-from plugins.records.formats import check_layouts
+from plugins.shared.options.kinds import STORE_ACCESS
+from plugins.shared.reading.selection import RecordFilter, Sample, build_record_filter, choose_layout, slice_range
+from plugins.shared.records.formats import check_layouts
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -25,7 +25,7 @@ from plugins.files.stores.inputs import (
     suggest_similar_name,
 )
 from plugins.files.stores.ranged import open_range_reader
-from plugins.network.net import NetworkRules, explain_certificate_error, resolve_host
+from plugins.shared.network.net import NetworkRules, explain_certificate_error, resolve_host
 
 if TYPE_CHECKING:
     from obstore import ObjectMeta

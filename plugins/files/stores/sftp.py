@@ -33,8 +33,8 @@ from plugins.files.stores.inputs import (
     translate_read_errors,
 )
 from plugins.files.stores.ranged import open_range_reader
-from plugins.network.net import resolve_host
-from plugins.network.tunnel import SshSession
+from plugins.shared.network.net import resolve_host
+from plugins.shared.network.tunnel import SshSession
 
 if TYPE_CHECKING:
     from asyncssh import SFTPAttrs, SFTPClient, SSHClientConnection

@@ -30,8 +30,8 @@ from plugins.http.echo import EchoFilter
 from plugins.http.fetch import REDIRECT_STATUSES, resolve_redirect
 from plugins.http.session import MAX_REDIRECTS
 from plugins.http.urls import add_params, parse_url
-from plugins.network.net import explain_connection_error
-from plugins.options.masking import mask_text, may_contain_secret
+from plugins.shared.network.net import explain_connection_error
+from plugins.shared.options.masking import mask_text, may_contain_secret
 
 Result = TypeVar("Result")
 

@@ -48,9 +48,9 @@ from collect_node.plugin.changes import PREVIOUS_KEY, TABLE, UNCHANGED
 from collect_node.plugin.data import SinkContent, is_reload_record
 from collect_node.plugin.remedies import Remedy
 from collect_node.plugin.runs import build_superseded_error, require_position
-from plugins.concurrency import gather_results
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import COMMITS_FOLDER, list_run_folders, load_record, remove_stray_folder
+from plugins.shared.concurrency import gather_results
 
 JOURNAL_FOLDER = f"{COMMITS_FOLDER}/@changes"
 MAX_BUSY_TABLES = 8

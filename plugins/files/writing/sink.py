@@ -110,9 +110,9 @@ from plugins.files.writing.parts import PartWriter, flush_largest_buffers
 from plugins.files.writing.publishing import RunPublisher, build_lost_files_error, build_published_error
 from plugins.files.writing.scope_list import SCOPES_FOLDER, erase_scope_files, read_scope_files, write_scope_files
 from plugins.files.writing.verify import accept_missing_files, describe_missing_files, verify_folder, verify_shards
-from plugins.options.kinds import STORE_ACCESS
-from plugins.tables.names import JOURNAL_TABLE
-from plugins.tables.scopes import is_shared_owner, name_shared_owner
+from plugins.shared.options.kinds import STORE_ACCESS
+from plugins.shared.tables.names import JOURNAL_TABLE
+from plugins.shared.tables.scopes import is_shared_owner, name_shared_owner
 
 SUFFIXES = {
     "csv": (".csv", ".tsv", ".txt"),

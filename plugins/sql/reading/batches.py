@@ -14,6 +14,9 @@ import msgspec
 from collect_node.plugin import Batch, CollectContext, Columns, Record, Schema
 from collect_node.plugin.data import EncodedRows
 from collect_node.plugin.exact_json import to_json
+from plugins.shared.tables.row_marks import (
+    find_newest_indexes,
+)
 from plugins.sql.database import Database, RowPage
 from plugins.sql.reading import scan
 from plugins.sql.reading.relation import Relation
@@ -21,9 +24,6 @@ from plugins.sql.reading.row_filter import FilterResult, RowFilter
 from plugins.sql.reading.scan import KeysetScan
 from plugins.sql.reading.shards import prepare_scan
 from plugins.sql.text_rows import TextRows, encode_rows, measure_lines
-from plugins.tables.row_marks import (
-    find_newest_indexes,
-)
 
 if TYPE_CHECKING:
     import pyarrow as pa

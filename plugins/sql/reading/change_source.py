@@ -29,7 +29,9 @@ from plugins.capabilities import HasTimeZone, OmitsTables, ReadsDefinitions
 from plugins.changes.loads import MAX_READERS
 from plugins.changes.log import TablePage
 from plugins.changes.source import ChangeSource
-from plugins.reading.snapshots import SnapshotLost
+from plugins.shared.reading.snapshots import SnapshotLost
+from plugins.shared.tables.definitions import Definitions
+from plugins.shared.tables.names import ALL_SCHEMAS
 from plugins.sql.catalog import read_selected_definitions
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database
 from plugins.sql.database import PLACEHOLDER, STATE_TABLE_LIST, Database, RowPage, TableSurvey
@@ -43,8 +45,6 @@ from plugins.sql.reading.scan import KeysetScan
 from plugins.sql.reading.shards import has_irregular_key, plan_shards
 from plugins.sql.reading.snapshot import Holder
 from plugins.sql.state_place import locate_state
-from plugins.tables.definitions import Definitions
-from plugins.tables.names import ALL_SCHEMAS
 
 SPARE_SECONDS = 5.0
 """How long the connections of a load stay open after it. The targets of a task may share one server."""

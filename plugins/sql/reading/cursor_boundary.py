@@ -1,4 +1,4 @@
-"""Finds the upper bound of an incremental run, and the rows at its boundary; see `plugins.reading.boundary`.
+"""Finds the upper bound of an incremental run, and the rows at its boundary; see `plugins.shared.reading.boundary`.
 
 The bound is the highest cursor value that the plan has seen. A row with a higher value was written after that, and
 belongs to the next run. If this run took it, the cursor would pass rows that were written earlier into a part of the
@@ -12,9 +12,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectContext, CollectRequest, Permanent, ShardPlan, ordering
-from plugins.reading import boundary, future
-from plugins.reading.boundary import BoundaryRows, KeyGroup, KeyList
-from plugins.reading.future import HighestValue
+from plugins.shared.reading import boundary, future
+from plugins.shared.reading.boundary import BoundaryRows, KeyGroup, KeyList
+from plugins.shared.reading.future import HighestValue
 from plugins.sql.database import TIME_KINDS, Column, Database, SqlCondition, join_and, join_or
 from plugins.sql.reading.keyset import Keyset
 from plugins.sql.reading.relation import Relation, guard_reads

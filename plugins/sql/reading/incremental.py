@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import CollectRequest, PluginContext, Schema, ShardPlan, Since, ordering
-from plugins.reading.boundary import BoundaryState
-from plugins.reading.future import EARLIEST_CURSOR, HighestValue
+from plugins.shared.reading.boundary import BoundaryState
+from plugins.shared.reading.future import EARLIEST_CURSOR, HighestValue
 from plugins.sql.database import Database
 from plugins.sql.reading.horizon import OpenWriters, PendingBound
 from plugins.sql.reading.probing import probe_fields, sample_fields

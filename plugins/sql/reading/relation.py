@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Permanent, Schema
 from collect_node.plugin.faults import Fault
-from plugins.options.decoding import suggest_nearest_name
+from plugins.shared.options.decoding import suggest_nearest_name
 from plugins.sql.database import ALIAS, ChangeCounter, Column, Database, SortKey, TableIndex, TableName, TableSchema
 from plugins.sql.url import SUBQUERY_SUFFIX
 

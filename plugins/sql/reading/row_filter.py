@@ -5,8 +5,8 @@ row with `collect_node.plugin.ordering`: text, and the columns of SQLite, whose 
 
 Null cursors. A cursor value is unusable if it is NULL, a time in the future, a zero date, or of another type than the
 cursor. A cursor cannot tell whether such a row is new. If every sink deduplicates records by a key, each run collects
-these rows again. Otherwise `plugins.reading.boundary` collects each of them once. If there are too many for that, each
-run turns them into dead letters.
+these rows again. Otherwise `plugins.shared.reading.boundary` collects each of them once. If there are too many for
+that, each run turns them into dead letters.
 """
 
 import itertools
@@ -18,7 +18,7 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 
 from collect_node.plugin import CollectContext, Dropped, Permanent, Position, Record, Rejected, ordering
-from plugins.reading.boundary import KeyGroup
+from plugins.shared.reading.boundary import KeyGroup
 from plugins.sql.database import TIME_KINDS, Column, Database, SqlCondition, join_or
 
 MIN_CURSOR_TIME = "0001-01-01"

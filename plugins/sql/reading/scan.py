@@ -28,7 +28,7 @@ import msgspec
 from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Permanent, Position, Record, Rejected
 from collect_node.plugin.values import to_json_value
-from plugins.concurrency import cancel_and_wait
+from plugins.shared.concurrency import cancel_and_wait
 from plugins.sql.database import MAX_NARROW_ROW_BYTES, Column, Database, Row, RowPage, SortKey, SqlCondition, join_and
 from plugins.sql.reading.keyset import Keyset
 from plugins.sql.reading.relation import Relation, guard_reads

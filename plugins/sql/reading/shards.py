@@ -22,8 +22,8 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectContext, CollectRequest, Permanent, Position, ShardPlan, ordering
-from plugins.reading.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
-from plugins.reading.selection import slice_range
+from plugins.shared.reading.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
+from plugins.shared.reading.selection import slice_range
 from plugins.sql.database import TIME_KINDS, Column, Database, Row, SqlCondition, join_and, join_or
 from plugins.sql.reading.cursor_boundary import find_boundary_rows, narrow_to_group
 from plugins.sql.reading.keyless_scan import SnapshotScan

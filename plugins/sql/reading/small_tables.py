@@ -20,9 +20,9 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Retryable, ShardPlan, ordering
 from plugins.capabilities import SmallStream
-from plugins.reading.boundary import find_future_limit
-from plugins.reading.future import HighestValue
-from plugins.reading.snapshots import ShardSnapshot, SnapshotLost, assign_snapshot, wants_snapshot
+from plugins.shared.reading.boundary import find_future_limit
+from plugins.shared.reading.future import HighestValue
+from plugins.shared.reading.snapshots import ShardSnapshot, SnapshotLost, assign_snapshot, wants_snapshot
 from plugins.sql.database import Database, TableSchema, split_tables
 from plugins.sql.reading.batches import BatchReader
 from plugins.sql.reading.cursor_boundary import find_max_value, find_native_maxima

@@ -1,4 +1,4 @@
-"""Takes and holds the snapshot of a full run. `plugins.reading.snapshots` decides what happens without it.
+"""Takes and holds the snapshot of a full run. `plugins.shared.reading.snapshots` decides what happens without it.
 
 A snapshot is an open transaction on a connection of its own, the holder. Table locks are taken for each page only, so a
 snapshot never makes an ALTER TABLE of the application wait for longer than a page. MariaDB cannot release them, so its
@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, CollectError, CollectRequest, PluginContext, Retryable, ShardPlan
 from collect_node.plugin.time_zones import UTC
-from plugins.reading.snapshots import INTERRUPTED, ShardSnapshot, SnapshotLost, assign_snapshot
+from plugins.shared.reading.snapshots import INTERRUPTED, ShardSnapshot, SnapshotLost, assign_snapshot
 from plugins.sql.connection import connect_database
 from plugins.sql.database import Database, JoinedSnapshot, TableName, close_on_error
 from plugins.sql.reading.batches import BatchReader

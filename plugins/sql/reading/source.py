@@ -51,10 +51,18 @@ from plugins.capabilities import (
     ServerIdentity,
     SmallStream,
 )
-from plugins.reading.boundary import find_future_limit
-from plugins.reading.future import HighestValue
-from plugins.reading.row_security import HIDDEN_ROWS
-from plugins.reading.snapshots import SnapshotOption, hash_columns, read_shard, require_planned_columns, wants_snapshot
+from plugins.shared.reading.boundary import find_future_limit
+from plugins.shared.reading.future import HighestValue
+from plugins.shared.reading.row_security import HIDDEN_ROWS
+from plugins.shared.reading.snapshots import (
+    SnapshotOption,
+    hash_columns,
+    read_shard,
+    require_planned_columns,
+    wants_snapshot,
+)
+from plugins.shared.tables.definitions import Definitions
+from plugins.shared.tables.names import ALL_SCHEMAS, matches_name, select_plain_names
 from plugins.sql.catalog import read_selected_definitions
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlTableOptions, connect_database, list_database_files
 from plugins.sql.database import (
@@ -87,8 +95,6 @@ from plugins.sql.reading.shards import (
 )
 from plugins.sql.reading.side_effects import require_harmless_query
 from plugins.sql.reading.snapshot import SnapshotPlanner, read_data_version, read_snapshot_batches
-from plugins.tables.definitions import Definitions
-from plugins.tables.names import ALL_SCHEMAS, matches_name, select_plain_names
 
 _SAFE_NAME = re.compile(r"[A-Za-z0-9._-]{1,50}")
 

@@ -37,12 +37,12 @@ from collect_node.plugin.evolution import SchemaEvolution, holds_plain_text, tra
 from collect_node.plugin.notices import WIDENED_COLUMN, Notice, read_schema_change
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin.values import to_json_value
+from plugins.shared.tables.names import INTERNAL_PREFIX
+from plugins.shared.tables.scopes import get_scope_type
 from plugins.sql.coercion import ValueCheck
 from plugins.sql.database import TableSchema
 from plugins.sql.writing.ownership import TableOwnership
 from plugins.sql.writing.schema_manager import MAX_ALTER_ATTEMPTS, ColumnValues, SinkPart, index_columns
-from plugins.tables.names import INTERNAL_PREFIX
-from plugins.tables.scopes import get_scope_type
 
 if TYPE_CHECKING:
     import pyarrow as pa

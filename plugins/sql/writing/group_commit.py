@@ -33,6 +33,14 @@ from collect_node.plugin.data import MAX_VERIFIED_ROWS, list_batch_fields
 from collect_node.plugin.runs import Publication, decide_publication
 from collect_node.plugin.tables import OnDelete, choose_on_delete
 from plugins.capabilities import RunCommit
+from plugins.shared.tables.row_marks import (
+    PUBLISHED_MARKS,
+    RowMark,
+    RowState,
+    confirm_marks,
+    list_candidates,
+    mark_newest_rows,
+)
 from plugins.sql.connection import name_target
 from plugins.sql.database import Database, Row, SqlCondition, TableSchema, WriteRules
 from plugins.sql.state_place import StatePlace, locate_state
@@ -64,14 +72,6 @@ from plugins.sql.writing.writer import (
     TableWrite,
     name_key_table,
     name_staging_table,
-)
-from plugins.tables.row_marks import (
-    PUBLISHED_MARKS,
-    RowMark,
-    RowState,
-    confirm_marks,
-    list_candidates,
-    mark_newest_rows,
 )
 
 _Part = tuple[str, Scope]

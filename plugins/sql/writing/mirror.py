@@ -39,6 +39,7 @@ from collect_node.plugin.tables import (
     STREAM_PLACEHOLDER,
     OnDelete,
 )
+from plugins.shared.tables.scopes import build_lost_rows_error
 from plugins.sql.database import EVERY_ROW, PLACEHOLDER, SqlCondition, TableSequence
 from plugins.sql.writing.alterations import TableEditor
 from plugins.sql.writing.moves import RowMover
@@ -52,7 +53,6 @@ from plugins.sql.writing.triggers import move_past_triggers
 from plugins.sql.writing.unique_values import MirrorWriter
 from plugins.sql.writing.verify import SqlVerifier
 from plugins.sql.writing.writer import MAX_REFUSALS, RefusedWrite, TableWrite, have_current_types, name_staging_table
-from plugins.tables.scopes import build_lost_rows_error
 
 MAX_RECORDS = 60_000
 MAX_BYTES = 32 << 20

@@ -1,4 +1,7 @@
-"""Stores and looks up the marks of a table, and finds its highest cursor value; see `plugins.tables.row_marks`."""
+"""Stores and looks up the marks of a table, and finds its highest cursor value.
+
+See `plugins.shared.tables.row_marks`.
+"""
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 import contextlib
@@ -6,6 +9,15 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from collect_node.plugin.values import convert_value
+from plugins.shared.tables.row_marks import (
+    PUBLISHED_MARKS,
+    RowMark,
+    RowState,
+    confirm_marks,
+    decode_marks,
+    drop_touched_marks,
+    list_candidates,
+)
 from plugins.sql.database import (
     EVERY_ROW,
     PLACEHOLDER,
@@ -20,15 +32,6 @@ from plugins.sql.reading.cursor_boundary import find_present_maximum
 from plugins.sql.reading.relation import build_relation
 from plugins.sql.writing.schema_manager import SchemaManager, SinkPart, index_columns
 from plugins.sql.writing.state import MARKS_RUN, POSITIONS, StateTables, build_marks_row
-from plugins.tables.row_marks import (
-    PUBLISHED_MARKS,
-    RowMark,
-    RowState,
-    confirm_marks,
-    decode_marks,
-    drop_touched_marks,
-    list_candidates,
-)
 
 _ROW_STATES: dict[int | None, RowState] = {1: "present", 0: "changed", None: "missing"}
 

@@ -14,10 +14,10 @@ from collect_node.plugin import Field, Permanent, SinkHistory
 from collect_node.plugin.evolution import build_twin_error
 from collect_node.plugin.tables import DELETED_AT, STREAM_PLACEHOLDER, check_added_values
 from collect_node.plugin.types import INTEGER_RANGES
+from plugins.shared.tables.scopes import name_shared_owner
 from plugins.sql.database import PLACEHOLDER, Column, Row, SqlCondition, StableStatement, TableSchema
 from plugins.sql.writing.schema_manager import SinkPart, index_columns
 from plugins.sql.writing.state import CLAIMS_TABLE, PRIMARY_KEYS, TABLES
-from plugins.tables.scopes import name_shared_owner
 
 _FIELDS = PRIMARY_KEYS[CLAIMS_TABLE]
 

@@ -18,6 +18,8 @@ from msgspec.structs import replace
 from collect_node.plugin import CollectError, Field, Permanent, PluginContext, Retryable, SinkHistory
 from collect_node.plugin.time_zones import UTC, UTC_ZONES
 from collect_node.plugin.types import FLOAT_KINDS, INT64, TEXT, widen_type
+from plugins.shared.tables.names import ALL_SCHEMAS, split_name
+from plugins.shared.tables.scopes import build_missing_column_error
 from plugins.sql.database import (
     EVERY_ROW,
     PLACEHOLDER,
@@ -30,8 +32,6 @@ from plugins.sql.database import (
     WriteRules,
 )
 from plugins.sql.writing.state import SHARD_COLUMN, StateTables
-from plugins.tables.names import ALL_SCHEMAS, split_name
-from plugins.tables.scopes import build_missing_column_error
 
 ColumnValues = Mapping[str, Sequence[Any]]
 """Field -> its values, one per record."""

@@ -14,11 +14,11 @@ from collect_node.plugin import Batch, Columns, Permanent, RecordError
 from collect_node.plugin.changes import PREVIOUS_KEY
 from collect_node.plugin.context import Scope
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
+from plugins.shared.tables.scopes import build_collation_error, name_main_task
 from plugins.sql.database import PLACEHOLDER, Database
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import MAX_NAME_LENGTH
 from plugins.sql.writing.writer import is_column_name
-from plugins.tables.scopes import build_collation_error, name_main_task
 
 
 async def admit_scope(ownership: TableOwnership, name: str) -> None:

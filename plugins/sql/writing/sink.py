@@ -81,6 +81,13 @@ from plugins.capabilities import (
     ScopePart,
     TracksNewestRows,
 )
+from plugins.shared.tables.definitions import Definitions
+from plugins.shared.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
+from plugins.shared.tables.row_marks import (
+    RowCheck,
+    RowMark,
+    mark_newest_rows,
+)
 from plugins.sql.catalog import read_selected_definitions
 from plugins.sql.connection import (
     OPERATIONAL_OPTIONS,
@@ -120,13 +127,6 @@ from plugins.sql.writing.table_states import COMPACT_TASKS, StoredTargets, expan
 from plugins.sql.writing.transfer import RowTransfer, erase_rows
 from plugins.sql.writing.verify import SqlVerifier
 from plugins.sql.writing.writer import PendingRecords, RefusedWrite, ShardWriter, TableWrite, list_other_key_tables
-from plugins.tables.definitions import Definitions
-from plugins.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
-from plugins.tables.row_marks import (
-    RowCheck,
-    RowMark,
-    mark_newest_rows,
-)
 
 MAX_ROWS_PER_COMMIT = 20_000
 """The sink asks for a commit at this many records: about 30 MB, and a transaction of less than a second."""

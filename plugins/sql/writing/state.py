@@ -35,6 +35,7 @@ from collect_node.plugin.runs import (
 )
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from collect_node.plugin.tables import MAX_LISTED_WRITERS, STREAM_PLACEHOLDER
+from plugins.shared.tables.row_marks import RowMark, encode_marks
 from plugins.sql.database import (
     PLACEHOLDER,
     STATE_MARKER,
@@ -46,7 +47,6 @@ from plugins.sql.database import (
     StableStatement,
 )
 from plugins.sql.state_place import StatePlace
-from plugins.tables.row_marks import RowMark, encode_marks
 
 TARGETS = STATE_MARKER
 POSITIONS = "_collect_positions"

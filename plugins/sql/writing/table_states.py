@@ -19,6 +19,11 @@ import msgspec
 
 from collect_node.plugin import Checkpoint, SinkHistory
 from collect_node.plugin.state_format import STATE_FORMAT
+from plugins.shared.tables.row_marks import (
+    RowMark,
+    decode_marks,
+)
+from plugins.shared.tables.scopes import name_shared_owner
 from plugins.sql.database import PLACEHOLDER, Database, Row, group_rows
 from plugins.sql.state_place import StatePlace
 from plugins.sql.writing.ownership import Claims, TableClaim, TableOwnership
@@ -39,11 +44,6 @@ from plugins.sql.writing.state import (
     build_table_row,
     build_target_row,
 )
-from plugins.tables.row_marks import (
-    RowMark,
-    decode_marks,
-)
-from plugins.tables.scopes import name_shared_owner
 
 Target = tuple[str, str]
 """A task and the name of its table."""

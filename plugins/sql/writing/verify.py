@@ -18,6 +18,10 @@ import msgspec
 from collect_node.plugin import Permanent, Position, SinkContext
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from collect_node.plurals import format_count
+from plugins.shared.tables.row_marks import (
+    PUBLISHED_MARKS,
+    RowCheck,
+)
 from plugins.sql.database import PLACEHOLDER, Database, SqlCondition
 from plugins.sql.writing.newest_rows import (
     MarkedRows,
@@ -35,10 +39,6 @@ from plugins.sql.writing.state import (
     TABLES,
     StoredShard,
     build_count_row,
-)
-from plugins.tables.row_marks import (
-    PUBLISHED_MARKS,
-    RowCheck,
 )
 
 

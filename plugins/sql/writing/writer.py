@@ -44,6 +44,7 @@ from collect_node.plugin.tables import (
 )
 from collect_node.plugin.types import NULL, TEXT, Type
 from collect_node.plugin.values import to_json_value
+from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.sql.database import (
     Column,
     Database,
@@ -61,7 +62,6 @@ from plugins.sql.writing.schema_manager import BATCH_COLUMN, ColumnValues, Schem
 from plugins.sql.writing.state import SHARD_COLUMN, build_table_row
 from plugins.sql.writing.swap import plan_swap
 from plugins.sql.writing.triggers import warn_of_assignments
-from plugins.tables.names import INTERNAL_PREFIX
 
 if TYPE_CHECKING:
     import pyarrow as pa

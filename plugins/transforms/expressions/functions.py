@@ -7,7 +7,7 @@ import functools
 from typing import NamedTuple
 
 from collect_node.grouping import group_pairs
-from plugins.options.decoding import find_nearest_name
+from plugins.shared.options.decoding import find_nearest_name
 from plugins.transforms.expressions.engine import open_cursor
 from plugins.transforms.expressions.trees import InvalidExpression, Node, iter_nodes, parse_own_tree
 

@@ -22,8 +22,8 @@ from node.execution.jobs.job import JobRun
 from plugins.bench import DiscardSink
 from plugins.files.reading.source import BATCH_RECORDS
 from plugins.http.session import SessionPool
-from plugins.network.net import NetworkRules
 from plugins.registry import Registry
+from plugins.shared.network.net import NetworkRules
 
 
 class PreloadedOptions(PluginOptions, kw_only=True):

@@ -17,7 +17,7 @@ from node.execution.host.secrets import Secrets
 from node.execution.workers.runner import Runner
 from node.problems import Refused
 from node.runtime.locks import Locks
-from plugins.network.net import NetworkRules
+from plugins.shared.network.net import NetworkRules
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import registry
 from tests.node.runtime.alone import open_lone_locks

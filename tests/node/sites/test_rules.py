@@ -10,8 +10,8 @@ from collect_node.schema.spec import TaskSpec
 from node.sites.jobs.buffer_sink import encode_parts
 from node.sites.jobs.rules import SiteRules
 from node.sites.protocol.deliveries import SiteRun
-from plugins.encoding.batches import decode_site_batch
 from plugins.registry import Registry
+from plugins.shared.encoding.batches import decode_site_batch
 
 REGISTRY = Registry.from_entry_points()
 TILL = {"plugin": "sql", "connection": "till"}

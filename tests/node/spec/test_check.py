@@ -426,7 +426,7 @@ def test_only_the_first_hundred_errors_are_listed() -> None:
     many = {f"k{number}": 1 for number in range(20_000)}
     looked: list[str] = []
     with pytest.MonkeyPatch.context() as patch:
-        for function in ("node.spec.problems.find_closest_word", "plugins.options.decoding.find_nearest_name"):
+        for function in ("node.spec.problems.find_closest_word", "plugins.shared.options.decoding.find_nearest_name"):
             patch.setattr(function, lambda word, _words: looked.append(word))
         assert len(collect_errors(many)) == 100
         many = {f"k{number}": 1 for number in range(2000)}  # the options of a larger task are not checked at all

@@ -14,8 +14,8 @@ from node.services.page.assets import FILES
 from node.spec.connections import build_connection, list_api_credentials
 from node.spec.credentials import list_credential_warnings, refuse_crawl_credentials, refuse_url_credentials
 from node.spec.problems import SpecProblems, redact_value
-from plugins.options import credential_names
 from plugins.registry import Registry
+from plugins.shared.options import credential_names
 from tests.node.spec.credential_names import CREDENTIALS, ORDINARY
 
 REGISTRY = Registry.from_entry_points()

@@ -97,7 +97,7 @@ def test_text_that_nodes_evaluate_repeatedly_is_short(part: dict[str, Any], reme
 
 
 def test_plain_names_are_neither_limited_nor_matched_in_pairs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr("plugins.tables.names.fnmatchcase")
+    monkeypatch.delattr("plugins.shared.tables.names.fnmatchcase")
     rules = {f"table_{n}": {"key": ["id"]} for n in range(1000)}
     checker = SpecChecker(REGISTRY, CONTEXT)
     before = checker.check_task_object(DATABASE_TASK | {"streams": rules})

@@ -8,8 +8,8 @@ import pytest
 from node.spec.check import SpecChecker
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
-from plugins.options.decoding import decode_options
 from plugins.registry import Registry
+from plugins.shared.options.decoding import decode_options
 
 REGISTRY = Registry.from_entry_points()
 SECRET = {"secret": "KEY"}

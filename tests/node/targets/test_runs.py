@@ -26,9 +26,9 @@ from node.targets.planning import cut_shards
 from node.targets.shards import HANG_MEMORY, TICK_INTERVAL
 from plugins.files.outputs import MANIFEST_FILE
 from plugins.http.session import SessionPool
-from plugins.network.net import NetworkRules
 from plugins.registry import Registry
-from plugins.tables.scopes import hash_scope
+from plugins.shared.network.net import NetworkRules
+from plugins.shared.tables.scopes import hash_scope
 from state.facts import TargetTotals
 from tests.node.execution.conftest import JobHarness
 from tests.plugins.databases import ScratchDatabase, query_file

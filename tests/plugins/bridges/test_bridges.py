@@ -32,7 +32,7 @@ from plugins.bridges.json_schema import parse_json_schema
 from plugins.bridges.lines import ExecSink, ExecSource
 from plugins.bridges.singer import TapSource, TargetSink
 from plugins.bridges.step import ProgramStep
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from tests.support.waiting import HANG_TIMEOUT, wait_until
 
 PROGRAM = (sys.executable, "-IS", str(Path(__file__).with_name("program.py")))

@@ -9,7 +9,7 @@ from collect_node.plugin.testing import make_context
 from node.spec.addresses import build_sink, build_source
 from plugins.clickhouse.columns import choose_field, format_column, format_type, merge_columns, parse_native_type
 from plugins.clickhouse.sink import ClickHouseSink
-from plugins.network.net import NetworkRules
+from plugins.shared.network.net import NetworkRules
 from tests.plugins.generated_types import TYPES
 from tests.support.ports import reserve_ports
 

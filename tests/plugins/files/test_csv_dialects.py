@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from collect_node.plugin import CollectContext, Dropped, Permanent, Range, Since
 from collect_node.plugin.testing import FolderRoots, check_source, make_context
 from plugins.files.formats.csv import CsvSource
-from plugins.options.decoding import decode_options
+from plugins.shared.options.decoding import decode_options
 from tests.plugins.sample_data import collect_drops, collect_run, make_request
 
 ROWS = [{"id": "1", "town": "Ulm"}, {"id": "2", "town": "Bern"}]

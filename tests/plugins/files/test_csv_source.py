@@ -14,7 +14,7 @@ from collect_node.plugin.testing import FolderRoots, count_records, make_context
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.reading.shards import parse_segments
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from tests.plugins.sample_data import collect_run, make_request
 from tests.support.outside_data import NYCFLIGHTS, needs_flights
 

@@ -14,7 +14,7 @@ from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.stores.store import FolderStore
 from plugins.files.writing import partitions
 from plugins.files.writing import sink as files
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from tests.plugins.files.test_file_sinks import R1, R2, R3, make_batch, make_sink
 
 

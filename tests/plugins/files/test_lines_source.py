@@ -8,7 +8,7 @@ import pytest
 
 from collect_node.plugin import Permanent, Range
 from plugins.files.formats.text import LinesSource
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from tests.plugins.sample_data import collect_run, make_request
 
 LOG = b'10.0.0.1 - - [31/Jan/2024:23:59:59 +0000] "GET /"\n\n10.0.0.2 - - [01/Feb/2024:00:00:01 +0000] "GET /x"\n'

@@ -24,7 +24,7 @@ from plugins.files.formats.jsonl import JsonlSink, JsonlSource
 from plugins.files.formats.xml import XmlSource
 from plugins.files.stores import ranged
 from plugins.files.stores.bucket import S3
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from tests.contracts import test_sources as contract
 from tests.contracts.test_sources import encode_csv, requests
 from tests.plugins.buckets import Files, Place, bucket, remote

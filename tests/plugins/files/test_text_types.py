@@ -23,7 +23,7 @@ from plugins.files.formats.jsonl import JsonlSource
 from plugins.files.reading.casts import build_declared_cast
 from plugins.files.reading.inference import NULL_TEXTS, infer_text_type
 from plugins.mongodb.types import DocumentEncoder
-from plugins.records.formats import STANDARD
+from plugins.shared.records.formats import STANDARD
 from tests.plugins.files.typed_copy import Copy, copy_to_parquet
 from tests.plugins.sample_data import make_request
 from tests.support.outside_data import NYCFLIGHTS, needs_flights

@@ -14,7 +14,7 @@ from aiohttp.test_utils import TestServer
 
 from collect_node.plugin import Permanent
 from plugins.http.session import SessionPool
-from plugins.network.net import NetworkRules
+from plugins.shared.network.net import NetworkRules
 from tests.plugins.http_server import ITEMS, FakeApi, respond_with, serve_api
 
 

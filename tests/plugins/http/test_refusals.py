@@ -15,8 +15,8 @@ from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent
 from plugins.http.answer import parse_retry_after
 from plugins.http.options import HttpOptions
 from plugins.http.session import SessionPool
-from plugins.network.net import NetworkRules
-from plugins.options.decoding import OptionErrors, resolve_options
+from plugins.shared.network.net import NetworkRules
+from plugins.shared.options.decoding import OptionErrors, resolve_options
 from tests.plugins.http_server import BY_CURSOR, ITEMS, NOW, FakeApi, Handler, by_cursor, respond_with, serve_api
 from tests.support.waiting import NEVER
 

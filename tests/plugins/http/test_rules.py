@@ -14,7 +14,7 @@ from aiohttp.test_utils import TestServer
 from collect_node.plugin import Permanent, Retryable
 from plugins.http.connector import FilteringResolver
 from plugins.http.session import SessionPool
-from plugins.network.net import NetworkRules
+from plugins.shared.network.net import NetworkRules
 
 REFUSED = [
     "0.0.0.0",

@@ -13,8 +13,8 @@ from collect_node.plugin import Batch, Permanent, PluginContext, RecordError, Re
 from collect_node.plugin.testing import SinkTarget, check_sink, make_context
 from plugins.http.session import SessionPool
 from plugins.http.sink import WebhookOptions, WebhookSink
-from plugins.network.net import NetworkRules
-from plugins.options.decoding import OptionErrors, resolve_options
+from plugins.shared.network.net import NetworkRules
+from plugins.shared.options.decoding import OptionErrors, resolve_options
 from tests.plugins.http_server import FakeApi, serve_api
 
 ROWS = [{"id": n, "name": f"n{n}"} for n in range(5)]

@@ -13,7 +13,7 @@ from collect_node.plugin.testing import make_context
 from collect_node.schema.connections import TlsFiles
 from plugins.kafka.connection import KafkaConnection
 from plugins.kafka.options import KafkaOptions
-from plugins.network.net import NetworkRules, Route
+from plugins.shared.network.net import NetworkRules, Route
 from tests.plugins.kafka.topics import ScratchTopic
 from tests.support.ports import reserve_ports
 from tests.support.servers import KAFKA_LISTENERS

@@ -5,7 +5,7 @@ import pytest
 from collect_node.plugin import Batch, CollectError
 from collect_node.plugin.data import Bookmark
 from collect_node.plugin.table_suite import SinkDriver
-from tests.plugins.tables.targets import MongoTarget
+from tests.plugins.shared.tables.targets import MongoTarget
 
 
 @pytest.mark.core

@@ -43,8 +43,8 @@ from plugins.mongodb.server import list_warnings
 from plugins.mongodb.sink import MongoSink
 from plugins.mongodb.source import MongoSource
 from plugins.mongodb.values import decode_documents, from_position, to_position
-from plugins.network.net import NetworkRules
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.network.net import NetworkRules
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from tests.plugins.sample_data import make_request
 from tests.support.servers import run_mongodb
 

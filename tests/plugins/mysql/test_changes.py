@@ -7,7 +7,7 @@ import pytest
 from collect_node.plugin import Batch, CollectContext, Permanent, Record, ShardPlan, Since
 from collect_node.plugin.testing import make_context
 from plugins.mysql.changes import MysqlChanges
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from tests.plugins.databases import ScratchDatabase, mysql
 from tests.plugins.sample_data import make_request
 

@@ -9,9 +9,9 @@ import pytest
 
 from collect_node.plugin import Batch, CollectContext, CollectError, Permanent, RecordError, ShardPlan, SinkContext
 from collect_node.plugin.testing import make_context
-from plugins.network.net import NetworkRules
 from plugins.rabbitmq.sink import RabbitSink
 from plugins.rabbitmq.source import RabbitSource
+from plugins.shared.network.net import NetworkRules
 from tests.plugins.queues import ScratchQueue
 from tests.plugins.sample_data import make_request
 

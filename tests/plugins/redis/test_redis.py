@@ -22,13 +22,13 @@ from collect_node.plugin import (
     SinkContext,
 )
 from collect_node.plugin.testing import make_context
-from plugins.network.net import NetworkRules
-from plugins.options.decoding import OptionErrors, decode_options
 from plugins.redis.connection import RedisBaseSource
 from plugins.redis.keys import RedisSource
 from plugins.redis.lists import RedisList
 from plugins.redis.sink import RedisSink
 from plugins.redis.streams import RedisStream
+from plugins.shared.network.net import NetworkRules
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from tests.plugins.sample_data import make_request
 from tests.support.servers import run_redis
 

@@ -13,7 +13,7 @@ from collect_node.plugin import Batch, Checkpoint, Retryable, RunSummary, SinkCo
 from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.testing import make_context
 from plugins.mysql.binlog_stream import BinlogStream
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from plugins.sql.connection import name_target
 from plugins.sql.url import ConnectionSettings, parse_database_url
 from plugins.sql.writing.sink import SqlSink

@@ -18,7 +18,7 @@ from collect_node.plugin import (
     SinkContext,
 )
 from collect_node.plugin.testing import make_context
-from plugins.network.net import NetworkRules
+from plugins.shared.network.net import NetworkRules
 from plugins.sql import pool
 from plugins.sql.connection import connect_database
 from plugins.sql.database import Database

@@ -45,8 +45,8 @@ from collect_node.plugin.testing import FolderRoots, SinkTarget, check_failure, 
 from collect_node.schema.connections import ConnectionSpec
 from node.spec.connections import build_connection
 from plugins.diff.repair import repair_rows
-from plugins.network.net import NetworkRules
 from plugins.registry import Registry
+from plugins.shared.network.net import NetworkRules
 from plugins.sqlalchemy import tables
 from plugins.sqlalchemy.reading import select_after
 from plugins.sqlalchemy.sink import SqlAlchemySink

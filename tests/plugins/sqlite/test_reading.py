@@ -8,7 +8,7 @@ import pytest
 
 from collect_node.plugin import CollectContext, Permanent, Range
 from collect_node.plugin.testing import FolderRoots, make_context
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from plugins.sql.reading import scan
 from plugins.sql.reading.source import SqlSource
 from tests.plugins.sample_data import collect_run, make_request

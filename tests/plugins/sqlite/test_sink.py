@@ -21,7 +21,7 @@ from collect_node.plugin import (
     parse_type,
 )
 from collect_node.plugin.testing import FolderRoots, make_context, make_records
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from plugins.sql.writing.sink import SqlSink
 from plugins.sqlite.dialect import Sqlite
 from tests.plugins.sample_data import read_sqlite_table

@@ -10,7 +10,7 @@ import pytest
 
 from collect_node.plugin import Batch, Permanent, build_schema
 from collect_node.plugin.testing import make_context
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from plugins.transforms.fields import FieldsOptions, FieldsTransform
 
 RECORD = {"id": "7", "town": "Ulm", "note": "x"}

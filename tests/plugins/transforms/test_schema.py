@@ -8,7 +8,7 @@ import pytest
 
 from collect_node.plugin import Batch, Dropped, Permanent, Rejected
 from collect_node.plugin.testing import make_context
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from plugins.transforms.schema import MAX_NEW_FIELDS, SchemaOptions, SchemaTransform
 
 OLD = {"id": 1, "town": "Ulm"}

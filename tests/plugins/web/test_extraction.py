@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from plugins.web.extraction import Extractor
 from plugins.web.feed import FeedSource
 from plugins.web.options import CrawlOptions

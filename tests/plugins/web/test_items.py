@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, CollectError, CollectRequest, Permanent, Record
 from collect_node.plugin.testing import FolderRoots, MemoryCache, make_context
-from plugins.options.decoding import decode_options
+from plugins.shared.options.decoding import decode_options
 from plugins.web.crawl import CrawlSource
 from plugins.web.options import CrawlOptions
 from tests.plugins.web.shop import Shop, generate_product, serve_shop

@@ -13,7 +13,7 @@ from aiohttp import web
 
 from collect_node.plugin import CollectContext, CollectRequest, Permanent, Record, Rejected
 from collect_node.plugin.testing import FolderRoots, make_context
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from plugins.web.crawl import CrawlSource
 from plugins.web.options import CrawlOptions
 from tests.page.browser import NEEDS_BROWSER

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, Retryable, Since
 from collect_node.plugin.testing import MemoryCache, check_source, make_context
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from plugins.web.crawl import CrawlSource
 from plugins.web.extraction import Extractor
 from plugins.web.feed import FeedSource

@@ -4,7 +4,7 @@ import { ask } from './api.js';
 
 const matchWhole = (...parts) => new RegExp(`^(${parts.join('')})$`, 'i');
 
-// The patterns of plugins/options/credential_names.py. A test keeps them the same.
+// The patterns of plugins/shared/options/credential_names.py. A test keeps them the same.
 const CREDENTIAL = matchWhole(
   '.*(password|passwd|passphrase|secret|token|credentials?|authorization|jwt|connection[-_.]?string)',
   '|.*(access|account|api|app|auth|bearer|client|consumer|encryption|license|master|private|refresh|secret|session',

@@ -15,7 +15,7 @@ from collect_node.plugin import Record
 from node.spec.toml import format_task_file
 from tests.node.cli.copy.conftest import read_result, run_copy
 from tests.node.cli.copy.test_cursor_times import Api, api
-from tests.plugins.tables.targets import TARGETS
+from tests.plugins.shared.tables.targets import TARGETS
 
 __all__ = ["api"]
 pytestmark = pytest.mark.slow

@@ -20,7 +20,7 @@ from collect_node.plugin import Record
 from node.spec.toml import format_task_file
 from tests.node.cli.copy.conftest import COMMAND
 from tests.plugins.buckets import Files
-from tests.plugins.tables.targets import TARGETS, MongoTarget, SqlTarget
+from tests.plugins.shared.tables.targets import TARGETS, MongoTarget, SqlTarget
 
 pytestmark = pytest.mark.slow
 TABLES = ["delta", "iceberg", "mongodb", "sqlalchemy", "clickhouse"]

@@ -18,7 +18,7 @@ from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.files.parquet_runs import query_duckdb
 from tests.plugins.lakes.formats import FORMATS
-from tests.plugins.tables.targets import ClickHouseTarget
+from tests.plugins.shared.tables.targets import ClickHouseTarget
 
 pytestmark = pytest.mark.slow
 ONCE = ("--follow", "--set", "source.idle_timeout=0.1")

@@ -22,7 +22,7 @@ from tests.node.cli.copy.test_deletes import (
     run_night,
 )
 from tests.node.cli.copy.test_servers import create_database, run_psql
-from tests.plugins.tables.targets import LakeTarget
+from tests.plugins.shared.tables.targets import LakeTarget
 
 pytestmark = pytest.mark.slow
 ALL = list(range(1, 101))

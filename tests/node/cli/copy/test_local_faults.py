@@ -11,8 +11,8 @@ from aiohttp.test_utils import RawTestServer
 
 from collect_node.plugin import Permanent, Retryable
 from collect_node.plugin.local_faults import may_be_local
-from plugins.options.decoding import OptionErrors, decode_options
 from plugins.registry import Registry
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from tests.node.cli.copy.conftest import read_result
 
 CLOSED = "127.0.0.1:1"

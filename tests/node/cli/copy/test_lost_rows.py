@@ -10,7 +10,7 @@ import pytest
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from tests.node.cli.copy.conftest import read_result, run_copy
 from tests.plugins.databases import ScratchDatabase
-from tests.plugins.tables.targets import TARGETS, MongoTarget, SqlTarget
+from tests.plugins.shared.tables.targets import TARGETS, MongoTarget, SqlTarget
 
 pytestmark = pytest.mark.slow
 

@@ -18,9 +18,9 @@ from tests.node.cli.copy.conftest import read_error, read_result, run_copy
 from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
 from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase
+from tests.plugins.shared.tables.targets import TARGETS
 from tests.plugins.sqlalchemy.test_sqlalchemy import URL
 from tests.plugins.sqlalchemy.test_sqlalchemy import Database as FirebirdDatabase
-from tests.plugins.tables.targets import TARGETS
 
 pytestmark = pytest.mark.core
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from plugins.tables.names import DEFAULT_SCHEMAS, qualify_name, split_name
+from plugins.shared.tables.names import DEFAULT_SCHEMAS, qualify_name, split_name
 from tests.node.cli.copy.conftest import COMMAND, read_error, read_result
 from tests.node.cli.copy.test_servers import create_database, run_psql
 

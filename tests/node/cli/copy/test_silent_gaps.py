@@ -18,7 +18,7 @@ from plugins.sql.writing.state import POSITIONS
 from tests.node.cli.copy.conftest import locate_state, read_result
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import query_sqlite
-from tests.plugins.tables.targets import TARGETS
+from tests.plugins.shared.tables.targets import TARGETS
 
 pytestmark = pytest.mark.slow
 

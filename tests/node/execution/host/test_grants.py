@@ -1,4 +1,7 @@
-"""Which jobs may have the command of a connection run. `tests.plugins.credentials` has the routes through a node."""
+"""Which jobs may have the command of a connection run.
+
+`tests.plugins.shared.credentials` has the routes through a node.
+"""
 
 import contextlib
 from pathlib import Path
@@ -19,8 +22,8 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets, build_connection_variable
 from node.spec.connections import Connection, build_connection
-from plugins.network.net import NetworkRules
 from plugins.registry import Registry
+from plugins.shared.network.net import NetworkRules
 from tests.node.execution.conftest import job
 
 

@@ -10,7 +10,7 @@ import pytest
 from collect_node.plugin import Permanent, Retryable
 from node.execution.host.secrets import Secrets, mask_record, mask_secrets
 from node.execution.jobs.job import MAX_MESSAGE_LENGTH, classify_error
-from plugins.options.decoding import MASK
+from plugins.shared.options.decoding import MASK
 
 
 def test_values_come_from_the_environment_first_then_from_a_private_file(tmp_path: Path) -> None:

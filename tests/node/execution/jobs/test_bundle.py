@@ -15,7 +15,7 @@ from node.execution.host import loop
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.workers.runner import Runner
-from plugins.network.net import NetworkRules
+from plugins.shared.network.net import NetworkRules
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import STORES, CountSource, MemorySink, MemoryStore, registry
 from tests.support.waiting import wait_until

@@ -30,8 +30,8 @@ from node.execution.workers.runner import Runner
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.stores.store import NewLocalFile
-from plugins.network.net import NetworkRules
 from plugins.registry import Registry
+from plugins.shared.network.net import NetworkRules
 from tests.support.waiting import HANG_TIMEOUT
 
 pytestmark = [pytest.mark.costly, pytest.mark.core]

@@ -19,8 +19,8 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.workers import worker_pool
 from node.execution.workers.runner import LARGE_BUNDLE, Runner
-from plugins.network.net import NetworkRules
 from plugins.registry import Registry
+from plugins.shared.network.net import NetworkRules
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import CountSource, FileSink
 from tests.support.waiting import wait_until

@@ -23,7 +23,7 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.workers.runner import Runner
 from node.execution.workers.worker_pool import IDLE_TIMEOUT, KEEP_WARM_SECONDS
-from plugins.network.net import NetworkRules
+from plugins.shared.network.net import NetworkRules
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import MemoryStore, registry
 from tests.support.waiting import HANG_TIMEOUT, NEVER, block_until, wait_until

@@ -25,8 +25,8 @@ from node.services.alerts.messages import AlertMessage
 from node.services.alerts.settings import Receiver
 from node.services.catalog import SERVICES
 from plugins.bench import BenchSource
-from plugins.network.net import NetworkRules
 from plugins.registry import Registry
+from plugins.shared.network.net import NetworkRules
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.alerts.inbox import WebhookInbox, configure_alerts, serve_inbox, wait_for_alert
 from tests.scenarios.mesh import wait_until

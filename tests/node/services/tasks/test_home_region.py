@@ -28,7 +28,7 @@ from node.services.tasks.home_region import (
 )
 from node.services.tasks.replicas import Replicas
 from node.spec.check import CheckedSpec
-from plugins.network.net import NetworkRules
+from plugins.shared.network.net import NetworkRules
 from sharding.ids import parse_task_id
 from sharding.slots import get_region
 from tests.node.core.harness import CoreHarness, deliver_messages, make_member

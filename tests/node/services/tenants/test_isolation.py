@@ -10,7 +10,7 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.schema.access import TenantPolicy
 from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import TenantRules, build_tenant_roots
-from plugins.network.net import NetworkRules
+from plugins.shared.network.net import NetworkRules
 from tests.node.running import RunningNode, wait_for_task
 from tests.node.services.tenants.conftest import change_tenant, create_tenant, make_copy_spec
 from tests.scenarios.mesh import wait_until

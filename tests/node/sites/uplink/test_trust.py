@@ -23,8 +23,8 @@ from node.spec.check import CheckedSpec, SpecChecker
 from node.spec.connections import build_connection
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
-from plugins.network.net import NetworkRules
 from plugins.registry import Registry
+from plugins.shared.network.net import NetworkRules
 
 REGISTRY = Registry.from_entry_points()
 TOKEN = SiteToken(name="berlin", secret=b"s", authority=b"a", urls=(), protocol=SITE_PROTOCOL).to_text()

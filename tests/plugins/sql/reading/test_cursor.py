@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, ShardPlan, Since, ordering
 from collect_node.plugin.testing import FolderRoots, make_context
-from plugins.reading import boundary
+from plugins.shared.reading import boundary
 from plugins.sql.database import Database
 from plugins.sql.reading import horizon, scan, source
 from plugins.sql.reading.cursor_boundary import find_max_value

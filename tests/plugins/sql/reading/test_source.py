@@ -11,9 +11,9 @@ import pytest
 from collect_node.plugin import CollectContext, CollectError, CollectRequest, Permanent, Range, Record, Since
 from collect_node.plugin.exact_json import JsonText
 from collect_node.plugin.testing import make_context
-from plugins.network.net import NetworkRules
-from plugins.options.decoding import OptionErrors, decode_options
-from plugins.reading import boundary
+from plugins.shared.network.net import NetworkRules
+from plugins.shared.options.decoding import OptionErrors, decode_options
+from plugins.shared.reading import boundary
 from plugins.sql.reading import scan, sizing
 from plugins.sql.reading.source import SqlSource
 from tests.plugins.databases import ScratchDatabase, base, mysql, postgres

@@ -16,7 +16,7 @@ from collect_node.plugin import (
     build_schema,
 )
 from collect_node.plugin.testing import make_context
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from plugins.sql.writing.sink import SqlSink
 from tests.plugins.databases import ScratchDatabase, base, mysql, postgres
 

@@ -7,7 +7,7 @@ from typing import Any
 import duckdb
 import pytest
 
-from plugins.options.decoding import OptionErrors, decode_options
+from plugins.shared.options.decoding import OptionErrors, decode_options
 from plugins.transforms.expressions import engine, syntax
 from plugins.transforms.fields import FieldsOptions
 

@@ -1,0 +1,352 @@
+"""Tracks the rows at the boundary of an incremental run, which the cursor alone cannot tell apart.
+
+A new row may have the same cursor value as the last rows of the previous run. Rows without a usable cursor value, such
+as NULL or a time far in the future, may appear at any time. If every sink has a key, each run simply reads all of these
+rows again. Otherwise that would store duplicates, so the plan of a run notes their keys. The run collects exactly the
+noted rows, and the next run collects only the others.
+
+If there are too many rows to note their keys, only their number is noted. The next run warns if that number has grown.
+
+With `lag`, the boundary widens from one value to the *overlap*: all values up to `lag` below the upper bound. A row of
+the overlap is noted by its key together with its cursor value, so each new version of it is collected. If there are too
+many, the next run compares a checksum, because a row that leaves the overlap would hide a late one in a count.
+
+If the upper bound lies ahead of the source's clock, new rows will appear below it. The overlap then reaches down to the
+present value, until the clock has passed the cursor; see `plugins.shared.reading.future`.
+"""
+
+import base64
+import hashlib
+import zlib
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Permanent, Position, Since, ordering
+from collect_node.plugin.remedies import Rerun
+from collect_node.plugin.values import to_json_value
+from collect_node.plurals import format_count
+from plugins.shared.reading.future import has_zone
+
+MAX_KEYS = 100_000
+"""The most keys that a plan reads for one cursor value."""
+MAX_RANGES = 250
+"""The most ranges in `Keys`. Each becomes a condition of a statement."""
+MAX_DIGESTS = 50_000
+"""The most digests in `Keys`. They take 400 kB in the plan of the run."""
+DIGEST_BYTES = 6
+"""With `MAX_DIGESTS` digests, one new key in five billion is mistaken for a noted one."""
+MAX_AHEAD = timedelta(days=8)
+"""A cursor is never further in the future than this. Otherwise a single date like 9999-12-31 would give an incremental
+task an overlap for ever.
+"""
+
+Keys = list[tuple[Position, Position]] | str
+"""A set of keys. Either the first and last key of each range, which differ only for consecutive integers, or the
+concatenated digests of the keys in Base64.
+"""
+
+
+class BoundaryState(msgspec.Struct, array_like=True):
+    """The state that a run saves for the next one.
+
+    Attributes:
+        value: The upper bound of the run.
+        ties: The keys of the rows with that value, or of all rows of the overlap. None: unknown, or too many.
+        null_cursor: The same for the rows without a usable value.
+        tie_count, null_cursor_count: The numbers of these rows.
+        low: Where the overlap begins; None if there is none.
+        checksum: That of the ties of an overlap.
+
+    """
+
+    value: Any = None
+    ties: Keys | None = None
+    null_cursor: Keys | None = None
+    tie_count: int | None = None
+    null_cursor_count: int | None = None
+    low: Any = None
+    checksum: int | None = None
+
+
+class KeyGroup(msgspec.Struct, omit_defaults=True):
+    """Rows to collect by their keys, if they still have the cursor value `value`, or still have none if it is None.
+
+    Attributes:
+        keys: None stands for all rows with that value.
+        without: Keys to leave out.
+        low: If set, the group is an overlap, with all values from this one to `value`.
+        above_cursor: True: only its rows above the cursor. False: only the others.
+        below: Leave out the rows from this value on.
+
+    """
+
+    value: Any
+    keys: Keys | None
+    without: Keys = ""
+    low: Any = None
+    above_cursor: bool | None = None
+    below: Any = None
+
+    @property
+    def first_value(self) -> Any:
+        return self.value if self.low is None else self.low
+
+    def build_value_filter(self, since: Since) -> Callable[[Any], bool]:
+        """Return a test for the cursor values of the group, however they are spelled."""
+        at_least = ordering.build_cursor_filter(self.first_value, inclusive=True)
+        too_high = ordering.build_cursor_filter(self.value)
+        if self.below is not None:
+            too_high = ordering.build_cursor_filter(self.below, inclusive=True)
+        is_new = ordering.build_cursor_filter(since.value, inclusive=since.inclusive)
+        return lambda value: at_least(value) and not too_high(value) and self.above_cursor in (None, is_new(value))
+
+    def identify_row(self, key: Position, value: Any) -> Position:
+        """Return what `keys` holds for a row with this key and cursor value."""
+        return key if self.low is None else [key, ordering.to_canonical(to_json_value(value))]
+
+    def build_key_filter(self) -> Callable[[Position], bool]:
+        """Return a function that tells whether a key belongs to the group."""
+        excluded = _build_membership_test(self.without)
+        included = None if self.keys is None else _build_membership_test(self.keys)
+        return lambda key: (included is None or included(key)) and not excluded(key)
+
+
+class KeyList(msgspec.Struct):
+    """The keys of `count` rows. If there are more than `MAX_KEYS` rows, some keys are missing."""
+
+    keys: list[Position] = []
+    count: int = 0
+    checksum: int = 0
+
+    def add(self, key: Position) -> None:
+        self.count += 1
+        self.checksum += zlib.crc32(msgspec.json.encode(key))
+        if self.count <= MAX_KEYS:
+            self.keys.append(key)
+
+    def compact_keys(self) -> Keys | None:
+        """Return the keys in their compact form, or None if there are too many."""
+        return _compact_keys(self.keys) if self.count <= MAX_KEYS else None
+
+
+class BoundaryRows:
+    """The rows at the cursor, at the upper bound, and without a usable value. `last_state`: that of the previous run.
+
+    Overlaps may share rows, so one scan must find both. Otherwise a row could be noted without being collected.
+    `overlap_start`: the overlap reaches at least down to this value, even without `lag`.
+    """
+
+    def __init__(self, since: Since, bound: Any, last_state: BoundaryState, overlap_start: Any = None) -> None:
+        if since.lag and ordering.is_text_cursor(bound):
+            raise Permanent(
+                f"lag needs times or numbers, but {since.field!r} holds text such as {bound!r}; "
+                "choose another field, or remove lag",
+                code="field",
+            )
+
+        # The rows to compare with those that the last run has noted: its overlap, unless the cursor is above that now.
+        self.cursor_group = KeyGroup(since.value, None)
+        if last_state.low is not None and ordering.build_cursor_filter(since.value, inclusive=True)(last_state.value):
+            self.cursor_group = KeyGroup(last_state.value, None, low=last_state.low, above_cursor=False)
+
+        # The rows to note for the next run.
+        self.bound_group = KeyGroup(bound, None, low=ordering.move_back(bound, since.lag) if since.lag else None)
+        if overlap_start is not None and _is_below(overlap_start, self.bound_group.first_value):
+            self.bound_group.low = overlap_start
+
+        self.at_cursor = KeyList()
+        self.at_bound = KeyList()
+        self.null_cursor = KeyList()
+        ends = []
+        if since.value is not None:  # a first run may have no cursor
+            ends.append((self.cursor_group, self.at_cursor))
+        if bound is not None:
+            ends.append((self.bound_group, self.at_bound))
+        self.groups = [group for group, _ in ends]
+        self.has_overlap = any(group.low is not None for group in self.groups)
+
+        # An overlap without `lag` is for times in the future. `narrow_overlap` may need it without its lowest value.
+        self.above_present = KeyList()
+        self._future_group = None
+        if not since.lag and has_zone(self.bound_group.low):
+            self._future_group = KeyGroup(bound, None, low=ordering.move_back(self.bound_group.low, -1e-6))
+            ends.append((self._future_group, self.above_present))
+        self._tests = [(group.build_value_filter(since), group, keys) for group, keys in ends]
+
+    def narrow_overlap(self) -> None:
+        """Leave the rows at the present value out of an overlap that is too large to note.
+
+        A bulk load gives all its rows one timestamp. The rows that follow it are above that.
+        """
+        if self._future_group is not None and self.at_bound.count > min(MAX_KEYS, MAX_DIGESTS):
+            self.bound_group = self._future_group
+            self.at_bound = self.above_present
+
+    def add_row(self, key: Position, value: Any) -> None:
+        """Note a row with a usable value, if it is at the boundary."""
+        for has_value, group, keys in self._tests:
+            if has_value(value):
+                keys.add(group.identify_row(key, value))
+
+
+class BoundaryPlan(NamedTuple):
+    """What a run does at its boundary. `unidentified`: the number of new rows that cannot be told from old ones.
+
+    `overflowed`: the last overlap had too many rows to note, and has changed since.
+    """
+
+    state: BoundaryState
+    groups: list[KeyGroup]
+    unidentified: int = 0
+    overflowed: bool = False
+
+    @property
+    def covers_bound(self) -> bool:
+        """Whether a group has the rows at `end`, so that the other shards must leave them out."""
+        return self.state.ties is not None
+
+    @property
+    def end(self) -> Any:
+        """The value at which the other shards end."""
+        return self.state.low if self.covers_bound and self.state.low is not None else self.state.value
+
+    def describe_loss(self, source: str, field: str) -> str:
+        """Return the text of the alert, or "" if no row can be missing."""
+        if self.overflowed:
+            return (
+                f"{source}: late rows may be missing from the copy. More than {MAX_DIGESTS:,} rows had a {field!r} "
+                "within lag of the cursor or in the future, which is too many to remember, and these rows have "
+                f"changed. Shorten lag or give every sink a key, then {Rerun()}"
+            )
+        if not self.unidentified:
+            return ""
+        return (
+            f"{source}: {format_count(self.unidentified, 'new row')} may be missing from the copy. "
+            f"They have the same {field!r} as "
+            "rows that were already collected, and their keys are not unique or too many to remember. Give every "
+            "sink a key, or use a more precise cursor field"
+        )
+
+
+def find_future_limit(now: float) -> str:
+    """Return the date from which times are too far in the future to become the cursor."""
+    return f"{datetime.fromtimestamp(now, UTC) + MAX_AHEAD:%Y-%m-%d}"
+
+
+def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -> BoundaryPlan:
+    """Decide which rows a run collects by key. `last_state`: that of the previous run."""
+    rows.narrow_overlap()
+    bound = rows.bound_group.value
+    low = rows.bound_group.low
+    state = BoundaryState(
+        value=bound,
+        ties=rows.at_bound.compact_keys(),
+        null_cursor=rows.null_cursor.compact_keys(),
+        tie_count=rows.at_bound.count,
+        null_cursor_count=rows.null_cursor.count,
+        low=low,
+        checksum=None if low is None else rows.at_bound.checksum,
+    )
+    groups, unidentified, overflowed = _plan_rows_at_cursor(since, rows, last_state, state)
+
+    # A group without keys may collect rows that this plan has not seen, and so has not noted for the next run.
+    if rows.has_overlap and groups and groups[0].keys is None:
+        if state.ties is not None and _can_split_overlap(groups[0], low):
+            groups = [replace(groups[0], below=low), replace(groups[0], low=low, keys=state.ties)]
+        else:
+            state.ties = None
+
+    # If the bound is above the cursor, the run collects exactly the rows that it has noted there.
+    # `ties` is None if there are too many rows to note. The ordinary shards then read up to the bound.
+    if state.ties and ordering.build_cursor_filter(since.value, inclusive=since.inclusive)(bound):
+        groups.insert(0, KeyGroup(bound, state.ties, low=low, above_cursor=None if low is None else True))
+
+    # Rows without a usable cursor value are new unless the last run has noted them.
+    if state.null_cursor:
+        collected = last_state.null_cursor or []
+        unidentified += _count_unidentified_rows(rows.null_cursor, collected, last_state.null_cursor_count)
+        groups += _group_new_rows(KeyGroup(None, None), rows.null_cursor, collected, state.null_cursor)
+    return BoundaryPlan(state, groups, unidentified, overflowed)
+
+
+def _plan_rows_at_cursor(
+    since: Since, rows: BoundaryRows, last_state: BoundaryState, state: BoundaryState
+) -> tuple[list[KeyGroup], int, bool]:
+    """Find the rows that have appeared at the cursor, or in the last overlap, since the previous run.
+
+    Returns the `groups`, `unidentified` and `overflowed` of `BoundaryPlan` for them. `state`: that of this run.
+    """
+    cursor = ordering.to_sort_key(rows.cursor_group.value)
+    previous = ordering.to_sort_key(last_state.value)
+    if since.inclusive or cursor is None or previous is None:  # the run reads them anyway, or nothing was noted
+        return [], 0, False
+    if previous[0] != cursor[0] or previous > cursor:  # the notes are about another domain, or a later value
+        return [], 0, False
+
+    # If the cursor is above the last bound, that run has noted no row at the cursor.
+    collected, count = (last_state.ties, last_state.tie_count) if previous == cursor else ([], 0)
+    unidentified = _count_unidentified_rows(rows.at_cursor, collected, count)
+    if collected is None:  # there were too many keys to note, so only a count or a checksum shows a change
+        return [], unidentified, last_state.checksum not in (None, rows.at_cursor.checksum)
+
+    # If the bound is still at the cursor, the keys that this run notes are those of the same rows.
+    is_bound_at_cursor = ordering.to_sort_key(state.value) == cursor and not rows.has_overlap
+    all_keys = state.ties if is_bound_at_cursor else None
+    return _group_new_rows(rows.cursor_group, rows.at_cursor, collected, all_keys), unidentified, False
+
+
+def _can_split_overlap(group: KeyGroup, low: Any) -> bool:
+    """Check whether the new overlap begins at `low` within the last one. Only the rows from there on must be noted."""
+    return group.low is not None and _is_below(group.low, low) and not _is_below(group.value, low)
+
+
+def _is_below(value: Any, limit: Any) -> bool:
+    return ordering.build_cursor_filter(value)(limit)
+
+
+def _group_new_rows(group: KeyGroup, rows: KeyList, collected: Keys, all_keys: Keys | None) -> list[KeyGroup]:
+    """Narrow the group to the rows that were not collected yet, if any. `all_keys`: the keys of all `rows`."""
+    is_collected = _build_membership_test(collected)
+    new = _compact_keys([key for key in rows.keys if not is_collected(key)]) if rows.count <= MAX_KEYS else None
+    if new is None:
+        return [replace(group, keys=all_keys, without=collected)]
+    return [replace(group, keys=new)] if new else []
+
+
+def _count_unidentified_rows(rows: KeyList, collected: Keys | None, count: int | None) -> int:
+    """Count the rows that look as if they had been collected, beyond the `count` rows that really were."""
+    if count is None:
+        return 0
+    alike = rows.count if collected is None else sum(map(_build_membership_test(collected), rows.keys))
+    return max(0, alike - count)
+
+
+def _compact_keys(keys: Sequence[Position]) -> Keys | None:
+    """Return the keys as ranges, or else as digests; None if there are too many for both."""
+    ranges: list[tuple[Position, Position]] = []
+    for key in keys:
+        if ranges and type(key) is int and type(ranges[-1][1]) is int and ranges[-1][1] == key - 1:
+            ranges[-1] = (ranges[-1][0], key)
+        else:
+            ranges.append((key, key))
+    if len(ranges) <= MAX_RANGES:
+        return ranges
+    return "".join(map(_hash_key, keys)) if len(keys) <= MAX_DIGESTS else None
+
+
+def _hash_key(key: Position) -> str:
+    digest = hashlib.blake2b(msgspec.json.encode(key), digest_size=DIGEST_BYTES).digest()
+    return base64.b64encode(digest).decode()
+
+
+def _build_membership_test(keys: Keys) -> Callable[[Position], bool]:
+    if isinstance(keys, str):
+        size = len(_hash_key(None))
+        digests = {keys[start : start + size] for start in range(0, len(keys), size)}
+        return lambda key: bool(digests) and _hash_key(key) in digests
+    listed = {repr(key) for low, high in keys for key in ([low] if low == high else range(low, high + 1))}
+    return lambda key: repr(key) in listed
