@@ -23,8 +23,8 @@ from node.cli.node_flags import (
     run_setup,
     strip_join_token,
 )
-from node.cli.startup import announce_start
 from node.config.config import Config, ConfigError, load_config
+from node.terminal.startup import announce_start
 
 if TYPE_CHECKING:
     from node.app import NodeApp

@@ -45,7 +45,8 @@ IMPORT_ORDER = (
     "node.mesh.transport", "node.mesh.membership", "node.core",
     "node.backup", "node.remote", "node.execution", "node.runtime", "node.api", "node.service", "node.source_slots",
     "node.targets",
-    "node.sites", "node.services", "tui", "node.check", "node.local_node", "node.app", "node.cli", "node.__main__",
+    "node.sites", "node.services", "tui", "node.check", "node.local_node", "node.app",
+    "node.terminal", "node.logins", "node.local_job", "node.cli", "node.__main__",
 )  # fmt: skip
 """A folder or module may import those listed before it, never those after it."""
 

@@ -8,17 +8,6 @@ the file of each command. The commands are in `copy/`, `diff/`, `migrate/`, `tas
     app             runs a command and returns its exit code
     completion      `collect completion`, which sets up tab completion
     session         options that all commands share, and the call to a node
-    inputs          values, the local configuration, and confirmations
-    spec_files      reads task files
-    local_connections   the user's own connections, and those of local nodes
-    passwords       the caller's passwords and defaults for a URL
-    ssh             the key and the checked host key of an SSH tunnel or an SFTP server
-    text_files      reads keys and certificates
-    hosts           the server that a source or sink names, and its private addresses
-    startup         waits for a node that is starting on this host
-    output          prints tables, JSON, CSV and warnings
-    status_line     the line of status of a long command
-    failures        exit codes, errors of commands, and problems as text
 
 `node_flags` has the flags of `collect-node`.
 

@@ -15,7 +15,7 @@ from collect_node.client.errors import InvalidInput
 from collect_node.platform.processes import stop_with_input
 from collect_node.schema.copy import ARGUMENTS_FROM_STDIN, STOP_TIMEOUT
 from node.cli.commands import COMMANDS, OVERVIEW, SUMMARIES
-from node.cli.failures import OK, USAGE, CommandError, UsageError
+from node.terminal.failures import OK, USAGE, CommandError, UsageError
 
 if TYPE_CHECKING:
     from cyclopts import App

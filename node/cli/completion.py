@@ -5,8 +5,8 @@ import shlex
 from pathlib import Path
 from typing import Literal
 
-from node.cli.failures import CommandError, UsageError
 from node.cli.session import Flag
+from node.terminal.failures import CommandError, UsageError
 
 ENDINGS = {
     "bash": "complete -o default -F _collect collect\n",

@@ -13,7 +13,7 @@ from cyclopts import Group, Parameter
 from collect_node import AsyncClient, ProblemError, Unconfirmed, Unreachable
 from collect_node.client.connection import TIMEOUT
 from collect_node.client.contexts import ConnectionTarget, get_current_context, resolve_target, resolve_urls
-from node.cli.failures import (
+from node.terminal.failures import (
     FAILED,
     OK,
     PARTLY,
@@ -24,9 +24,9 @@ from node.cli.failures import (
     choose_refusal_code,
     format_problem,
 )
-from node.cli.inputs import confirm_losses
-from node.cli.output import OutputFormat
-from node.cli.startup import wait_for_local_node
+from node.terminal.inputs import confirm_losses
+from node.terminal.output import OutputFormat
+from node.terminal.startup import wait_for_local_node
 
 if TYPE_CHECKING:
     from cyclopts.completion import CompletionContext

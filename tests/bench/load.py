@@ -18,10 +18,10 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Cluster
 from collect_node.schema.tasks import TERMINAL
-from node.cli.failures import FAILED, OK, CommandError, UsageError
-from node.cli.output import format_pairs
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, call_mesh, find_target
 from node.services.tasks.report import measure_seconds
+from node.terminal.failures import FAILED, OK, CommandError, UsageError
+from node.terminal.output import format_pairs
 
 POLL_INTERVAL = 0.25
 SAMPLE_SIZE = 200

@@ -18,7 +18,7 @@ from collect_node import AsyncClient
 from collect_node.schema.backup import ImportRequest, TaskHistory
 from collect_node.schema.tasks import Task
 from node.cli.app import run_command as collect
-from node.cli.failures import OK, PARTLY
+from node.terminal.failures import OK, PARTLY
 from tests.integration.destinations import (
     BucketDestination,
     DatabaseServerDestination,

@@ -9,7 +9,7 @@ import pytest
 
 from collect_node.plugin import InvalidOption
 from collect_node.schema.connections import ConnectionSpec
-from node.cli.passwords import complete_connection
+from node.logins.passwords import complete_connection
 from node.spec.addresses import InvalidAddress, build_sink, build_source
 from node.spec.connections import build_connection, choose_plugin, list_servers
 from node.spec.endpoints import describe_endpoint

@@ -13,9 +13,9 @@ from collect_node import AsyncClient
 from collect_node.schema.backup import BackupStatus
 from node.backup.objects import generate_keys
 from node.cli.app import run_command
-from node.cli.failures import OK, PARTLY
 from node.clock import read_wall_ms
 from node.core.task_view import format_timestamp
+from node.terminal.failures import OK, PARTLY
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.scenarios.mesh import Mesh, wait_for_records, wait_until
 

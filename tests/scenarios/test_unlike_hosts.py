@@ -15,7 +15,7 @@ from yarl import URL
 from collect_node import AsyncClient
 from collect_node.schema.alerts import AlertStatus
 from node.cli.app import run_command
-from node.cli.failures import FAILED, OK
+from node.terminal.failures import FAILED, OK
 from tests.node.services.tenants.conftest import create_tenant
 from tests.scenarios.mesh import LAN_SETUP, Mesh, Node, submit_task, wait_for_end, wait_until
 

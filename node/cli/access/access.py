@@ -7,8 +7,8 @@ from cyclopts import Parameter
 
 from collect_node import AsyncClient
 from collect_node.schema.access import AccessToken, Role
-from node.cli.output import print_items, print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, call_mesh
+from node.terminal.output import print_items, print_result
 
 
 def create_token(

@@ -7,9 +7,9 @@ from cyclopts import Parameter
 
 from collect_node import AsyncClient
 from collect_node.schema.access import AuditEntry, AuditPage
-from node.cli.failures import OK, PARTLY, choose_exit_code
-from node.cli.output import format_changes, print_result, print_warning
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
+from node.terminal.failures import OK, PARTLY, choose_exit_code
+from node.terminal.output import format_changes, print_result, print_warning
 
 PAGE_SIZE = 1000
 

@@ -15,8 +15,8 @@ from collect_node.client.contexts import resolve_target
 from collect_node.client.tokens import get_login_file, get_token_folder
 from collect_node.platform.terminal import has_display
 from collect_node.schema.access import CreatedAccessToken, LoginCode
-from node.cli.failures import CommandError, sanitize_text
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, call_mesh
+from node.terminal.failures import CommandError, sanitize_text
 from state.storage.durable import replace_file
 
 LOGIN_TIMEOUT = 300.0

@@ -9,9 +9,9 @@ from cyclopts import Parameter
 from collect_node import AsyncClient
 from collect_node.schema.access import Secret, SecretChange
 from collect_node.schema.connections import ConnectionChange
-from node.cli.failures import UsageError
-from node.cli.output import print_items, print_result, print_warning
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, RepeatedOption, call_mesh, combine_exit_codes
+from node.terminal.failures import UsageError
+from node.terminal.output import print_items, print_result, print_warning
 from plugins.shared.options.masking import MIN_LENGTH_IN_DATA
 
 Name = Annotated[str, Parameter(name="name", help="The name of the secret, as tasks write it.")]

@@ -8,11 +8,11 @@ from cyclopts import Parameter
 
 from collect_node import AsyncClient
 from collect_node.schema.access import GRANTS, QUOTAS, Tenant, TenantPolicy
-from node.cli.failures import UsageError
-from node.cli.inputs import parse_value
-from node.cli.output import format_pairs, print_item, print_items
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, Yes, call_mesh, send_confirmed
 from node.spec.tenant_grants import get_tenant_folder
+from node.terminal.failures import UsageError
+from node.terminal.inputs import parse_value
+from node.terminal.output import format_pairs, print_item, print_items
 
 KEYS = TenantPolicy.__struct_fields__
 Name = Annotated[str, Parameter(name="name", help="The name of the tenant.")]

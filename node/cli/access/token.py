@@ -8,9 +8,9 @@ from cyclopts import Parameter
 from collect_node import AsyncClient
 from collect_node.client import tokens
 from collect_node.schema.access import JoinToken, Revocation
-from node.cli.failures import CommandError
-from node.cli.output import print_item, print_items, print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh, find_target
+from node.terminal.failures import CommandError
+from node.terminal.output import print_item, print_items, print_result
 
 Name = Annotated[str, Parameter(name="node", help="The node: its name, its id, or a unique prefix of the id.")]
 

@@ -9,9 +9,9 @@ from cyclopts import Parameter
 from collect_node import AsyncClient
 from collect_node.plugin.faults import name_host
 from collect_node.schema.alerts import AlertStatus, Severity, Silence
-from node.cli.failures import CommandError, UsageError, sanitize_text
-from node.cli.output import format_pairs, print_item, print_items
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
+from node.terminal.failures import CommandError, UsageError, sanitize_text
+from node.terminal.output import format_pairs, print_item, print_items
 
 Id = Annotated[str, Parameter(name="id", help="The alert; `collect alert list` shows the ids.")]
 For = Annotated[str, Parameter(name="--for", help='How long, such as "2h".')]

@@ -26,11 +26,11 @@ from collect_node.schema.backup import (
     SettingsBackup,
     TaskHistory,
 )
-from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError, sanitize_text
-from node.cli.inputs import ask_confirmation
-from node.cli.output import format_pairs, print_items, print_warnings
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, call_mesh
 from node.clock import read_wall_ms
+from node.terminal.failures import FAILED, OK, PARTLY, CommandError, UsageError, sanitize_text
+from node.terminal.inputs import ask_confirmation
+from node.terminal.output import format_pairs, print_items, print_warnings
 
 if TYPE_CHECKING:
     from node.backup.replay import BackupReplay

@@ -11,9 +11,9 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.client.runs import POLL_INTERVAL, RESPONSE_TIMEOUT
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import DrainProgress, Node, NodeDependents
-from node.cli.failures import CommandError, UsageError, sanitize_text
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, call_mesh
 from node.cli.tasks.watch import REPRINT_INTERVAL, can_draw_bars, start_progress
+from node.terminal.failures import CommandError, UsageError, sanitize_text
 
 
 def drain_node(

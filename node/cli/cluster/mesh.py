@@ -16,9 +16,9 @@ from collect_node.platform.processes import replace_process
 from collect_node.plugin.hosts import is_loopback
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.cluster import NODE_ROLES, Cluster, Concern, Diagnosis, MeshOverview, Node
-from node.cli.failures import FAILED, OK, UNREACHABLE, sanitize_text
-from node.cli.output import format_pairs, format_table, print_result, print_warnings, should_use_colour
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, call_mesh, find_target
+from node.terminal.failures import FAILED, OK, UNREACHABLE, sanitize_text
+from node.terminal.output import format_pairs, format_table, print_result, print_warnings, should_use_colour
 
 CONNECT_TIMEOUT = 3.0
 

@@ -7,9 +7,9 @@ from cyclopts import Parameter
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.cluster import Allocation, ResourceUse
-from node.cli.output import print_items
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, call_mesh, parse_duration_flag
 from node.spec.units import format_duration
+from node.terminal.output import print_items
 
 Key = Annotated[str, Parameter(name="key", help="The rate_key of the external system.")]
 Holder = Annotated[str, Parameter(name="holder", help="Your name for the permit.")]

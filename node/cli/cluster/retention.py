@@ -4,9 +4,9 @@ from functools import partial
 from typing import Any
 
 from collect_node.schema.tasks import DeletionReport
-from node.cli.failures import OK, PARTLY, CommandError, UsageError
-from node.cli.output import print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh, send_confirmed
+from node.terminal.failures import OK, PARTLY, CommandError, UsageError
+from node.terminal.output import print_result
 
 SWEEP_TIMEOUT = 6 * 3600.0
 """Seconds to wait. The nodes read every file of the sinks."""

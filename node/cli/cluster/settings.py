@@ -10,9 +10,9 @@ from cyclopts import Parameter
 from collect_node import AsyncClient
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import SettingRevision, SettingValue
-from node.cli.failures import UsageError, format_json, sanitize_text
-from node.cli.output import OutputFormat, format_pairs, print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
+from node.terminal.failures import UsageError, format_json, sanitize_text
+from node.terminal.output import OutputFormat, format_pairs, print_result
 
 Key = Annotated[str, Parameter(help="A key of `collect config list`.")]
 Plan = Annotated[Flag, Parameter(help="Check the change and show it, but do not make it.")]

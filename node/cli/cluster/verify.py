@@ -6,10 +6,10 @@ from typing import Any
 from collect_node import AsyncClient
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import Finding, VerifyLine, VerifySummary
-from node.cli.failures import CommandError, choose_exit_code
-from node.cli.output import print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
 from node.cli.tasks.show import NodeNames, with_node_names
+from node.terminal.failures import CommandError, choose_exit_code
+from node.terminal.output import print_result
 
 
 def verify_data(

@@ -24,12 +24,7 @@ from collect_node.schema.connections import (
     ConnectionTest,
     TlsFiles,
 )
-from node.cli import local_connections as local
 from node.cli.access.secrets import Nodes, print_node_results, split_node_names
-from node.cli.failures import FAILED, OK, UNREACHABLE, CommandError, UsageError, sanitize_text
-from node.cli.inputs import load_node_config, parse_value
-from node.cli.output import print_items, print_result, print_warning, print_warnings
-from node.cli.passwords import name_password_sources, prompt_password
 from node.cli.session import (
     DEFAULT_ENDPOINT,
     Endpoint,
@@ -41,8 +36,13 @@ from node.cli.session import (
     is_mesh_named,
     send_confirmed,
 )
-from node.cli.text_files import read_text_file
+from node.logins import local_connections as local
+from node.logins.passwords import name_password_sources, prompt_password
 from node.spec.problems import redact_value
+from node.terminal.failures import FAILED, OK, UNREACHABLE, CommandError, UsageError, sanitize_text
+from node.terminal.inputs import load_node_config, parse_value
+from node.terminal.output import print_items, print_result, print_warning, print_warnings
+from node.terminal.text_files import read_text_file
 from plugins.files.stores.schemes import get_store_option
 
 Name = Annotated[str, Parameter(name="name", help="The name of the connection, as tasks write it.")]
@@ -165,7 +165,7 @@ def _drop_found_keys(given: ConnectionSpec, spec: ConnectionSpec, store: str) ->
 
 
 def _build_spec(url: str, settings: Settings) -> ConnectionSpec:
-    from node.cli.ssh import build_ssh_tunnel
+    from node.logins.ssh import build_ssh_tunnel
     from plugins.shared.network.tls import create_client_context
 
     password = sys.stdin.read().rstrip("\r\n") if settings.password_stdin else None
@@ -194,7 +194,7 @@ def _build_spec(url: str, settings: Settings) -> ConnectionSpec:
 
 
 def _build_sftp_spec(url: str, password: str | None, settings: Settings) -> ConnectionSpec:
-    from node.cli.ssh import complete_sftp_login
+    from node.logins.ssh import complete_sftp_login
 
     options = _parse_options(settings)
     parts = urlsplit(url)
@@ -344,9 +344,9 @@ def _probe_connection(
 
 
 async def _probe_locally(name: str, *, streams: bool, schema: str) -> ConnectionTest:
-    from node.cli.tasks.trial import open_job
     from node.execution.host.secrets import build_connection_variable
     from node.execution.jobs.probe import build_probe_job, probe_connection
+    from node.local_job import open_job
 
     connection = local.check_local_connection(name, _get_local_connection(name))
     job = build_probe_job(connection.info, streams=streams, schema=schema)

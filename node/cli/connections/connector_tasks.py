@@ -12,14 +12,15 @@ import msgspec
 import yaml
 
 from collect_node.schema.connectors import ConnectorDetails
-from node.cli.failures import CommandError, UsageError
 from node.cli.session import Endpoint, call_mesh
-from node.cli.spec_files import read_input, read_specs
-from node.cli.tasks.trial import check_local_task, open_job
+from node.cli.tasks.trial import check_local_task
 from node.config.config import Config
 from node.execution.jobs.trial import Sample, build_trial_job
+from node.local_job import open_job
 from node.spec.connector_config import get_part, list_choices, list_required, list_types, parse_manifest_options
 from node.spec.toml import format_task_file
+from node.terminal.failures import CommandError, UsageError
+from node.terminal.spec_files import read_input, read_specs
 from plugins.shared.options.credential_names import is_credential
 
 MAX_DEPTH = 4

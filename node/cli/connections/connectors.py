@@ -20,10 +20,10 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.client.contexts import DEFAULT_URL, resolve_urls
 from collect_node.client.tokens import find_token, get_token_folder
 from collect_node.schema.connectors import ConnectorDetails, ConnectorRelease, ConnectorStatus
-from node.cli.failures import OK, UNREACHABLE, CommandError, UsageError, format_problem, sanitize_text
-from node.cli.inputs import load_node_config
-from node.cli.output import format_table, print_items, print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, call_mesh, combine_exit_codes
+from node.terminal.failures import OK, UNREACHABLE, CommandError, UsageError, format_problem, sanitize_text
+from node.terminal.inputs import load_node_config
+from node.terminal.output import format_table, print_items, print_result
 
 if TYPE_CHECKING:
     from node.execution.host.programs import Programs

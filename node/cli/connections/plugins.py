@@ -11,9 +11,9 @@ import msgspec
 from cyclopts import Parameter
 
 from collect_node import AsyncClient
-from node.cli.failures import UNREACHABLE, CommandError, UsageError
-from node.cli.output import format_pairs, print_items, print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh, is_mesh_named
+from node.terminal.failures import UNREACHABLE, CommandError, UsageError
+from node.terminal.output import format_pairs, print_items, print_result
 
 if TYPE_CHECKING:
     from plugins.registry import PluginInfo

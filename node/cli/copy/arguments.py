@@ -24,10 +24,8 @@ from node.cli.copy.folders import explain_folder, is_local_folder, list_table_fo
 from node.cli.copy.functions import add_functions, is_function_address
 from node.cli.copy.headers import add_headers
 from node.cli.copy.samples import apply_limit
-from node.cli.failures import UsageError
-from node.cli.inputs import parse_value
-from node.cli.local_connections import check_local_connection, find_connection
-from node.cli.passwords import complete_connection
+from node.logins.local_connections import check_local_connection, find_connection
+from node.logins.passwords import complete_connection
 from node.spec import addresses
 from node.spec.addresses import has_schemas
 from node.spec.connections import BASE_SCHEMES, Connection, join_address
@@ -37,6 +35,8 @@ from node.spec.streams import name_stream_folder
 from node.spec.target_templates import MARK, PLACEHOLDER
 from node.spec.targets import get_list_source
 from node.systems import find_table_option, load_systems
+from node.terminal.failures import UsageError
+from node.terminal.inputs import parse_value
 from plugins.caller import CALLER
 from plugins.capabilities import ReadsOffsets
 from plugins.files.outputs import MANIFEST_FILE, is_table_of_targets

@@ -17,8 +17,8 @@ from node.cli.copy import files
 from node.cli.copy.copier import Copier
 from node.cli.copy.messages import CopyFailed
 from node.cli.copy.start_plan import CopyStart
-from node.cli.failures import UsageError
 from node.spec.streams import list_all_transforms
+from node.terminal.failures import UsageError
 from plugins.caller.sink import POLL_INTERVAL, SENDING, encode_part, read_outbox
 from plugins.caller.source import MANIFEST, SentData, SentPart, locate_request
 from plugins.shared.concurrency import cancel_and_wait

@@ -5,8 +5,8 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
-from node.cli.failures import OK, UsageError
 from node.cli.session import Flag, RepeatedOption, Yes
+from node.terminal.failures import OK, UsageError
 
 Address = Annotated[str, Parameter(allow_leading_hyphen=True, show_default=False)]
 Text = Annotated[str, Parameter(show_default=False)]

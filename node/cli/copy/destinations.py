@@ -17,7 +17,6 @@ from node.cli.copy import files
 from node.cli.copy.job import CopyJob, CopyOptions
 from node.cli.copy.report import describe_sink
 from node.cli.copy.samples import SAMPLE_SUFFIX
-from node.cli.failures import UsageError
 from node.core.protocol.jobs import PRIVATE_MESH_ID
 from node.core.scheduling.past import hash_request
 from node.execution.jobs.inspection import InspectedSink, InspectedStream
@@ -33,6 +32,7 @@ from node.spec.write_modes import (
     find_stated_mode,
     hash_filter,
 )
+from node.terminal.failures import UsageError
 from plugins.registry import Registry
 from plugins.traits import get_traits
 

@@ -22,8 +22,8 @@ import msgspec
 from collect_node.platform.files import lock_file, replace_path, sync_file, sync_folder
 from collect_node.platform.paths import require_valid_name, to_native_path, to_portable_path, to_sqlite_uri
 from collect_node.plugin.tree import is_pattern
-from node.cli.failures import CommandError, UsageError
 from node.spec import addresses
+from node.terminal.failures import CommandError, UsageError
 from plugins.files.outputs import WORK_SUFFIX, remove_work_folders
 from plugins.files.stores.compression import detect_codec_by_suffix
 from plugins.files.stores.inputs import COMPRESSORS, CORRUPTION_ERRORS, StoredFile, list_members

@@ -7,8 +7,8 @@ import shlex
 from pathlib import Path
 
 from node.cli.copy.files import detect_lake_format
-from node.cli.failures import UsageError
 from node.spec import addresses
+from node.terminal.failures import UsageError
 from plugins.files.outputs import MANIFEST_FILE, is_table_of_targets
 from plugins.files.stores.schemes import STORE_OPTIONS
 from plugins.shared.tables.names import decode_folder_name

@@ -27,8 +27,6 @@ from node.cli.copy.private_node import PrivateNode
 from node.cli.copy.report import ProgressBars, describe_sink
 from node.cli.copy.safeguards import refuse_unknown_columns
 from node.cli.copy.start_plan import CopyStart, plan_copy_start
-from node.cli.failures import INTERRUPTED, UsageError, sanitize_text
-from node.cli.status_line import STATUS_SECONDS, overwrite_status, print_event
 from node.core.change_view import find_change_position
 from node.core.starts.answers import StartAction
 from node.core.stream_view import describe_with_streams
@@ -38,6 +36,8 @@ from node.execution.jobs.saved_logs import SavedLog
 from node.spec.addresses import reads_all_schemas
 from node.spec.streams import fill_stream_name
 from node.spec.units import format_size
+from node.terminal.failures import INTERRUPTED, UsageError, sanitize_text
+from node.terminal.status_line import STATUS_SECONDS, overwrite_status, print_event
 from plugins.shared.options.decoding import find_nearest_name
 from plugins.traits import get_traits
 from state import merge

@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from collect_node.platform.paths import to_slashes
 from collect_node.plugin.functions import SOCKET_SUFFIX, InvalidFunction
 from node.cli.copy.messages import JSON_REMEDY
-from node.cli.failures import UsageError
 from node.config.config import ExecConfig
 from node.spec.addresses import get_scheme
 from node.spec.functions import get_function_name, iter_transforms
 from node.spec.targets import get_list_source
+from node.terminal.failures import UsageError
 from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, find_digest, locate_function
 
 Table = dict[str, Any]

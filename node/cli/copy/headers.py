@@ -4,9 +4,9 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from collect_node.plugin.options import InvalidOption, check_headers
-from node.cli.failures import UsageError
-from node.cli.text_files import read_text_file
 from node.spec.connections import is_public_header
+from node.terminal.failures import UsageError
+from node.terminal.text_files import read_text_file
 from plugins.traits import get_traits
 
 _DEFAULT_HEADERS = ("Accept", "Authorization", "Content-Type")

@@ -27,14 +27,12 @@ from node.cli.copy.messages import CopyFailed, format_problems
 from node.cli.copy.samples import SAMPLE_SUFFIX, check_sample
 from node.cli.copy.steps import allow_step_programs
 from node.cli.copy.target_lists import confine_network, export_logins, require_shared_sink
-from node.cli.failures import CommandError, UsageError
-from node.cli.inputs import load_node_config
-from node.cli.local_connections import export_connections
 from node.config.config import Config, NetworkConfig, RootConfig, load_config
 from node.core.scheduling.eligibility import find_secret_names
 from node.execution.host.programs import check_local_configs, list_programs
 from node.execution.host.secrets import VARIABLE_PREFIX, Secrets, build_connection_variable
 from node.files import CannotStart, OutdatedDirectory, require_directory_format
+from node.logins.local_connections import export_connections
 from node.spec import addresses
 from node.spec.addresses import reads_all_schemas
 from node.spec.check import CheckedSpec, SpecChecker
@@ -46,6 +44,8 @@ from node.spec.target_templates import MARK
 from node.spec.targets import get_list_source
 from node.spec.write_modes import hash_filter
 from node.systems import find_table_option
+from node.terminal.failures import CommandError, UsageError
+from node.terminal.inputs import load_node_config
 from plugins.caller import CALLER, PRINTER
 from plugins.files.outputs import MANIFEST_FILE
 from plugins.files.stores.schemes import get_store_option

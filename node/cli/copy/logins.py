@@ -8,8 +8,8 @@ from node.cli.copy.arguments import DraftTask, Table, extract_secrets
 from node.cli.copy.files import hash_value
 from node.cli.copy.job import list_sinks
 from node.cli.copy.messages import CopyFailed, format_message
-from node.cli.passwords import MAX_PROMPTS, complete_connection, describe_password_sources, prompt_password
 from node.core.scheduling.eligibility import find_secret_names
+from node.logins.passwords import MAX_PROMPTS, complete_connection, describe_password_sources, prompt_password
 from node.spec.targets import get_list_source
 from plugins.files.stores.schemes import get_store_option
 from plugins.registry import Registry

@@ -7,7 +7,7 @@ from collect_node.plugin.faults import Fault
 from collect_node.plugin.options import ADD_OPTION
 from collect_node.schema.tasks import ProblemItem
 from node.cli.copy.files import shorten_paths
-from node.cli.failures import FAILED, CommandError, format_json, sanitize_text
+from node.terminal.failures import FAILED, CommandError, format_json, sanitize_text
 
 JSON_REMEDY = """write it as JSON, such as --set 'transform=[{"plugin": "fields", "drop": ["note"]}]'"""
 _ARGUMENTS = {

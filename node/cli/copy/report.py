@@ -14,9 +14,9 @@ from collect_node.schema.copy import CopiedTable, CopyResult
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
 from node.cli.copy.files import shorten_paths
 from node.cli.copy.messages import format_message
-from node.cli.failures import sanitize_text
 from node.spec.addresses import find_url_table
 from node.systems import find_table_option
+from node.terminal.failures import sanitize_text
 from plugins.caller import CALLER
 from plugins.shared.tables.definitions import abbreviate_names
 from plugins.shared.tables.names import ALL_SCHEMAS

@@ -4,9 +4,9 @@ from collect_node.plugin import Verifiable
 from node.cli.copy.call import CopyCall
 from node.cli.copy.job import find_outdated_state, locate_endpoint
 from node.cli.copy.report import describe_sink
-from node.cli.failures import UsageError
 from node.spec.streams import bind_transform, list_all_transforms
 from node.systems import find_table_option
+from node.terminal.failures import UsageError
 
 PLAIN_CHECKPOINTS_WARNING = (
     "the checkpoints that version 3.0.0 has left in the sink are not encrypted, and may show a key or cursor that this "

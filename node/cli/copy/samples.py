@@ -8,8 +8,8 @@ question, whereas a whole copy or another sample replaces a sample without one.
 from typing import Any
 
 from collect_node.schema.spec import TaskSpec
-from node.cli.failures import UsageError
 from node.spec.effective import deletes_rows
+from node.terminal.failures import UsageError
 from plugins.registry import Registry
 
 SAMPLE_SUFFIX = "-sample"

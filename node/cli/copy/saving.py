@@ -12,11 +12,9 @@ from collect_node.platform.paths import to_native_path, to_portable_path
 from collect_node.plugin.tree import get_fixed_prefix
 from node.cli.copy.arguments import DraftTask, Table, list_endpoint_options, to_task_name
 from node.cli.copy.job import CopyJob
-from node.cli.failures import CommandError, UsageError
-from node.cli.hosts import find_host, list_private_addresses
-from node.cli.local_connections import read_local_connections
-from node.cli.output import print_warning
 from node.core.scheduling.eligibility import find_secret_names
+from node.logins.hosts import find_host, list_private_addresses
+from node.logins.local_connections import read_local_connections
 from node.spec import addresses
 from node.spec.connections import unbind_table
 from node.spec.functions import get_function_name
@@ -24,6 +22,8 @@ from node.spec.masks import hides_cursor, list_mask_secrets
 from node.spec.streams import list_all_transforms
 from node.spec.target_templates import MARK
 from node.spec.targets import get_list_source
+from node.terminal.failures import CommandError, UsageError
+from node.terminal.output import print_warning
 from plugins.files.outputs import locate_parts
 from plugins.registry import Registry
 from plugins.traits import get_traits
@@ -40,9 +40,9 @@ def _list_endpoints(draft: DraftTask) -> dict[str, Table]:
 
 async def write_choices(draft: DraftTask, job: CopyJob) -> None:
     """Ask an API for its first page, and add the options that its source chooses to the task."""
-    from node.cli.tasks.trial import open_job
     from node.execution.jobs.choices import add_choices, read_stream_choices
     from node.execution.jobs.trial import build_trial_job
+    from node.local_job import open_job
 
     try:
         async with open_job(build_trial_job(job.task.data), job.config, {}, "source", is_command=True) as plugins:

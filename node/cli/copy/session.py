@@ -56,17 +56,17 @@ from node.cli.copy.saving import (
     write_choices,
 )
 from node.cli.copy.workers import start_workers
-from node.cli.failures import FAILED, INTERRUPTED, OK, PARTLY, CommandError, UsageError
-from node.cli.inputs import confirm_losses
-from node.cli.output import print_result
-from node.cli.passwords import MAX_PROMPTS
-from node.cli.spec_files import read_specs
 from node.files import CannotStart, OutdatedDirectory
+from node.logins.passwords import MAX_PROMPTS
 from node.logs import keep_only_critical_logs, report_loop_error
 from node.problems import Refused
 from node.spec.addresses import STANDARD_STREAM, get_scheme, split_suffix
 from node.spec.stream_patterns import is_stream_pattern
 from node.spec.toml import format_task_file
+from node.terminal.failures import FAILED, INTERRUPTED, OK, PARTLY, CommandError, UsageError
+from node.terminal.inputs import confirm_losses
+from node.terminal.output import print_result
+from node.terminal.spec_files import read_specs
 from node.tuning import freeze_loaded_objects, tune_arrow
 from plugins.caller import CALLER, PRINTER
 from plugins.caller.registry import build_registry

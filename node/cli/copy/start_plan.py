@@ -11,12 +11,12 @@ from node.cli.copy.messages import CopyFailed
 from node.cli.copy.reconcile import reconcile_streams
 from node.cli.copy.report import describe_sink
 from node.cli.copy.start_facts import explain_generation_conflict, gather_bookmark_facts, gather_folder_facts
-from node.cli.failures import UsageError
 from node.core.starts.answers import StartAction, StartReason, TableStart
 from node.core.starts.decide import decide_start
 from node.core.starts.facts import KnownPast, StartFacts
 from node.execution.jobs.inspection import InspectedStream
 from node.execution.pipeline.bookmarks import SavedState
+from node.terminal.failures import UsageError
 
 GIVEN_START_WARNING = (
     "the sink has rows up to incremental.start, so only later ones are appended, and any without a cursor value; "

@@ -5,8 +5,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from node.cli.failures import UsageError
 from node.config.config import ExecConfig
+from node.terminal.failures import UsageError
 
 STEP_FAILED = "step"
 """The code of the error after which the next call runs the steps again."""

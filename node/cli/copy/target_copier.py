@@ -9,13 +9,13 @@ from collect_node.schema.targets import TargetItem
 from collect_node.schema.tasks import TERMINAL, Task
 from node.cli.copy.copier import Copier
 from node.cli.copy.messages import CopyFailed, format_message
-from node.cli.failures import UsageError
-from node.cli.passwords import describe_password_sources
 from node.core.protocol.jobs import JobReport
 from node.execution.host.job_calls import JobCall
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
+from node.logins.passwords import describe_password_sources
 from node.targets.calls import ListTargetsJob
 from node.targets.inspection import InspectTargetsJob
+from node.terminal.failures import UsageError
 from state import merge
 from state.commands import AbandonRun, RetryRun
 from state.facts import TargetTotals

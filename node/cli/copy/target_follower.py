@@ -11,9 +11,9 @@ from node.cli.copy.job import CopyOptions
 from node.cli.copy.messages import CopyFailed, format_message
 from node.cli.copy.private_node import PrivateNode
 from node.cli.copy.target_copier import TargetCopier
-from node.cli.failures import INTERRUPTED, UsageError
 from node.core.stream_view import describe_with_streams
 from node.execution.jobs.inspection import InspectedStream, InspectJob
+from node.terminal.failures import INTERRUPTED, UsageError
 from state.facts import TargetTotals
 
 SLOTS_WARNING = (

@@ -5,13 +5,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from node.cli.failures import UsageError
-from node.cli.passwords import read_pgpass_entries
 from node.config.config import NetworkConfig
 from node.execution.host.secrets import VARIABLE_PREFIX
+from node.logins.passwords import read_pgpass_entries
 from node.spec.addresses import STANDARD_STREAM, split_suffix
 from node.spec.target_templates import has_variable_host
 from node.spec.targets import name_login_secret
+from node.terminal.failures import UsageError
 from plugins.shared.network.net import METADATA_NETWORKS
 from plugins.traits import get_traits
 

@@ -19,9 +19,6 @@ from node.cli.copy import files
 from node.cli.copy.arguments import CopyArguments, build_task, resolve_address
 from node.cli.copy.job import CopyJob, prepare_jobs
 from node.cli.copy.messages import ARGUMENT_WORDING, format_message
-from node.cli.failures import UsageError
-from node.cli.inputs import confirm_losses
-from node.cli.tasks.trial import open_job
 from node.core import user_facts
 from node.core.protocol.jobs import PRIVATE_MESH_ID, JobKey
 from node.core.scheduling.past import hash_request
@@ -33,11 +30,14 @@ from node.execution.jobs.job import classify_error
 from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream
 from node.execution.jobs.target_list import find_target, read_targets
 from node.execution.jobs.trial import build_trial_job
+from node.local_job import open_job
 from node.problems import build_refusal
 from node.services.tasks.diffs import choose_state, sum_results
 from node.spec.addresses import STANDARD_STREAM
 from node.spec.companions import REQUESTED, Comparison, build_companion, explain_incomparable
 from node.targets.scope import enter_target
+from node.terminal.failures import UsageError
+from node.terminal.inputs import confirm_losses
 from plugins.registry import Registry
 from plugins.sql.pool import close_pools
 from state.facts import StreamState

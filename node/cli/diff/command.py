@@ -12,9 +12,6 @@ from cyclopts import Parameter
 from collect_node import AsyncClient, ProblemError, Unreachable
 from collect_node.plurals import format_count
 from collect_node.schema.diff import DiffResult, RowDifference, StreamDiff, describe_stream_diff
-from node.cli.failures import UsageError, choose_exit_code, format_json, sanitize_text
-from node.cli.inputs import parse_value
-from node.cli.output import print_result, print_warning
 from node.cli.session import (
     DEFAULT_ENDPOINT,
     Endpoint,
@@ -27,6 +24,9 @@ from node.cli.session import (
     call_mesh,
     send_confirmed,
 )
+from node.terminal.failures import UsageError, choose_exit_code, format_json, sanitize_text
+from node.terminal.inputs import parse_value
+from node.terminal.output import print_result, print_warning
 
 SHOWN_ROWS = 10
 """The rows of each stream that the table names."""

@@ -5,8 +5,8 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
-from node.cli.failures import UsageError
 from node.cli.session import Flag, RepeatedOption, Yes
+from node.terminal.failures import UsageError
 
 
 def migrate_database(

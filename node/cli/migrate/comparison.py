@@ -10,12 +10,12 @@ from collect_node.plugin import Batch, Field, Permanent, Record, Type, parse_typ
 from collect_node.plugin.copies import ALL_ROWS, RowSelection
 from collect_node.plugin.values import convert_value, to_json_value
 from collect_node.plurals import format_count
-from node.cli.failures import format_json
 from node.cli.migrate.endpoints import Endpoints
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.diff_recheck import MAX_SOUGHT_KEYS
 from node.execution.jobs.diff_rows import StreamRows
 from node.execution.jobs.diff_subject import Subject
+from node.terminal.failures import format_json
 from plugins.diff.comparison import compare_batches
 from plugins.diff.results import ComparisonResult, RowDifference
 from plugins.structure.conversions import convert_batch, list_values

@@ -15,13 +15,13 @@ from node.cli.copy.arguments import CopyArguments, build_task, resolve_address
 from node.cli.copy.files import detect_database_format
 from node.cli.copy.job import CopyJob, prepare_jobs
 from node.cli.copy.workers import start_workers
-from node.cli.failures import CommandError, UsageError, format_json
-from node.cli.passwords import MAX_PROMPTS, describe_password_sources, prompt_password
-from node.cli.tasks.trial import open_job
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.trial import build_trial_job
 from node.execution.workers.spawning import stop_spare_workers
+from node.local_job import open_job
+from node.logins.passwords import MAX_PROMPTS, describe_password_sources, prompt_password
 from node.spec import addresses
+from node.terminal.failures import CommandError, UsageError, format_json
 from plugins.capabilities import CONVERSION_TRANSFORM
 from plugins.changes.log import LogSource
 from plugins.migration.record import MigrationRecord, is_postgresql

@@ -29,7 +29,7 @@ from node.cli.copy.job import CopyJob, CopyOptions
 from node.cli.copy.messages import CopyFailed
 from node.cli.copy.report import describe_rejections
 from node.cli.copy.session import explain_state_errors
-from node.cli.failures import CommandError
+from node.terminal.failures import CommandError
 from plugins.migration.watching import to_log_order
 from plugins.registry import Registry
 from plugins.sql.database import Database

@@ -11,8 +11,8 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.changes import CHANGE_FIELDS
 from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.schema.losses import Loss
-from node.cli.failures import CommandError
 from node.cli.migrate.endpoints import Endpoints, MigrationArguments
+from node.terminal.failures import CommandError
 from plugins.migration.cleanup import list_drop_statements, list_state_tables
 from plugins.migration.definitions import describe_structure
 from plugins.migration.record import MigrationRecord, is_postgresql

@@ -21,9 +21,6 @@ from collect_node.plurals import abbreviate_names
 from collect_node.schema.losses import Loss, describe_losses
 from collect_node.schema.tasks import Task, explain_ended_schedule
 from collect_node.site_status import format_summary
-from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError, build_refusal_error, sanitize_text
-from node.cli.inputs import confirm_losses, has_terminal
-from node.cli.output import format_changes, print_items, print_warning, print_warnings
 from node.cli.session import (
     DEFAULT_ENDPOINT,
     Endpoint,
@@ -35,12 +32,15 @@ from node.cli.session import (
     report_refusals,
     send_confirmed,
 )
-from node.cli.spec_files import Specs, assign_tenant, get_tenant, is_folder, read_spec_files
 from node.cli.tasks.change import expand_sinks, print_task_changes, print_task_warnings, send_each_spec
 from node.cli.tasks.code import Bundles, list_unsent_functions, pin_code, send_bundles
 from node.cli.tasks.projects import assign_project, list_named_tasks
 from node.cli.tasks.pruning import Deletion, plan_deletions, prune_tasks
 from node.cli.tasks.sites import confirm_unassignment, fetch_site_summaries
+from node.terminal.failures import FAILED, OK, PARTLY, CommandError, UsageError, build_refusal_error, sanitize_text
+from node.terminal.inputs import confirm_losses, has_terminal
+from node.terminal.output import format_changes, print_items, print_warning, print_warnings
+from node.terminal.spec_files import Specs, assign_tenant, get_tenant, is_folder, read_spec_files
 
 
 class TaskPlan(msgspec.Struct, kw_only=True):

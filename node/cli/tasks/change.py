@@ -9,9 +9,6 @@ from cyclopts import Parameter
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.spec import Limits, Retry
 from collect_node.schema.tasks import TERMINAL, Task, explain_ended_schedule
-from node.cli.failures import CommandError, UsageError, build_refusal_error, sanitize_text
-from node.cli.inputs import parse_value
-from node.cli.output import format_changes, print_warning
 from node.cli.session import (
     DEFAULT_ENDPOINT,
     Endpoint,
@@ -20,10 +17,13 @@ from node.cli.session import (
     Tenant,
     call_mesh,
 )
-from node.cli.spec_files import Specs
 from node.problems import build_validation_error
 from node.spec.problems import InvalidSpec, diff_specs
 from node.spec.sinks import split_sinks
+from node.terminal.failures import CommandError, UsageError, build_refusal_error, sanitize_text
+from node.terminal.inputs import parse_value
+from node.terminal.output import format_changes, print_warning
+from node.terminal.spec_files import Specs
 
 SECTIONS = {
     "priority": None,

@@ -11,11 +11,11 @@ from typing import Any
 from collect_node import AsyncClient, ProblemError
 from collect_node.plugin.functions import InvalidFunction
 from collect_node.schema.code import CodeBundle, FunctionList
-from node.cli.failures import CommandError, UsageError, sanitize_text
-from node.cli.output import print_warning
 from node.cli.session import Endpoint, call_mesh
-from node.cli.spec_files import Specs, get_tenant, is_folder
 from node.spec.functions import list_function_tables
+from node.terminal.failures import CommandError, UsageError, sanitize_text
+from node.terminal.output import print_warning
+from node.terminal.spec_files import Specs, get_tenant, is_folder
 from plugins.transforms.function_code import REFERENCE, FunctionCode, has_function_file
 from plugins.transforms.sent_code import check_bundle
 

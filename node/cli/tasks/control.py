@@ -20,9 +20,6 @@ from cyclopts import Parameter
 from collect_node import AsyncClient, ProblemError, WaitTimeout
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.tasks import Task, explain_ended_schedule, is_selected
-from node.cli.failures import OK, USAGE, UsageError, choose_refusal_code, format_problem, sanitize_text
-from node.cli.inputs import ask_confirmation
-from node.cli.output import OutputFormat, format_table, print_warning
 from node.cli.session import (
     DEFAULT_ENDPOINT,
     AtSite,
@@ -38,11 +35,14 @@ from node.cli.session import (
     report_refusals,
     send_confirmed,
 )
-from node.cli.spec_files import read_input
 from node.cli.tasks.change import print_task_warnings
 from node.cli.tasks.show import RunOutcome, build_short_task_row, print_tasks
 from node.cli.tasks.sites import refuse_waiting
 from node.cli.tasks.watch import follow_runs, get_task_label, parse_timeout
+from node.terminal.failures import OK, USAGE, UsageError, choose_refusal_code, format_problem, sanitize_text
+from node.terminal.inputs import ask_confirmation
+from node.terminal.output import OutputFormat, format_table, print_warning
+from node.terminal.spec_files import read_input
 from state.envelope import chunk_by_size
 
 CONFLICT = 409

@@ -11,9 +11,9 @@ from cyclopts import Parameter, validators
 
 from collect_node import AsyncClient, ProblemError, Unreachable
 from collect_node.schema.tasks import LogEntry, LogLevel, Task
-from node.cli.failures import UsageError, sanitize_text
-from node.cli.output import format_csv, print_result, print_warning
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, Ref, Tenant, call_mesh
+from node.terminal.failures import UsageError, sanitize_text
+from node.terminal.output import format_csv, print_result, print_warning
 
 POLL_INTERVAL = 1.0
 """Seconds between two requests of --follow."""

@@ -10,9 +10,9 @@ from collect_node import AsyncClient
 from collect_node.plurals import format_count
 from collect_node.schema.backup import ImportRequest
 from collect_node.schema.tasks import TERMINAL, Task
-from node.cli.failures import FAILED, OK, CommandError, UsageError, sanitize_text
-from node.cli.output import print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, Ref, Tenant, call_mesh
+from node.terminal.failures import FAILED, OK, CommandError, UsageError, sanitize_text
+from node.terminal.output import print_result
 
 POLL_INTERVAL = 0.2
 STOP_TIMEOUT = 120.0

@@ -9,8 +9,8 @@ from typing import Any
 from collect_node import AsyncClient
 from collect_node.plurals import abbreviate_names
 from collect_node.schema.tasks import Task
-from node.cli.failures import CommandError, UsageError, sanitize_text
-from node.cli.spec_files import Specs, get_tenant
+from node.terminal.failures import CommandError, UsageError, sanitize_text
+from node.terminal.spec_files import Specs, get_tenant
 
 
 async def list_named_tasks(client: AsyncClient, tasks: Specs) -> list[Task]:

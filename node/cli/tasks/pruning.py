@@ -7,11 +7,11 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.schema.losses import Loss
 from collect_node.schema.tasks import Task
 from collect_node.site_status import list_backlog_losses
-from node.cli.failures import CommandError, build_refusal_error
-from node.cli.spec_files import Specs, get_tenant
 from node.cli.tasks.change import print_task_warnings
 from node.cli.tasks.projects import explain_waiting_tasks, list_obsolete_tasks
 from node.cli.tasks.renames import Rename, list_renames
+from node.terminal.failures import CommandError, build_refusal_error
+from node.terminal.spec_files import Specs, get_tenant
 
 
 @dataclass

@@ -21,11 +21,11 @@ from collect_node.plugin.faults import OTHER_WRITER
 from collect_node.schema.losses import Loss
 from collect_node.schema.spec import MANUAL, TaskSpec
 from collect_node.schema.tasks import EditPlan, StreamDetail, Task
-from node.cli.failures import CommandError, sanitize_text
 from node.spec.endpoints import describe_endpoint
 from node.spec.sinks import DESTINATION_OPTIONS
 from node.spec.streams import has_placeholder, has_time_filter, list_all_transforms
 from node.spec.write_modes import find_stated_mode
+from node.terminal.failures import CommandError, sanitize_text
 from plugins.capabilities import DeletesByKey, ListsKeys
 from plugins.registry import Registry
 from plugins.traits import get_traits

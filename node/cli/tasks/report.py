@@ -7,9 +7,9 @@ import msgspec
 from cyclopts import Parameter
 
 from collect_node.schema.results import RunReport
-from node.cli.failures import sanitize_text
-from node.cli.output import format_pairs, format_table, print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ref, Tenant, call_mesh
+from node.terminal.failures import sanitize_text
+from node.terminal.output import format_pairs, format_table, print_result
 
 ADVICE = {
     "source": "more `limits.shards` help if the source can serve several readers",

@@ -28,16 +28,6 @@ from collect_node.schema.tasks import (
     describe_steps,
 )
 from collect_node.site_status import format_summary, list_problem_lines
-from node.cli.failures import CommandError, UsageError, sanitize_text
-from node.cli.output import (
-    format_pairs,
-    format_table,
-    print_item,
-    print_items,
-    print_result,
-    print_warnings,
-    should_use_colour,
-)
 from node.cli.session import (
     DEFAULT_ENDPOINT,
     Endpoint,
@@ -53,6 +43,16 @@ from node.cli.tasks.sites import MAX_ROWS, print_sites, require_local_runs
 from node.cli.tasks.targets import format_target_summary, show_targets
 from node.error_summary import list_other_host_failures, summarize_errors
 from node.spec.units import format_duration, format_size
+from node.terminal.failures import CommandError, UsageError, sanitize_text
+from node.terminal.output import (
+    format_pairs,
+    format_table,
+    print_item,
+    print_items,
+    print_result,
+    print_warnings,
+    should_use_colour,
+)
 
 PAGE_SIZE = 1000
 MAX_LISTED_FIELDS = 8

@@ -20,19 +20,6 @@ from collect_node.site_status import (
     sort_sites,
     summarize_sites,
 )
-from node.cli.failures import CommandError, UsageError, sanitize_text
-from node.cli.inputs import ask_confirmation
-from node.cli.output import (
-    OutputFormat,
-    format_pairs,
-    format_table,
-    print_item,
-    print_items,
-    print_result,
-    print_warning,
-    print_warnings,
-    should_use_colour,
-)
 from node.cli.session import (
     DEFAULT_ENDPOINT,
     Endpoint,
@@ -46,6 +33,19 @@ from node.cli.session import (
     send_confirmed,
 )
 from node.spec.units import format_duration, format_size
+from node.terminal.failures import CommandError, UsageError, sanitize_text
+from node.terminal.inputs import ask_confirmation
+from node.terminal.output import (
+    OutputFormat,
+    format_pairs,
+    format_table,
+    print_item,
+    print_items,
+    print_result,
+    print_warning,
+    print_warnings,
+    should_use_colour,
+)
 
 MAX_ROWS = 100
 

@@ -11,11 +11,11 @@ import msgspec
 from collect_node import AsyncClient
 from collect_node.client.tokens import get_token_folder
 from collect_node.schema.tasks import Coverage, Task
-from node.cli.failures import CommandError, UsageError
-from node.cli.inputs import ask_confirmation, parse_value
-from node.cli.output import print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ref, Tenant, Yes, call_mesh, send_confirmed
 from node.cli.tasks.sites import require_local_runs
+from node.terminal.failures import CommandError, UsageError
+from node.terminal.inputs import ask_confirmation, parse_value
+from node.terminal.output import print_result
 
 
 def show_state(ref: Ref, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:

@@ -14,9 +14,6 @@ from collect_node import AsyncClient
 from collect_node.plurals import format_count
 from collect_node.schema.losses import describe_losses
 from collect_node.schema.tasks import BulkSubmitResult, SubmitPlan, Task
-from node.cli.failures import OK, PARTLY, UsageError, build_refusal_error, sanitize_text
-from node.cli.inputs import ask_confirmation
-from node.cli.output import format_changes, format_pairs, print_items, print_result, print_warning
 from node.cli.session import (
     DEFAULT_ENDPOINT,
     Endpoint,
@@ -29,12 +26,15 @@ from node.cli.session import (
     report_refusals,
     send_confirmed,
 )
-from node.cli.spec_files import Specs, assign_tenant, read_spec_files
 from node.cli.tasks.change import expand_sinks, print_task_warnings, send_each_spec
 from node.cli.tasks.code import pin_code, send_bundles
 from node.cli.tasks.show import print_tasks
 from node.cli.tasks.sites import fetch_site_summaries, refuse_waiting
 from node.cli.tasks.watch import follow_runs, get_task_label, parse_timeout
+from node.terminal.failures import OK, PARTLY, UsageError, build_refusal_error, sanitize_text
+from node.terminal.inputs import ask_confirmation
+from node.terminal.output import format_changes, format_pairs, print_items, print_result, print_warning
+from node.terminal.spec_files import Specs, assign_tenant, read_spec_files
 from state.envelope import chunk_by_size
 
 MAX_BULK_LINES = 5000

@@ -7,9 +7,9 @@ from collect_node import AsyncClient
 from collect_node.plugin.faults import name_host
 from collect_node.schema.targets import TargetItem, TargetPage, format_cursors, format_states, rank_target
 from collect_node.schema.tasks import TargetSummary
-from node.cli.failures import sanitize_text
-from node.cli.output import print_items
 from node.cli.session import Endpoint, Output, call_mesh
+from node.terminal.failures import sanitize_text
+from node.terminal.output import print_items
 
 MAX_TERMINAL_ROWS = 40
 """More would push the problems off the screen."""

@@ -1,9 +1,5 @@
 """`collect try`: reads the first records of a task's source, without a node and without writing anything."""
 
-import contextlib
-import os
-import sys
-from collections.abc import AsyncIterator
 from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -12,19 +8,18 @@ import msgspec
 from cyclopts import Parameter
 
 from collect_node.platform.loops import run_standard_loop
-from node.cli.failures import FAILED, OK, CommandError, UsageError, build_refusal_error, format_json, sanitize_text
-from node.cli.inputs import load_node_config
-from node.cli.local_connections import export_connections
-from node.cli.output import format_pairs, format_table, print_result, print_warning, print_warnings
 from node.cli.session import Output
-from node.cli.spec_files import read_specs
 from node.cli.tasks.show import format_streams
+from node.local_job import open_job
+from node.logins.local_connections import export_connections
+from node.terminal.failures import FAILED, OK, UsageError, build_refusal_error, format_json, sanitize_text
+from node.terminal.inputs import load_node_config
+from node.terminal.output import format_pairs, format_table, print_result, print_warning, print_warnings
+from node.terminal.spec_files import read_specs
 
 if TYPE_CHECKING:
     from collect_node.plugin.data import SelectorMatches
     from node.config.config import Config
-    from node.core.protocol.jobs import Job
-    from node.execution.host.plugins import JobPlugins
     from node.execution.jobs.trial import Sample
     from node.spec.check import CheckedSpec
 
@@ -103,7 +98,7 @@ def _allow_sendable_functions(config: "Config", label: str, spec: dict[str, Any]
 
 def _allow_source_host(config: "Config", source: dict[str, Any]) -> "Config":
     """Allow the private addresses of the source, as `collect copy` does, and say that a node would not."""
-    from node.cli.hosts import find_host, list_private_addresses
+    from node.logins.hosts import find_host, list_private_addresses
     from node.spec.target_templates import has_variable_host
     from plugins.shared.network.net import METADATA_NETWORKS, NetworkRules
 
@@ -164,68 +159,6 @@ async def _run_trial(
     step = f"source {checked.spec.source['plugin']}"
     async with open_job(build_trial_job(checked.data), config, connections, step) as plugins:
         return await read_sample(plugins, max_records, timeout=TRIAL_TIMEOUT, queues=True, stream=stream, target=target)
-
-
-@contextlib.asynccontextmanager
-async def open_job(
-    job: "Job", config: "Config", connections: dict[str, str], step: str, *, is_command: bool = False
-) -> AsyncIterator["JobPlugins"]:
-    """Set up the plugins of a job as a node that starts here would. An error in the block becomes a CommandError.
-
-    `connections`: see `export_connections`. `step`: what an error message begins with. `is_command`: see
-    `NetworkRules`.
-    """
-    from node.execution.host.fallbacks import locate_error
-    from node.execution.host.grants import Grants
-    from node.execution.host.plugin_context import PluginCounters
-    from node.execution.host.plugin_host import PluginHost
-    from node.execution.host.plugins import JobPlugins
-    from node.execution.host.programs import list_programs
-    from node.execution.host.roots import build_roots
-    from node.execution.host.sandbox import Sandboxes
-    from node.execution.host.secrets import Secrets
-    from node.execution.jobs.job import classify_error
-    from node.security.data_keys import load_secrets_cipher
-    from plugins.http.session import SessionPool
-    from plugins.registry import Registry
-    from plugins.shared.network.net import NetworkRules
-
-    rules = NetworkRules(**msgspec.structs.asdict(config.network), is_command=is_command)
-    web = SessionPool(rules)
-    roots = build_roots(config)
-    sandboxes = Sandboxes(roots, rules)
-    host = PluginHost(
-        registry=Registry.from_entry_points(),
-        roots=roots,
-        sandboxes=sandboxes,
-        secrets=Secrets(config.node.data_dir / "secrets", os.environ | connections, cipher=load_secrets_cipher(config)),
-        metrics=PluginCounters().get_metrics,
-        log=_print_rotation,
-        http=web.get_session,
-        network=rules,
-        programs=list_programs(config),
-        functions=config.exec.functions,
-        grants=Grants(config.credentials, is_command=is_command),
-    )
-    try:
-        plugins = JobPlugins(job, host)
-        try:
-            yield plugins
-        except Exception as error:  # noqa: BLE001 -- a plugin may raise anything
-            fault = classify_error(error, step, plugins.credentials.secret_values)
-            location = "" if fault.expected else f"\n  at {locate_error(error)}"
-            raise CommandError(sanitize_text(fault.message) + location) from None
-    finally:
-        await web.close()
-        await sandboxes.close()
-
-
-def _print_rotation(event: str, /, **fields: Any) -> None:
-    """Print what has become of a rotated token. A command shows no other line of a job's log."""
-    from node.execution.host.rotation import ROTATION_EVENT
-
-    if event == ROTATION_EVENT:
-        print(fields["text"], file=sys.stderr, flush=True)
 
 
 def _format_value(value: Any) -> str:

@@ -15,7 +15,10 @@ from collect_node.plugin.faults import name_host
 from collect_node.plurals import format_count
 from collect_node.schema.results import RunResult, StreamResult
 from collect_node.schema.tasks import TERMINAL, Task
-from node.cli.failures import (
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ids, Ref, Tenant, call_mesh, parse_duration_flag
+from node.cli.tasks.show import print_tasks
+from node.cli.tasks.sites import refuse_waiting
+from node.terminal.failures import (
     FAILED,
     OK,
     PARTLY,
@@ -24,10 +27,7 @@ from node.cli.failures import (
     choose_exit_code,
     sanitize_text,
 )
-from node.cli.output import OutputFormat, format_table, print_warning
-from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ids, Ref, Tenant, call_mesh, parse_duration_flag
-from node.cli.tasks.show import print_tasks
-from node.cli.tasks.sites import refuse_waiting
+from node.terminal.output import OutputFormat, format_table, print_warning
 
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from node.backup import objects
-from node.cli.failures import FAILED, PARTLY, USAGE
 from node.clock import read_wall_ms
 from node.core.task_view import format_timestamp
+from node.terminal.failures import FAILED, PARTLY, USAGE
 from tests.node.backup.conftest import CliRunner
 from tests.support.waiting import block_until
 

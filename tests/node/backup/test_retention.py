@@ -13,8 +13,8 @@ import pytest
 from collect_node import AsyncClient
 from node.app import NodeApp
 from node.calls import SubmitTaskFile
-from node.cli.failures import FAILED, PARTLY, USAGE
 from node.services.retention.service import RetentionService
+from node.terminal.failures import FAILED, PARTLY, USAGE
 from plugins.files.writing.commits import OWNER_FILE
 from tests.node.backup.conftest import CliRunner
 from tests.node.running import RunningNode, make_local_config, wait_for_task, wait_until_ready

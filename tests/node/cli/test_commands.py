@@ -582,7 +582,7 @@ def test_plugins_are_listed_without_a_node_unless_one_is_named(
 ) -> None:
     nowhere = "http://127.0.0.1:1"
     monkeypatch.setattr("collect_node.client.contexts.DEFAULT_URL", nowhere)
-    monkeypatch.setattr("node.cli.startup._has_new_node_process", lambda: False)  # those of other tests
+    monkeypatch.setattr("node.terminal.startup._has_new_node_process", lambda: False)  # those of other tests
     monkeypatch.delenv("COLLECT_URL", raising=False)
     for options in ((), ("--url", node.url)):
         table = run_cli(capsys, "plugins", *options)[0]

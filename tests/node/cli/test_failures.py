@@ -1,8 +1,8 @@
 """Problems as text."""
 
 from collect_node.schema.tasks import Problem, ProblemItem
-from node.cli.failures import format_problem, sanitize_text
 from node.problems import build_parameter_error, build_validation_error
+from node.terminal.failures import format_problem, sanitize_text
 
 
 def test_a_problem_lists_every_error_with_value_allowed_and_remedy() -> None:

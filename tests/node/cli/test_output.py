@@ -2,7 +2,7 @@
 
 import pytest
 
-from node.cli.output import format_changes, format_csv, format_pairs, format_table, print_result
+from node.terminal.output import format_changes, format_csv, format_pairs, format_table, print_result
 
 ROWS = [
     {"name": "a", "state": "failed", "count": 12345, "note": None},

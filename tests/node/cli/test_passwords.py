@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from collect_node.schema.connections import ConnectionSpec, TlsFiles
-from node.cli.failures import UsageError
-from node.cli.passwords import complete_connection, prompt_password
+from node.logins.passwords import complete_connection, prompt_password
+from node.terminal.failures import UsageError
 
 
 @pytest.fixture(autouse=True)

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from node.cli.failures import USAGE, CommandError
-from node.cli.spec_files import read_specs
+from node.terminal.failures import USAGE, CommandError
+from node.terminal.spec_files import read_specs
 
 
 @pytest.mark.parametrize(

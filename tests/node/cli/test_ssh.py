@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from collect_node.schema.connections import SshTunnel
-from node.cli.failures import CommandError
-from node.cli.ssh import build_ssh_tunnel
+from node.logins.ssh import build_ssh_tunnel
+from node.terminal.failures import CommandError
 
 
 class Terminal(io.StringIO):

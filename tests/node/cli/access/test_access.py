@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from node.cli.app import run_command
-from node.cli.failures import FAILED, OK, USAGE
+from node.terminal.failures import FAILED, OK, USAGE
 from tests.node.running import RunningNode
 
 Capture = pytest.CaptureFixture[str]

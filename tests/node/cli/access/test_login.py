@@ -17,7 +17,7 @@ from yarl import URL
 from collect_node import AsyncClient, ProblemError
 from collect_node.client.tokens import get_login_file
 from node.cli.app import run_command
-from node.cli.failures import FAILED, OK
+from node.terminal.failures import FAILED, OK
 from tests.node.provider import RULES, FakeOidcProvider, serve_provider
 from tests.node.running import RunningNode, wait_until_ready
 from tests.support.ports import reserve_ports

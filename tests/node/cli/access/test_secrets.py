@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from node.cli.app import run_command
-from node.cli.failures import FAILED, OK, USAGE
 from node.security.data_keys import load_secrets_cipher
+from node.terminal.failures import FAILED, OK, USAGE
 from tests.node.running import RunningNode
 
 CANARY = "canary-0b6e"

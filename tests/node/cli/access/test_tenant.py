@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from node.cli.app import run_command
-from node.cli.failures import FAILED, OK, USAGE
+from node.terminal.failures import FAILED, OK, USAGE
 
 Capture = pytest.CaptureFixture[str]
 TASK = 'name = "yearly"\nschedule = "0 0 1 1 *"\n[source]\nplugin = "bench"\n[sink]\nplugin = "discard"\n'

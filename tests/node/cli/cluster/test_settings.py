@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from node.cli.app import run_command
-from node.cli.failures import FAILED, OK, USAGE
 from node.execution.host.plugin_calls import PluginSettings
+from node.terminal.failures import FAILED, OK, USAGE
 from tests.node.running import RunningNode
 from tests.support.waiting import wait_until
 

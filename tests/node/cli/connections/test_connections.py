@@ -12,7 +12,7 @@ from pathlib import Path
 import pyarrow.parquet as pq
 import pytest
 
-from node.cli.failures import FAILED, OK, USAGE
+from node.terminal.failures import FAILED, OK, USAGE
 from tests.node.running import RunningNode, wait_until_ready
 from tests.node.services.secrets.test_connections import PASSWORD, create_shop
 

@@ -9,7 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from collect_node.schema.connections import SshTunnel
-from node.cli.failures import FAILED
+from node.terminal.failures import FAILED
 from tests.node.cli.connections.test_connections import collect
 from tests.node.running import RunningNode
 from tests.plugins.databases import ScratchDatabase

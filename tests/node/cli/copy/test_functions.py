@@ -14,7 +14,7 @@ from collect_node import InvalidInput, copy
 from collect_node.client.functions import hash_function
 from node.cli.copy.arguments import CopyArguments, build_task, resolve_address
 from node.cli.copy.job import prepare_jobs
-from node.cli.failures import UsageError
+from node.terminal.failures import UsageError
 from plugins.registry import Registry
 from tests.node.cli.copy.conftest import read_result
 

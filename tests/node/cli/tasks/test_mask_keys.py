@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from node.cli.failures import FAILED, OK, PARTLY
+from node.terminal.failures import FAILED, OK, PARTLY
 from tests.node.cli.copy.conftest import COMMAND
 from tests.node.cli.tasks.test_names import (
     SECRET,

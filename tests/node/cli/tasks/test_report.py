@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from node.cli.app import run_command
-from node.cli.failures import FAILED, OK, UNREACHABLE
+from node.terminal.failures import FAILED, OK, UNREACHABLE
 from tests.node.running import RunningNode, wait_until_ready
 
 pytestmark = pytest.mark.costly

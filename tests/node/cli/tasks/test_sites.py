@@ -12,9 +12,9 @@ from collect_node import AsyncClient
 from collect_node.schema.sites import Backlog, Site, SiteProblem, SiteReport, TaskReport
 from collect_node.site_status import CRITICAL, PROBLEM_RULES
 from node.cli.app import run_command
-from node.cli.failures import FAILED, OK, USAGE
-from node.cli.output import COLOURS
 from node.cli.tasks.sites import print_sites
+from node.terminal.failures import FAILED, OK, USAGE
+from node.terminal.output import COLOURS
 from tests.node.running import RunningNode
 from tests.node.sites.main.caller import SiteCaller, build_task, join_site
 

@@ -12,7 +12,7 @@ import duckdb
 import pytest
 
 from node.cli.app import run_command
-from node.cli.failures import FAILED, OK, PARTLY, USAGE
+from node.terminal.failures import FAILED, OK, PARTLY, USAGE
 from tests.node.running import RunningNode
 from tests.plugins.sample_data import read_published_jsonl
 

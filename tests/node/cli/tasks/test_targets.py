@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from collect_node import AsyncClient
-from node.cli.failures import FAILED, OK, PARTLY, USAGE
 from node.services.tasks.targets import TIMEOUTS
+from node.terminal.failures import FAILED, OK, PARTLY, USAGE
 from tests.node.cli.tasks.test_streams import INCREMENTAL, SHOP, TO_FOLDER, TO_TABLES, Shop
 from tests.node.running import RunningNode, module_node
 from tests.node.services.alerts.inbox import configure_alerts

@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from collect_node.client.contexts import resolve_urls
 from collect_node.client.tokens import get_token_folder, locate_token_file
 from collect_node.platform.files import get_permissions
-from collect_node.schema.connections import ConnectionSpec
-from node.cli.failures import CommandError, UsageError
-from node.cli.inputs import load_node_config
-from node.cli.output import print_warning
+from collect_node.schema.connections import ConnectionInfo, ConnectionSpec
+from node.terminal.failures import CommandError, UsageError
+from node.terminal.inputs import load_node_config
+from node.terminal.output import print_warning
 
 if TYPE_CHECKING:
     from node.spec.connections import Connection
@@ -71,7 +71,7 @@ def _format_toml(value: Any) -> str:
 def check_local_connection(name: str, spec: ConnectionSpec, tenant: str = "default") -> "Connection":
     """Add the caller's passwords and defaults, and check the result. It may reach its host. Raises UsageError."""
     from collect_node.plugin import InvalidOption
-    from node.cli.passwords import complete_connection
+    from node.logins.passwords import complete_connection
     from node.spec.connections import build_connection
     from plugins.registry import Registry
 
@@ -128,13 +128,19 @@ def _read_node_connection(name: str, tenant: str) -> "Connection | None":
 
 
 def _ask_mesh(name: str, tenant: str) -> "Connection | None":
-    from node.cli.session import DEFAULT_ENDPOINT, call_mesh
+    import asyncio
 
+    from collect_node import AsyncClient, ProblemError, Unreachable
+    from node.terminal.startup import wait_for_local_node
+
+    async def fetch_connection() -> ConnectionInfo:
+        async with AsyncClient(timeout=MESH_TIMEOUT) as client:
+            return await client.get_connection(name, tenant=tenant)
+
+    wait_for_local_node(resolve_urls((), None))
     try:
-        info = call_mesh(
-            DEFAULT_ENDPOINT, lambda client: client.get_connection(name, tenant=tenant), timeout=MESH_TIMEOUT
-        )
-    except CommandError:
+        info = asyncio.run(fetch_connection())
+    except (ProblemError, Unreachable, UnicodeEncodeError):
         return None
 
     remedy = f"add it for yourself with `collect connections add {name} URL --local`"

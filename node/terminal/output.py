@@ -13,7 +13,7 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
-from node.cli.failures import format_json, sanitize_text
+from node.terminal.failures import format_json, sanitize_text
 
 T = TypeVar("T")
 

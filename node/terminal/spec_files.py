@@ -9,8 +9,8 @@ from typing import Any
 
 from collect_node.client.errors import InvalidInput
 from collect_node.client.task_files import FORMATS, parse_task_file
-from node.cli.failures import UsageError
 from node.spec.dependencies import describe_cycle, sort_tasks
+from node.terminal.failures import UsageError
 
 Specs = list[tuple[str, dict[str, Any]]]
 """Tasks, each with a label for messages."""

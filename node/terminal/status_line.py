@@ -4,7 +4,7 @@ import contextlib
 import shutil
 import sys
 
-from node.cli.failures import sanitize_text
+from node.terminal.failures import sanitize_text
 
 STATUS_SECONDS = 60.0
 """The time between two lines of status, if standard error is not a terminal."""

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from collect_node.plugin import InvalidOption
 from collect_node.plugin.remedies import Phrase
 from collect_node.schema.connections import SshTunnel
-from node.cli.failures import CommandError, UsageError
-from node.cli.text_files import read_text_file
+from node.terminal.failures import CommandError, UsageError
+from node.terminal.text_files import read_text_file
 from plugins.files.stores.sftp import parse_sftp_url
 from plugins.shared.network.tunnel import (
     ISOLATED_OPTIONS,

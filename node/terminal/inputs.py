@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from collect_node.schema.losses import Loss, describe_losses
-from node.cli.failures import CommandError, UsageError, sanitize_text
+from node.terminal.failures import CommandError, UsageError, sanitize_text
 
 if TYPE_CHECKING:
     from node.config.config import Config

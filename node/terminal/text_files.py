@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from node.cli.failures import UsageError
+from node.terminal.failures import UsageError
 
 
 def read_text_file(path: str | Path, label: str) -> str:

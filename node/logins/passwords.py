@@ -23,12 +23,12 @@ from collect_node.platform.files import get_permissions
 from collect_node.plugin import System
 from collect_node.plugin.remedies import use_wording
 from collect_node.schema.connections import ConnectionSpec, TlsFiles
-from node.cli.failures import UsageError
-from node.cli.output import print_warning
-from node.cli.text_files import read_text_file
 from node.spec.addresses import DATABASE_FILES, find_system, uses_sqlalchemy
 from node.spec.target_templates import MARK
 from node.systems import load_systems
+from node.terminal.failures import UsageError
+from node.terminal.output import print_warning
+from node.terminal.text_files import read_text_file
 from plugins.files.stores.schemes import STORE_OPTIONS
 
 POSTGRESQL_SOCKET_FOLDERS = ("/var/run/postgresql", "/run/postgresql", "/tmp")  # noqa: S108 -- libpq's default
@@ -483,7 +483,7 @@ def _find_s3_options(given: dict[str, Any], *, needs_keys: bool) -> dict[str, An
 
 
 def _complete_sftp(spec: ConnectionSpec, match: re.Match[str]) -> ConnectionSpec:
-    from node.cli.ssh import SSH_VARIABLE_WORDING, complete_sftp_login
+    from node.logins.ssh import SSH_VARIABLE_WORDING, complete_sftp_login
 
     user = unquote(match["user"] or "") or getpass.getuser()
     password = spec.password or unquote(match["password"] or "")
