@@ -16,9 +16,9 @@ import pytest
 
 from collect_node.plugin import Sink, Source, Transform
 from collect_node.plugin.remedies import TASK_WORDING
-from node.cli.copy.messages import STREAM_WORDING
 from node.cli.diff.addresses import DIFF_WORDING
 from node.cli.migrate.session import MIGRATION_WORDING
+from node.copy.messages import STREAM_WORDING
 from node.extensions import list_extensions, load_extension
 from plugins.entry_points import read_entry_points
 from plugins.sql.database import Database, DatabaseRole
@@ -46,7 +46,7 @@ IMPORT_ORDER = (
     "node.backup", "node.remote", "node.execution", "node.runtime", "node.api", "node.service", "node.source_slots",
     "node.targets",
     "node.sites", "node.services", "tui", "node.check", "node.local_node", "node.app",
-    "node.terminal", "node.logins", "node.local_job", "node.cli", "node.__main__",
+    "node.terminal", "node.logins", "node.local_job", "node.copy", "node.cli", "node.__main__",
 )  # fmt: skip
 """A folder or module may import those listed before it, never those after it."""
 

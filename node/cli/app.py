@@ -64,7 +64,7 @@ def run_command(argv: Sequence[str] | None = None) -> int:
             print(format_overview())
             return OK
         if _is_plain_copy(words):
-            return int(pkgutil.resolve_name("node.cli.copy.session:run_plain_copy")(*words[1:]))
+            return int(pkgutil.resolve_name("node.cli.copy.summary:run_plain_copy")(*words[1:]))
         return _parse_and_run(words)
     except InvalidInput as error:
         print(error, file=sys.stderr)

@@ -21,8 +21,8 @@ from typing import NamedTuple
 import psutil
 
 from tests.bench.site_deletes import measure_cpu
-from tests.node.cli.copy.conftest import COMMAND
-from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.node.copy.conftest import COMMAND
+from tests.node.copy.test_servers import create_database, run_psql
 from tests.support.servers import run_postgresql
 
 MAX_READ_GROWTH = 1.1

@@ -28,8 +28,8 @@ from confluent_kafka import Consumer, Message, Producer, TopicPartition
 
 from tests.bench.rates import describe_machine
 from tests.interop.debezium import run_connect
-from tests.node.cli.copy.conftest import COMMAND
-from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.node.copy.conftest import COMMAND
+from tests.node.copy.test_servers import create_database, run_psql
 from tests.plugins.kafka.topics import ScratchTopic, build_config
 from tests.support.servers import run_kafka, run_postgresql
 

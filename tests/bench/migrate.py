@@ -18,9 +18,9 @@ from pathlib import Path
 import msgspec
 
 from plugins.migration.record import MigrationReport
-from tests.node.cli.copy.conftest import COMMAND
-from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.node.cli.migrate.conftest import READY, run_application
+from tests.node.copy.conftest import COMMAND
+from tests.node.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase
 from tests.support.servers import POSTGRESQL, run_mariadb, run_postgresql
 

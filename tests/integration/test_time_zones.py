@@ -9,8 +9,8 @@ import pytest
 from collect_node import AsyncClient, ProblemError
 from node.cli.app import run_command as collect
 from node.terminal.failures import OK
-from tests.node.cli.copy.test_servers import create_database, run_psql
-from tests.node.cli.copy.test_time_zones import LOCAL_ORDERS, LOCAL_TIMES, ORDERS, SHANGHAI, create_zoned_database
+from tests.node.copy.test_servers import create_database, run_psql
+from tests.node.copy.test_time_zones import LOCAL_ORDERS, LOCAL_TIMES, ORDERS, SHANGHAI, create_zoned_database
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]

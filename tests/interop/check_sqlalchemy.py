@@ -5,7 +5,7 @@ from pathlib import Path
 import pymysql
 import pytest
 
-from tests.node.cli.copy.test_omissions import check_json_doubles
+from tests.node.copy.test_omissions import check_json_doubles
 from tests.plugins.databases import ScratchDatabase
 
 

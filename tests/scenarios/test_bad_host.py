@@ -11,7 +11,7 @@ import pytest
 from yarl import URL
 
 from collect_node.schema.tasks import Task
-from tests.node.cli.copy.test_servers import run_psql
+from tests.node.copy.test_servers import run_psql
 from tests.scenarios.mesh import list_executors, submit_task, wait_until
 from tests.scenarios.net import NetMesh
 from tests.scenarios.rights import needs_networks

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.node.cli.copy.test_servers import run_psql
+from tests.node.copy.test_servers import run_psql
 from tests.scenarios.mesh import COMMAND, Mesh, Node, NodeSetup, wait_until
 from tests.support.servers import run_postgresql
 

@@ -98,8 +98,9 @@ def copy_data(
     if reload and accept_new:
         raise UsageError("--reload cannot be combined with --accept-new; copy with --accept-new first")
 
-    from node.cli.copy import session
-    from node.cli.copy.arguments import CopyArguments
+    from node.cli.copy import summary
+    from node.copy import session
+    from node.copy.arguments import CopyArguments
 
     arguments = CopyArguments(
         source=source, sink=sink, tables=table, schema=schema, query=query, sink_table=sink_table, key=key,
@@ -114,7 +115,7 @@ def copy_data(
         return OK
     if sink == "-" and output == "json":
         raise UsageError("--output json and the sink - both need standard output; leave out one of them")
-    return session.run_copy_command(
+    return summary.run_copy_command(
         arguments, yes=yes, full_refresh=full_refresh, streams=stream, accept_new=accept_new, reload=reload,
         targets=target, quiet=quiet, output=output,
     )  # fmt: skip

@@ -1,156 +1,128 @@
-"""Fills the result of a copy: its rows, its dead letters, and the warnings and notes that are new."""
+"""Runs `collect copy`, and prints its result."""
 
-import contextlib
-from collections.abc import Sequence
+import sys
+import time
+from collections.abc import Mapping, Sequence
 
-import msgspec
-
+from collect_node.grouping import group_pairs
 from collect_node.plurals import format_count
-from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
-from node.cli.copy.call import CopyCall
-from node.cli.copy.notes import select_new_notes, suggest_remedies
-from node.cli.copy.rejections import describe_earlier_rejections
-from node.cli.copy.report import add_run
-from node.core.stream_view import describe_with_streams
-from node.execution.jobs.omissions import OmissionsJob
-from node.spec.streams import REPEATED_ROWS
-from node.systems import find_table_option
-from plugins.capabilities import ReadsDefinitions
-from state.storage.durable import replace_file
+from collect_node.schema.copy import CopyResult
+from node.copy.arguments import (
+    CopyArguments,
+)
+from node.copy.session import run_copies
+from node.terminal.failures import sanitize_text
+from node.terminal.output import print_result
+from node.tuning import freeze_loaded_objects
+from plugins.shared.tables.definitions import abbreviate_names
+
+MAX_TARGET_ERRORS = 20
 
 
-class CopySummary:
-    """Adds the runs of a call to its result."""
+def run_plain_copy(source: str, sink: str) -> int:
+    """Run `collect copy` without options, and return the exit code."""
+    return run_copy_command(CopyArguments(source=source, sink=sink))
 
-    def __init__(self, call: CopyCall) -> None:
-        self._call = call
-        self.dead_letters: list[DeadLetterItem] = []
-        self._replaces_file = any(target.exists() for _, target in call.job.list_single_files())
-        self._shown_warnings: dict[str, list[str] | None] = {}
 
-    def note_destinations(self) -> None:
-        """Pass on the warnings of the inspection, and remember which ones earlier calls have shown."""
-        call = self._call
-        call.result.warnings += [sink.content.warning for sink in call.list_sinks() if sink.content.warning]
-        self._shown_warnings = self._list_shown_warnings()
-        if call.has_cursors_in_sink and not call.options.full_refresh:
-            bookmarked = dict.fromkeys(stream.name for stream in call.streams if stream.saved)
-            self._shown_warnings = bookmarked | self._shown_warnings
+def run_copy_command(
+    arguments: CopyArguments,
+    *,
+    yes: bool = False,
+    full_refresh: bool = False,
+    streams: Sequence[str] = (),
+    targets: Sequence[str] = (),
+    reload: bool = False,
+    accept_new: bool = False,
+    quiet: bool = False,
+    output: str = "table",
+) -> int:
+    """Copy, print the result, and return the exit code."""
+    started = time.monotonic()
+    result = CopyResult(state="failed")
+    code = run_copies(
+        arguments, result, yes=yes, full_refresh=full_refresh, streams=streams, accept_new=accept_new, reload=reload,
+        targets=targets, quiet=quiet,
+    )  # fmt: skip
+    result.seconds = round(time.monotonic() - started, 3)
+    if output == "json":
+        print_result(result, [], "json")
+    if output == "table" or result.error:
+        print_summary(result, is_quiet=quiet)
+    freeze_loaded_objects()  # collecting them would take a fifth of the time of a small copy
+    return code
 
-    def add_problems(self, task: Task) -> None:
-        """Add the dead letters and the alerts of a run, whether or not it has succeeded."""
-        self.save_dead_letters()
-        reported = task.run.warnings if task.run else ()  # they may begin with their target
-        self._call.result.warnings += [
-            text for text in self._call.node.alerts if not any(own.endswith(text) for own in reported)
-        ]
 
-    def add_tables(self, task: Task) -> None:
-        """Add the tables of a run that has copied some."""
-        job = self._call.job
-        with contextlib.suppress(OSError):  # it only serves a hint
-            job.name_mark.write_text(job.folder.name)
+def print_summary(result: CopyResult, *, is_quiet: bool = False) -> None:
+    """Print the tables, the warnings and the totals on standard error, which keeps standard output for data."""
+    lines = _describe_tables(result, is_quiet=is_quiet)
+    lines += _describe_failed_targets(result.failed_targets)
+    lines += [f"warning: {text}" for text in result.warnings]
+    lines += [f"warning: {text}" for text in result.describe_changed_values()]
 
-        self._drop_shown_warnings(task)
-        add_run(self._call.result, task, self._call.streams, self.dead_letters, is_printed=job.spool is not None)
-        self._warn_of_earlier_rejections(task, self.dead_letters)
+    if result.dead_letters:
+        verb = "was rejected as a dead letter" if result.dead_letters == 1 else "were rejected as dead letters"
+        lines.append(f"{format_count(result.dead_letters, 'row')} {verb}; see {result.dead_letters_file}")
+    elif result.error and result.dead_letters_file:
+        lines.append(f"The rejected rows and their reasons are in {result.dead_letters_file}")
 
-    def save_dead_letters(self) -> None:
-        """Write the rejected records to their file, and name that in the result."""
-        job = self._call.job
-        self.dead_letters = letters = [*self._call.earlier_letters, *self._call.node.open_task().list_dead_letters()]
-        if letters:
-            replace_file(job.letters_file, msgspec.json.Encoder().encode_lines(letters))
-            self._call.result.dead_letters_file = str(job.letters_file)
-        else:
-            job.letters_file.unlink(missing_ok=True)
+    if not is_quiet:
+        lines += [*_describe_totals(result), *dict.fromkeys(result.notes)]
+    if result.error:
+        lines += f"error: {result.error.message}".split("\n")
+    sys.stderr.writelines(f"{sanitize_text(line)}\n" for line in lines)
 
-    async def note_differences(self, task: Task) -> None:
-        """Add to the result what the destinations lack besides rows. The copy does not fail because of that."""
-        spec = self._call.job.task.spec
-        # An embedded job is a step of another command, which reports the result.
-        if self._call.job.is_embedded or not issubclass(
-            self._call.registry.get_source(spec.source["plugin"]), ReadsDefinitions
-        ):
-            return
 
-        failed = {stream.name for stream in task.streams if stream.error}
-        succeeded = [stream for stream in self._call.streams if stream.name not in failed]
-        copied = {stream.name: [str(sink.table.get("table") or "") for sink in stream.sinks] for stream in succeeded}
-        report = await self._call.node.inspect_task(OmissionsJob(copied, self._call.options.bare_patterns))
-        if report.state != "done":
-            self._call.result.warnings.append(
-                f"the views, indexes and types that the copy lacks are unknown: {report.error}"
-            )
-            return
+def _describe_tables(result: CopyResult, *, is_quiet: bool) -> list[str]:
+    """Return a line for each of several tables. A quiet or followed copy lists only those with an error."""
+    tables = result.tables
+    if result.followed:
+        return [f"{table.name} is stopped: {table.error}" for table in tables if table.error]
+    if is_quiet:
+        return [f"{table.name} failed: {table.error}" for table in tables if table.error]
+    if len(tables) <= 1:
+        return []
 
-        differences = OmissionsJob.read_result(report)
-        is_export = "" in copied and not any(find_table_option(sink["plugin"]) for sink in spec.sink)
-        is_export |= all(sink.is_log for sink in self._call.list_sinks())
-        self._call.result.left_out = {} if is_export else differences.left_out  # nobody expects an index in a file
-        self._call.result.unlisted = {} if is_export else differences.unlisted
-        self._call.result.stale_tables = differences.stale_tables
-        self._call.result.replaced_types = differences.replaced_types
+    name_width = max(len(table.name) for table in tables)
+    count_width = max(len(f"{table.rows:,}") for table in tables)
+    lines = []
+    for table in tables:
+        outcome = f"failed: {table.error}" if table.error else f"{table.rows:>{count_width},}  {table.destination}"
+        lines.append(f"{table.name:<{name_width}}  {outcome}")
+    return lines
 
-        follows_log = self._call.registry.get_source(spec.source["plugin"]).captures_changes
-        remedies = suggest_remedies(
-            self._call.job, self._call.result, differences.other_tables, follows_log=follows_log
+
+def _describe_failed_targets(errors: Mapping[str, str]) -> list[str]:
+    """Return one line for each error, with the targets that have it."""
+    targets = group_pairs((error, name) for name, error in errors.items())
+    lines = [f"{abbreviate_names(names)} failed: {error}" for error, names in targets.items()]
+    if len(lines) > MAX_TARGET_ERRORS:
+        return [*lines[:MAX_TARGET_ERRORS], "--output json lists the other failures"]
+    return lines
+
+
+def _describe_totals(result: CopyResult) -> list[str]:
+    """Return the closing lines of the report: how many rows were copied or followed, where to, and in what time."""
+    lines = []
+    tables = result.tables
+    if result.overlaps and result.rows:
+        lines.append("Rows with the last cursor value are copied again, so these rows may not all be new.")
+
+    if tables and result.followed:
+        noun = "table" if len(tables) == 1 else "tables"
+        written = format_count(result.rows, "row or change", "rows and changes")
+        resumed = " (including earlier calls)" if result.resumed else ""
+        lines.append(
+            f"Followed {len(tables)} {noun} for {result.seconds:.1f} s, "
+            f"and wrote {written} to {result.destination}{resumed}"
         )
-        self._call.result.notes += select_new_notes(
-            self._call.job, self._call.result, remedies, has_new_columns=self._has_new_columns(task)
-        )
-
-    def _has_new_columns(self, task: Task) -> bool:
-        """Check whether this call has written a destination for the first time, or has changed its columns."""
-        failed = {stream.name for stream in task.streams if stream.error}
-        sinks = [sink for stream in self._call.streams if stream.name not in failed for sink in stream.sinks]
-        has_copied = all(sink.identity and (sink.content.history.run or sink.content.has_records) for sink in sinks)
-        has_changed = self._call.options.full_refresh or bool(task.run and task.run.schema_changes)
-        return has_changed or not (has_copied or self._replaces_file)
-
-    def _list_shown_warnings(self) -> dict[str, list[str] | None]:
-        """Map each stream that an earlier call has copied to the warnings about its settings. None: they are unknown.
-
-        Those explain a choice that is the same in every run, so a job that runs from cron does not repeat them.
-        """
-        if self._call.options.full_refresh:
-            return {}
-        if (reader := self._call.node.find_task()) is not None:
-            task = describe_with_streams(reader)
-            ended = ("succeeded", "partial", "missing") if task.state in TERMINAL else ()
-            return {row.name: row.warnings for row in task.streams if row.state in ended}
-
-        # Without a state folder, only the sinks can tell that an earlier call has copied a stream.
-        request = self._call.node.request
-        identities = [sink.identity for sink in self._call.list_sinks() if sink.identity]
-        # An identity has a `run` only if an incremental run has begun there.
-        has_added = any(identity.run if self._call.is_incremental else identity.keeps_rows for identity in identities)
-        if self._call.job.adds_records and not has_added:
-            return {}
-        return {
-            stream.name: None
-            for stream in self._call.streams
-            if all(sink.identity and sink.identity.request == request for sink in stream.sinks)
-        }
-
-    def _drop_shown_warnings(self, task: Task) -> None:
-        """Remove from each stream the warnings that an earlier call has shown; see `_list_shown_warnings`."""
-        for row in task.streams:
-            shown = self._shown_warnings.get(row.name, [])
-            if shown is None:  # unknown, so all count as shown
-                row.warnings = [text for text in row.warnings if text == REPEATED_ROWS]
-            else:
-                row.warnings = [text for text in row.warnings if text == REPEATED_ROWS or text not in shown]
-
-    def _warn_of_earlier_rejections(self, task: Task, letters: Sequence[DeadLetterItem]) -> None:
-        job = self._call.job
-        rejected_now = task.run.records.dead if task.run else 0
-        if self._call.has_cursors_in_sink:
-            file = str(job.letters_file) if len(letters) > rejected_now else ""
-            self._call.result.warnings += describe_earlier_rejections(
-                self._call.streams, file, is_replayable=self._call.is_replayable
-            )
-        elif letters and not rejected_now:
-            self._call.result.warnings.append(
-                f"earlier calls have rejected {format_count(len(letters), 'row')}; see {job.letters_file}"
-            )
+    elif tables:
+        several = ""
+        if len({table.name for table in tables}) > 1:
+            copied = sum(not table.error for table in tables)
+            several += f" of {copied} {'table' if copied == 1 else 'tables'}"
+        if result.targets:
+            several += f" of {format_count(result.targets, 'target')}"
+        resumed = " (continued after an interruption)" if result.resumed else ""
+        rows = format_count(result.rows, "row")
+        lines.append(f"Copied {rows}{several} to {result.destination} in {result.seconds:.1f} s{resumed}")
+    return lines

@@ -15,10 +15,10 @@ from collect_node.plugin import ShardPlan
 from collect_node.plugin.remedies import use_wording
 from collect_node.schema.diff import DiffResult
 from node.calls import Call
-from node.cli.copy import files
-from node.cli.copy.arguments import CopyArguments, build_task, resolve_address
-from node.cli.copy.job import CopyJob, prepare_jobs
-from node.cli.copy.messages import ARGUMENT_WORDING, format_message
+from node.copy import files
+from node.copy.arguments import CopyArguments, build_task, resolve_address
+from node.copy.job import CopyJob, prepare_jobs
+from node.copy.messages import ARGUMENT_WORDING, format_message
 from node.core import user_facts
 from node.core.protocol.jobs import PRIVATE_MESH_ID, JobKey
 from node.core.scheduling.past import hash_request

@@ -11,10 +11,10 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectContext, CollectError, PluginContext, Retryable
-from node.cli.copy.arguments import CopyArguments, build_task, resolve_address
-from node.cli.copy.files import detect_database_format
-from node.cli.copy.job import CopyJob, prepare_jobs
-from node.cli.copy.workers import start_workers
+from node.copy.arguments import CopyArguments, build_task, resolve_address
+from node.copy.files import detect_database_format
+from node.copy.job import CopyJob, prepare_jobs
+from node.copy.workers import start_workers
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.trial import build_trial_job
 from node.execution.workers.spawning import stop_spare_workers

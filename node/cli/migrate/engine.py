@@ -22,13 +22,13 @@ from collect_node.plugin.changes import ChangePosition
 from collect_node.plugin.faults import WAITING, Fault
 from collect_node.plurals import format_count
 from collect_node.schema.copy import CopyResult
-from node.cli.copy import files
-from node.cli.copy.copier import Copier
-from node.cli.copy.follower import Follower
-from node.cli.copy.job import CopyJob, CopyOptions
-from node.cli.copy.messages import CopyFailed
-from node.cli.copy.report import describe_rejections
-from node.cli.copy.session import explain_state_errors
+from node.copy import files
+from node.copy.copier import Copier
+from node.copy.follower import Follower
+from node.copy.job import CopyJob, CopyOptions
+from node.copy.messages import CopyFailed
+from node.copy.report import describe_rejections
+from node.copy.session import explain_state_errors
 from node.terminal.failures import CommandError
 from plugins.migration.watching import to_log_order
 from plugins.registry import Registry

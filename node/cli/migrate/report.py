@@ -11,7 +11,7 @@ from typing import Self
 
 from collect_node.platform.terminal import discard_keys, has_keyboard
 from collect_node.plurals import abbreviate_names, format_count
-from node.cli.copy.files import shorten_paths
+from node.copy.files import shorten_paths
 from node.terminal.failures import sanitize_text
 from node.terminal.status_line import STATUS_SECONDS, overwrite_status, print_event
 from plugins.migration.record import MigrationRecord, MigrationReport

@@ -12,13 +12,13 @@ from collect_node.platform.loops import run_standard_loop
 from collect_node.plugin import CollectError, Retryable
 from collect_node.plugin.remedies import use_wording
 from collect_node.schema.losses import Loss
-from node.cli.copy.messages import ARGUMENT_WORDING, CopyFailed, format_message
-from node.cli.copy.session import run_until_signal
 from node.cli.migrate.endpoints import Endpoints, MigrationArguments
 from node.cli.migrate.engine import POLL_SECONDS, CopyEngine
 from node.cli.migrate.migrator import Migrator, validates_later
 from node.cli.migrate.planning import list_replaced_rows, plan_migration, save_omitted_objects, save_text
 from node.cli.migrate.report import print_plan, print_verdict
+from node.copy.messages import ARGUMENT_WORDING, CopyFailed, format_message
+from node.copy.session import run_until_signal
 from node.logs import keep_only_critical_logs
 from node.terminal.failures import FAILED, INTERRUPTED, OK, CommandError, UsageError
 from node.terminal.inputs import confirm_losses

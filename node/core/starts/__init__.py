@@ -7,7 +7,7 @@
 A command, a task and a target keep their past in different places, so each gathers the facts in its own way. The rules
 do not know who is asking. To handle a new situation, add a fact and a rule here; the callers only carry out the answer.
 
-    `collect copy`                     node.cli.copy.start_facts
+    `collect copy`                     node.copy.start_facts
     a table of a task or of a target   node.execution.jobs.stream_starts
     what only a target has             node.targets.starts, and node.targets.logs for a change stream
     a task with a single table         node.core.scheduling.run_start

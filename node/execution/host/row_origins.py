@@ -41,7 +41,7 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What the runs of an upsert pass on about the rows in its table.
 
     Attributes:
-        name: That of a command, for `node.cli.copy.twins`.
+        name: That of a command, for `node.copy.twins`.
         generation: That of the published rows when the record was written.
         source: Digests of the table, the filter and the transforms. A command and a task name a table differently, so
             only the entries that two runs share are compared.

@@ -1,6 +1,6 @@
 """Checks a full command with `on_delete` (the *weekly* one) against its twin with a cursor (the *nightly* one).
 
-See `node.cli.copy.twins` for how the two become one writer, and `provenance` for what keeps them from deleting.
+See `node.copy.twins` for how the two become one writer, and `provenance` for what keeps them from deleting.
 A target has no twin; see `node.targets.starts.refuse_weekly_run`.
 """
 

@@ -8,7 +8,7 @@ import pytest
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.spec import TaskSpec
 from node.cli.connections.connector_tasks import list_option_rows
-from node.cli.copy.arguments import CopyArguments, build_task
+from node.copy.arguments import CopyArguments, build_task
 from node.services.audit.journal import diff_for_audit
 from node.services.page.assets import FILES
 from node.spec.connections import build_connection, list_api_credentials

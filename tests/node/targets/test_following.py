@@ -19,8 +19,8 @@ from node.execution.jobs.job import JobRun
 from node.services.alerts.change_lag import _find_target_lag
 from node.targets.slots import handle_slots
 from state.facts import BoundNames
-from tests.node.cli.copy.conftest import run_copy
-from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
+from tests.node.copy.conftest import run_copy
+from tests.node.copy.test_follow import LOG, follow_source, wait_for
 from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.targets.test_runs import Shops, shops
 from tests.plugins.databases import ScratchDatabase

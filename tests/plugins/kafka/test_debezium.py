@@ -15,9 +15,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.docs.tasks import TASKS
-from tests.node.cli.copy.conftest import run_copy
-from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
-from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.node.copy.conftest import run_copy
+from tests.node.copy.test_follow import LOG, follow_source, wait_for
+from tests.node.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.kafka import events
 from tests.plugins.kafka.events import Message

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.node.cli.copy.conftest import COMMAND
-from tests.node.cli.copy.test_follow import LOG, follow_source, wait_for
+from tests.node.copy.conftest import COMMAND
+from tests.node.copy.test_follow import LOG, follow_source, wait_for
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.kafka import events
 from tests.plugins.kafka.test_debezium import RECORDED, _home, copy, drop_slots
@@ -156,7 +156,7 @@ def test_each_prefix_is_a_copy_of_its_own(feed: Feed, tmp_path: Path) -> None:
     feed.create_table("t", "id int PRIMARY KEY")
     feed.database.run("INSERT INTO t VALUES (1)")
     as_version_3_0_0 = (
-        "from node.cli.copy.follower import Follower; Follower._needs_own_name = lambda _: False; "
+        "from node.copy.follower import Follower; Follower._needs_own_name = lambda _: False; "
         "from node.execution.pipeline import sink_check as s; from msgspec.structs import replace; "
         "encode = s.encode_identity; old = dict(row_filter=None, topic_prefix='', log=None, is_command=False); "
         "s.encode_identity = lambda identity: encode(replace(identity, **old)); "

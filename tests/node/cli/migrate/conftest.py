@@ -17,8 +17,8 @@ from pathlib import Path
 import msgspec
 
 from plugins.migration.record import MigrationReport
-from tests.node.cli.copy.conftest import COMMAND, _home, locate_state
-from tests.node.cli.copy.test_servers import run_psql
+from tests.node.copy.conftest import COMMAND, _home, locate_state
+from tests.node.copy.test_servers import run_psql
 from tests.plugins.databases import connect_session
 from tests.support.servers import POSTGRESQL, find_program
 from tests.support.waiting import block_until

@@ -7,8 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.cli.copy.conftest import COMMAND
-from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.node.cli.migrate.conftest import (
     READY,
     SHOP,
@@ -23,6 +21,8 @@ from tests.node.cli.migrate.conftest import (
     start_migration,
 )
 from tests.node.cli.migrate.test_verdicts import FORUM, FORUM_QUERIES, FORUM_ROWS, FORUM_WRITES
+from tests.node.copy.conftest import COMMAND
+from tests.node.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase
 from tests.support.waiting import block_until
 

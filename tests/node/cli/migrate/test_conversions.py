@@ -5,8 +5,8 @@ import sqlite3
 
 import pytest
 
-from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.node.cli.migrate.conftest import create_sink, list_problems, read_report, run_application, start_migration
+from tests.node.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase
 
 FORMS = [

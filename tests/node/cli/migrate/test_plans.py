@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from node.cli.app import run_command
-from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.node.cli.migrate.conftest import (
     SHOP,
     Gate,
@@ -19,6 +18,7 @@ from tests.node.cli.migrate.conftest import (
     run_migration,
     start_migration,
 )
+from tests.node.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase
 
 OLD_CLUB = """

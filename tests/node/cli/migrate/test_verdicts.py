@@ -3,7 +3,6 @@
 import pytest
 
 from node.cli.migrate.planning import MIN_UPSERTED_ROWS
-from tests.node.cli.copy.test_servers import create_database, run_psql
 from tests.node.cli.migrate.conftest import (
     SHOP,
     SHOP_WRITES,
@@ -18,6 +17,7 @@ from tests.node.cli.migrate.conftest import (
     run_migration,
     start_migration,
 )
+from tests.node.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase, connect_session
 
 FORUM = (

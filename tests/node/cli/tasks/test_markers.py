@@ -11,8 +11,8 @@ import pytest
 import structlog.testing
 
 from node.terminal.failures import FAILED
-from tests.node.cli.copy.conftest import read_result
 from tests.node.cli.tasks.test_names import Origin, for_kinds, node, origin, query_sqlite, store_key
+from tests.node.copy.conftest import read_result
 from tests.node.running import RunningNode
 
 pytestmark = pytest.mark.costly

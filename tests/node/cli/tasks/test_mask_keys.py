@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 from node.terminal.failures import FAILED, OK, PARTLY
-from tests.node.cli.copy.conftest import COMMAND
 from tests.node.cli.tasks.test_names import (
     SECRET,
     Origin,
@@ -25,6 +24,7 @@ from tests.node.cli.tasks.test_names import (
     origin,
     store_key,
 )
+from tests.node.copy.conftest import COMMAND
 from tests.node.running import RunningNode
 
 pytestmark = pytest.mark.costly

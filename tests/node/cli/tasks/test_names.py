@@ -28,7 +28,7 @@ from redis import Redis
 from collect_node import Client
 from node.cli.app import run_command
 from node.terminal.failures import FAILED, OK, PARTLY
-from tests.node.cli.copy.conftest import COMMAND
+from tests.node.copy.conftest import COMMAND
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
 from tests.support.waiting import HANG_TIMEOUT, block_until

@@ -1,0 +1,76 @@
+"""Gives the source and the sinks of a task file the caller's credentials, and asks for a password that is missing."""
+
+import copy
+import sys
+
+from collect_node.schema.connections import ConnectionSpec
+from node.copy.arguments import DraftTask, Table, extract_secrets
+from node.copy.files import hash_value
+from node.copy.job import list_sinks
+from node.copy.messages import CopyFailed, format_message
+from node.core.scheduling.eligibility import find_secret_names
+from node.logins.passwords import MAX_PROMPTS, complete_connection, describe_password_sources, prompt_password
+from node.spec.targets import get_list_source
+from plugins.files.stores.schemes import get_store_option
+from plugins.registry import Registry
+
+_LOGIN_KEYS = frozenset({"connection", "password", "auth", "login"})
+"""With one of these, or with a secret, the file itself says how to log in."""
+
+
+def add_logins(draft: DraftTask, registry: Registry) -> DraftTask:
+    """Return the task with the credentials that its URLs would get as arguments. Raises UsageError.
+
+    Keeps the login of each URL in `draft.connections`, where a password from a prompt can replace it.
+    """
+    completed = DraftTask(table=copy.deepcopy(draft.table), file=draft.file)
+    endpoints = [("source", completed.table.get("source")), *(("sink", sink) for sink in list_sinks(completed.table))]
+    for role, table in [*endpoints, ("source", get_list_source(completed.table))]:
+        if not isinstance(table, dict) or table.keys() & _LOGIN_KEYS or find_secret_names([table]):
+            continue
+
+        address = str(table.get("url") or table.get("path"))
+        plugin = registry.find_plugin(role, str(table.get("plugin")))
+        if plugin and "://" in address:
+            options = _find_login_options(table, address, draft.connections)
+            if options and options.keys() <= set(plugin.Options.__struct_fields__):
+                table.update(options)
+                extract_secrets(completed, role, table, registry, prefix=f"login_{hash_value(address)}")
+    return completed
+
+
+def _find_login_options(table: Table, address: str, logins: dict[str, ConnectionSpec]) -> Table:
+    """Return the options that give a source or sink the caller's credentials for its address.
+
+    The URL stays as it is written, except that it gets the user to whom the password belongs.
+    """
+    given = {name: table[name] for name in ("headers", get_store_option(address)) if name in table}
+    if not all(isinstance(value, dict) for value in given.values()):
+        return {}  # the check of the task reports it
+
+    password = logins[address].password if address in logins else None
+    login = logins[address] = complete_connection(ConnectionSpec(url=address, password=password, options=given))
+    options = {name: value for name, value in login.options.items() if value and value != given.get(name)}
+    if login.password:
+        options["password"] = login.password
+        if "@" in login.url and "@" not in address:
+            options["url"] = f"{login.url.partition('@')[0]}@{address.partition('://')[2]}"
+            options["password"] = logins.setdefault(options["url"], login).password
+    return options
+
+
+def ask_for_password(error: CopyFailed, login: ConnectionSpec | None, prompts: int) -> ConnectionSpec:
+    """Return the login with the password that the user enters, if a server has refused it. Otherwise raise the error.
+
+    `prompts`: how often the user has been asked before.
+    """
+    if error.reason != "credentials" or login is None:
+        raise error
+    if prompts and sys.stderr.isatty():
+        print(format_message(str(error)), file=sys.stderr)
+
+    completed = None if prompts == MAX_PROMPTS else prompt_password(login)
+    if completed is None:
+        text = "; ".join(filter(None, [str(error), describe_password_sources(login.url)]))
+        raise CopyFailed(text, error.reason, fault=error.fault) from None
+    return completed

@@ -1,0 +1,60 @@
+"""Decides what stays of a call when it ends: its state folder, and the rows that its run has staged."""
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from collect_node.plugin.errors import READ_ONLY
+from node.copy.call import CopyCall
+from node.copy.steps import STEP_FAILED
+from node.core.scheduling.retries import TEMPORARY_CODES
+
+
+@dataclass(kw_only=True)
+class CallOutcome:
+    """How far a call has got.
+
+    Attributes:
+        had_state: An earlier call had left a task in the state folder.
+        has_begun: The run was started.
+        code: The error with which it has ended; "" for success, None while it is running or if it was interrupted.
+        is_fatal: The command has given up on that error, although the node would have tried again.
+        is_file_refused: The run has succeeded, but its empty file was not delivered.
+
+    """
+
+    had_state: bool = False
+    has_begun: bool = False
+    code: str | None = None
+    is_fatal: bool = False
+    is_file_refused: bool = False
+
+
+class CallCleanup(NamedTuple):
+    """`keeps_state`: the state folder stays. `keeps_run`: so do the unpublished rows, for the next call to continue."""
+
+    keeps_state: bool
+    keeps_run: bool
+
+
+def decide_cleanup(call: CopyCall, outcome: CallOutcome) -> CallCleanup:
+    """Keep what the next call needs in order to add to this result, or to continue after this error."""
+    code = outcome.code
+    if not outcome.has_begun:
+        return CallCleanup(keeps_state=outcome.had_state, keeps_run=outcome.had_state)
+    if outcome.is_file_refused:
+        return CallCleanup(keeps_state=False, keeps_run=False)
+    if code is None:
+        return CallCleanup(keeps_state=True, keeps_run=True)
+
+    # Such a copy compares the rows, or the names of the columns, with those of its last call.
+    looks_back = call.compares_runs or call.hides_fields
+    if outcome.is_fatal:
+        can_resume = call.result.resumed and code != "disk-full"
+        keeps_state = call.job.adds_records or can_resume or (code == READ_ONLY and looks_back)
+        frees_disk = code == "disk-full" and call.is_replayable
+        return CallCleanup(keeps_state=keeps_state, keeps_run=keeps_state and not frees_disk)
+
+    is_continued = call.job.adds_records or code.startswith((*TEMPORARY_CODES, STEP_FAILED))
+    if is_continued or (looks_back and not code):
+        return CallCleanup(keeps_state=True, keeps_run=True)
+    return CallCleanup(keeps_state=looks_back and outcome.had_state, keeps_run=False)

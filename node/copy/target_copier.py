@@ -1,0 +1,146 @@
+"""Copies a list of targets. Each finds its cursor in the sink, so a call only starts a run and sums it up."""
+
+from msgspec.structs import replace
+
+from collect_node.plugin.data import SinkContent
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
+from collect_node.plurals import format_count
+from collect_node.schema.targets import TargetItem
+from collect_node.schema.tasks import TERMINAL, Task
+from node.copy.copier import Copier
+from node.copy.messages import CopyFailed, format_message
+from node.core.protocol.jobs import JobReport
+from node.execution.host.job_calls import JobCall
+from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
+from node.logins.passwords import describe_password_sources
+from node.targets.calls import ListTargetsJob
+from node.targets.inspection import InspectTargetsJob
+from node.terminal.failures import UsageError
+from state import merge
+from state.commands import AbandonRun, RetryRun
+from state.facts import TargetTotals
+
+MAX_FAILURES = 1000
+"""The failed targets that the result names."""
+ACCEPTED_WARNING = "earlier rows lack any accepted columns until they change; --reload fills those with a key"
+
+
+class TargetCopier(Copier):
+    """The copier of a task with `[targets]`."""
+
+    async def _copy_streams(self) -> None:
+        self._check_options()
+        self._call.streams = await self._inspect_task(InspectJob())
+        for sink in self._call.list_sinks():
+            is_own = bool(sink.identity and sink.identity.request == self._call.node.request)
+            sink.has_cursor = self._call.is_incremental and is_own
+        await self._confirmation.confirm_writes(replaces=self._call.options.full_refresh)
+
+        self._call.streams = self._describe_whole_copy()
+        await self._prepare_run()
+        self._start_scheduling()
+        task, code = await self._wait_for_run()
+
+        self._call.run = ""  # a failed target keeps what it has committed
+        self._outcome.code = ""
+        await self._report_targets(task, code)
+
+    def _check_options(self) -> None:
+        if self._call.options.streams:
+            raise UsageError("--stream cannot be used with targets; to refresh one of them, use --target ID")
+        if self._call.options.reload and self._call.job.task.spec.sink[0].get("mode") == "append":
+            raise UsageError("--reload: the sink appends, so its rows would be doubled; use --full-refresh")
+
+    async def _inspect_task(self, call: InspectJob) -> list[InspectedStream]:
+        inspection = InspectTargetsJob(targets=self._call.options.targets, count=call.count)
+        return InspectTargetsJob.read_result(await self._ask_sink(inspection, "inspect-targets")).streams
+
+    async def _ask_sink(self, call: JobCall[object], kind: str) -> JobReport:
+        if (report := await self._call.node.run_call(call, kind)).state != "done":
+            raise CopyFailed(report.error, report.code, fault=report.fault)
+        return report
+
+    async def _prepare_run(self) -> None:
+        """Continue an interrupted full copy, which then skips the targets that it has published."""
+        if (reader := self._call.node.find_task()) is None:
+            await self._call.node.submit_task()
+        elif reader.effective.raw != self._call.job.task.data:
+            await self._starter.replace_settings()
+
+        if self._call.options.full_refresh:
+            self._call.node.refresh_targets(self._call.options.targets)
+        if self._call.options.reload:
+            self._call.node.reload_targets()
+        if self._call.options.accept_new:
+            self._call.node.accept_all_columns()
+            if (
+                reader is None
+                and self._call.hides_fields
+                and self._call.is_incremental
+                and not self._call.options.full_refresh
+            ):
+                self.result.warnings.append(ACCEPTED_WARNING)
+
+        is_open = reader is not None and reader.describe_task().state not in TERMINAL
+        request = self._call.node.open_task().live_task.find_next_request()
+        has_same_targets = request is None or request.targets == self._call.options.targets
+        reads_anew = self._call.is_incremental or self._call.options.full_refresh or self._call.options.reload
+        self.result.resumed = is_open and has_same_targets and not reads_anew
+        if not self.result.resumed:
+            await self._starter.start_next_run()
+        elif request:
+            report = await self._ask_sink(InspectTargetsJob(compares_list=True), "inspect-targets")
+            if InspectTargetsJob.read_result(report).has_new_list:  # the run holds its list fixed, but a retry reads it
+                retry = RetryRun(self._starter.name_run("retry"), request.run, request.targets)
+                await self._call.node.write_commands([AbandonRun(request.run), retry])
+
+    def _describe_whole_copy(self) -> list[InspectedStream]:
+        """Return one stream that stands for all tables, because a run has counts only for all of them together."""
+        table = {
+            option: value.removesuffix(STREAM_PLACEHOLDER) if option == "path" else value
+            for option, value in self._call.job.task.spec.sink[0].items()
+            if value != STREAM_PLACEHOLDER
+        }
+        sink = InspectedSink(
+            table=table, content=SinkContent(), identity=None,
+            can_replace=True, can_upsert=False, keeps_rows=False, is_edited=False,
+        )  # fmt: skip
+        return [InspectedStream(name="", sinks=[sink])]
+
+    async def _report_targets(self, task: Task, code: str) -> None:
+        """Add the run to the result. Raises CopyFailed unless all targets of the present list were copied."""
+        assert task.run is not None
+        fact = merge.pick_run_fact(self._call.node.open_task().facts.runs[task.run.id].facts)
+        totals = (fact and fact.totals.targets) or TargetTotals()
+        failed = await self._list_failed_targets() if totals.failed else []
+        if (
+            self._call.options.targets and totals.listed
+        ):  # the totals also count the others, as their last run left them
+            chosen = len(self._call.options.targets)
+            totals = replace(totals, listed=chosen, succeeded=chosen - len(failed), failed=len(failed))
+        self.result.targets = totals.succeeded
+
+        if task.state != "failed" or not totals.failed:
+            self._finish_run(task, code if task.state == "failed" else "")
+        if totals.failed:
+            self._report_failures(totals, failed)
+        if totals.list_error:
+            self.result.warnings = [text for text in self.result.warnings if not text.endswith(totals.list_error)]
+            raise CopyFailed(f"the previous list of targets was used: {totals.list_error}", "targets")
+
+    async def _list_failed_targets(self) -> list[TargetItem]:
+        call = ListTargetsJob(state="failed", limit=MAX_FAILURES)
+        failed = ListTargetsJob.read_result(await self._ask_sink(call, "list-targets")).items
+        chosen = self._call.options.targets
+        return [target for target in failed if not chosen or target.id in chosen]
+
+    def _report_failures(self, totals: TargetTotals, failed: list[TargetItem]) -> None:
+        self.result.failed_targets = {target.id: format_message(target.error or "") for target in failed}
+        text = f"{totals.failed:,} of {format_count(totals.listed, 'target')} failed"
+
+        is_refused = any(target.fault and target.fault.code == "credentials" for target in failed)
+        if is_refused:
+            sources = describe_password_sources(str(self._call.job.task.spec.source.get("url")))
+            if sources:
+                text += f"; {sources}"
+        raise CopyFailed(text, "targets")

@@ -1,0 +1,43 @@
+"""Finds the twin of an upsert: the command that copies the same rows into the same table, with or without a cursor.
+
+The two have different default names, and a sink tells its writers apart by name. So the one that comes second takes
+the name of the first. Otherwise a weekly run with `on_delete` would spare the rows that the nightly one has written.
+"""
+
+import re
+
+from node.copy.call import CopyCall
+from node.execution.pipeline.sink_check import TaskIdentity, decode_identity
+from plugins.capabilities import DeletesByKey
+from plugins.traits import get_traits
+
+
+def find_twin_name(call: CopyCall) -> str:
+    """Return the name under which the inspected tables know the twin; "" if the call keeps its own."""
+    sinks = call.list_sinks()
+    if call.job.is_named or call.follows or any(sink.identity for sink in sinks):
+        return ""
+
+    names = set[str]()
+    for sink in sinks:
+        deletes_by_key = issubclass(call.registry.get_sink(str(sink.table["plugin"])), DeletesByKey)
+        if sink.upserts and (deletes_by_key or get_traits(sink.table).is_lake):
+            others = filter(None, map(decode_identity, sink.content.history.others.values()))
+            twins = [other for other in others if other.copies_same_rows(call.node.request, call.job.task.spec)]
+            names.update(_name_twin(call, twin) for twin in twins)
+    names -= {"", call.job.task.name}
+    return names.pop() if len(names) == 1 else ""
+
+
+def _name_twin(call: CopyCall, other: TaskIdentity) -> str:
+    own = str(call.job.task.name)
+    if other.provenance is None:  # version 3.1.0 does not store the name
+        return _strip_digest(own) if other.run and not call.is_incremental else ""
+    if call.is_incremental:
+        return other.provenance.name if _strip_digest(other.provenance.name) == own else ""
+    return other.provenance.name if other.provenance.has_cursor else ""
+
+
+def _strip_digest(name: str) -> str:
+    """Turn the default name of a full upsert into that of an incremental one; see `arguments._make_name_unique`."""
+    return re.sub(r"-[0-9a-f]{8}$", "", name)

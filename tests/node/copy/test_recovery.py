@@ -1,0 +1,82 @@
+"""A nightly job goes on after a failed refresh, and an append without a cursor is told where to start."""
+
+import os
+import re
+import shlex
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.node.copy.conftest import COMMAND, read_error, read_result, run_copy
+from tests.node.copy.test_cursors import APPEND, GATE, add_row, copy_in_container, expect_rows, read_ids, run_sql
+from tests.node.copy.test_follow import wait_for
+
+pytestmark = pytest.mark.slow
+FAILS = ("--set", "expect.records=1000")
+TARGETS = ("{target.id}.db", *APPEND[1:], "--targets", "list.csv")
+REFRESH = ("--full-refresh", "--yes")
+
+
+@pytest.fixture(autouse=True)
+def _shop(_home: None) -> None:
+    Path("list.csv").write_text("id\nshop\n")
+    for key in (1, 2, 3):
+        add_row(key)
+
+
+@pytest.mark.parametrize(
+    ("job", "failing"),
+    [
+        pytest.param(APPEND, (*APPEND, *REFRESH), id="refresh", marks=pytest.mark.core),
+        pytest.param(APPEND, (*APPEND[:2], "--table", "orders", "--write-mode", "replace"), id="replacement"),
+        pytest.param(TARGETS, (*TARGETS, *REFRESH), id="targets"),
+    ],
+)
+def test_the_history_outlasts_a_failed_refresh(job: tuple[str, ...], failing: tuple[str, ...]) -> None:
+    read_result(*job)
+    run_sql("shop.db", "DELETE FROM orders WHERE id = 1")
+    assert run_copy(*failing, *FAILS).returncode == 1
+
+    add_row(4)
+    expect_rows(read_result(*job), 1)
+    assert read_ids() == [1, 2, 3, 4]
+
+    read_result(*job, *REFRESH)
+    assert read_ids() == [2, 3, 4]
+
+
+def test_a_call_during_a_refresh_loses_and_doubles_no_row(tmp_path: Path) -> None:
+    Path("gate.py").write_text(GATE)
+    job = (*APPEND, "--transform", "gate.py:wait")
+    read_result(*job)
+    other_host = os.environ | {"HOME": str(tmp_path / "other"), "GATE": str(tmp_path)}
+    with subprocess.Popen([*COMMAND, *job, *REFRESH], env=other_host):
+        try:
+            wait_for((tmp_path / "waiting").exists)
+            add_row(4)
+            read_result(*job)
+        finally:
+            (tmp_path / "open").touch()
+
+    read_result(*job)
+    assert read_ids() == [1, 2, 3, 4]
+
+
+def test_an_append_without_a_cursor_is_offered_a_start() -> None:
+    run_sql("shop.db", "VACUUM INTO 'dwh.db'")
+    add_row(4)
+    _, message = read_error(*APPEND, code=2)
+    assert "Continue?" not in message
+    offer = re.search(r"(--set \S+) from now on.*--full-refresh", message)
+    assert offer, message
+
+    job = (*APPEND, *shlex.split(offer[1]))
+    result = read_result(*job)
+    assert (result.rows, result.dead_letters_file, len(result.warnings)) == (1, None, 1), result
+    add_row(5)
+    expect_rows(copy_in_container(*job), 1)
+    assert read_ids() == [1, 2, 3, 4, 5]
+
+    run_sql("shop.db", "VACUUM INTO 'other.db'")
+    assert "incremental.start" not in read_error("other.db", *APPEND[1:], code=2)[1]
