@@ -8,7 +8,7 @@ import functools
 import pkgutil
 from typing import Any
 
-FEATURES = ("node.sites", "node.targets")
+FEATURES = ("node.diff", "node.sites", "node.targets")
 
 
 @functools.cache

@@ -16,9 +16,9 @@ import pytest
 
 from collect_node.plugin import Sink, Source, Transform
 from collect_node.plugin.remedies import TASK_WORDING
-from node.cli.diff.addresses import DIFF_WORDING
 from node.cli.migrate.session import MIGRATION_WORDING
 from node.copy.messages import STREAM_WORDING
+from node.diff.addresses import DIFF_WORDING
 from node.extensions import list_extensions, load_extension
 from plugins.entry_points import read_entry_points
 from plugins.sql.database import Database, DatabaseRole
@@ -43,10 +43,11 @@ IMPORT_ORDER = (
     "node.extensions",
     "node.logs", "node.systems", "node.spec", "node.config", "node.security", "node.mesh",
     "node.mesh.transport", "node.mesh.membership", "node.core",
-    "node.backup", "node.remote", "node.execution", "node.runtime", "node.api", "node.service", "node.source_slots",
+    "node.backup", "node.remote", "node.diff.rows", "node.execution", "node.diff", "node.diff.jobs",
+    "node.runtime", "node.api", "node.service", "node.source_slots",
     "node.targets",
     "node.sites", "node.services", "tui", "node.check", "node.local_node", "node.app",
-    "node.terminal", "node.logins", "node.local_job", "node.copy", "node.cli", "node.__main__",
+    "node.terminal", "node.logins", "node.local_job", "node.copy", "node.diff.addresses", "node.cli", "node.__main__",
 )  # fmt: skip
 """A folder or module may import those listed before it, never those after it."""
 
@@ -75,7 +76,7 @@ LAYERS = {
         "node", "gossip", "sharding", "state", "plugins", "tui", "aiohttp", "cronsim", "cyclopts", "dns", "msgspec",
         "prometheus_client", "psutil", "pyroaring", "rich", "structlog", "yaml", "yarl", "zeroconf", "zmq",
         "cryptography", "redis",
-        "aiormq", "pamqp", "pymongo", "asyncssh",
+        "aiormq", "pamqp", "pymongo", "asyncssh", "pyarrow",
     ),
 }  # fmt: skip
 """What a package may import besides the standard library. A name stands for all that is below it."""
@@ -234,7 +235,7 @@ def test_a_sink_knows_a_scope_and_no_site(product: SyntaxNodes) -> None:
         or (isinstance(node, ast.Name) and node.id == "SITE")
         if path.is_relative_to(ROOT / "plugins")
     }
-    assert users <= {"diff", "web"}
+    assert users <= {"web"}
 
 
 def test_the_layers_of_execution_import_only_earlier_ones() -> None:

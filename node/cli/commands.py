@@ -55,7 +55,7 @@ COMMANDS = {
     "show": "tasks.show:show_task",
     "logs": "tasks.logs:show_logs",
     "why": "tasks.show:explain_task",
-    "diff": "diff.command:compare_task",
+    "diff": "diff:compare_task",
     "migrate": "migrate.command:migrate_database",
     "top": "cluster.mesh:watch_meshes",
     "open": "access.login:open_page",

@@ -1,7 +1,7 @@
 """Defines the companion of a task: a hidden task whose runs compare the task's source with its sinks.
 
 A companion has the plugins, secrets and placement of its task, so the same nodes can run it. Its source has the extra
-option `compares`, which no user can submit. It never writes as a task does; see `node.execution.jobs.diff_job`.
+option `compares`, which no user can submit. It never writes as a task does; see `node.diff.jobs.job`.
 """
 
 from typing import Any

@@ -10,9 +10,9 @@ from collect_node.plugin.context import TARGET
 from collect_node.plugin.copies import RowSelection
 from node.core.protocol.jobs import Job
 from node.core.task_view import format_timestamp
+from node.diff.jobs.sides import StreamRows
+from node.diff.jobs.subject import Subject
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.diff_rows import StreamRows
-from node.execution.jobs.diff_subject import Subject
 from node.execution.jobs.target_list import find_target, read_targets
 from node.execution.stages.scoping import add_scope
 from node.spec.targets import Target

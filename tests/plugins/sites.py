@@ -31,10 +31,10 @@ from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.context import Scope
 from collect_node.plugin.copies import ALL_ROWS, CopyContext, RowSelection
 from collect_node.plugin.testing import FolderRoots, make_context
+from node.diff.rows.comparison import compare_batches
+from node.diff.rows.repair import repair_rows
 from node.sites.jobs.rules import select_site_rows
 from node.spec.streams import fill_stream_name, has_placeholder
-from plugins.diff.comparison import compare_batches
-from plugins.diff.repair import repair_rows
 
 SITES = {"007": {}, "7": {"note": "text"}, "berlin": {"note": "text", "tip": "int32"}}
 """Each site -> the columns that it has besides the key and `value`."""

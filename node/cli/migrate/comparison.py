@@ -11,13 +11,13 @@ from collect_node.plugin.copies import ALL_ROWS, RowSelection
 from collect_node.plugin.values import convert_value, to_json_value
 from collect_node.plurals import format_count
 from node.cli.migrate.endpoints import Endpoints
+from node.diff.jobs.recheck import MAX_SOUGHT_KEYS
+from node.diff.jobs.sides import StreamRows
+from node.diff.jobs.subject import Subject
+from node.diff.rows.comparison import compare_batches
+from node.diff.rows.results import ComparisonResult, RowDifference
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.diff_recheck import MAX_SOUGHT_KEYS
-from node.execution.jobs.diff_rows import StreamRows
-from node.execution.jobs.diff_subject import Subject
 from node.terminal.failures import format_json
-from plugins.diff.comparison import compare_batches
-from plugins.diff.results import ComparisonResult, RowDifference
 from plugins.structure.conversions import convert_batch, list_values
 from plugins.structure.plan import Conversion, Finding, TablePair, ValueFinding
 from plugins.structure.value_changes import choose_value_change

@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping
 from collect_node.plurals import format_count
 from node.cli.migrate.comparison import TableComparer, report_difference
 from node.cli.migrate.engine import MirrorProgress
-from plugins.diff.results import ComparisonResult, RowDifference
+from node.diff.rows.results import ComparisonResult, RowDifference
 from plugins.migration.watching import ChangedRow, ChangedRows, LogWatch, identify_key
 from plugins.structure.plan import Finding
 

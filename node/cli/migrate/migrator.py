@@ -19,13 +19,13 @@ from msgspec.structs import replace
 from collect_node.plugin import CollectError, Permanent, ShardPlan
 from collect_node.plugin.changes import ChangePosition
 from collect_node.plurals import format_count
-from node.cli.diff.addresses import open_companion
 from node.cli.migrate.comparison import RELOAD_REMEDY, TableComparer
 from node.cli.migrate.cutover import CONFIRMING_ROUNDS, PendingRows, compare_changes
 from node.cli.migrate.endpoints import Endpoints
 from node.cli.migrate.engine import POLL_SECONDS, CopyEngine, MirrorProgress, RowsRefused
 from node.cli.migrate.planning import choose_upserted_tables, require_same_structure
 from node.cli.migrate.report import StepDisplay, listen_for_enter
+from node.diff.addresses import open_companion
 from node.spec.companions import Comparison
 from node.terminal.failures import CommandError
 from node.terminal.status_line import print_event

@@ -11,10 +11,6 @@
     omissions          finds the tables, views, indexes and types that a copy lacks
     backlog            counts the unread records of a log of messages
     stale_copies       finds the copies of tables that the source has dropped
-    diff_job           plans the comparison of a task's source with its sinks, and runs its shards; it imports pyarrow
-    diff_subject, diff_rows, diff_recheck
-                       the state of the compared task; both sides of a stream; which differences last, and their repair
-    merged_tables      compares the keys of the tables that a run merges into one
     missing_rows       applies `on_delete` to a run with a cursor, by comparing keys
     deleted_keys       remembers the keys that `on_delete` has removed, in case the source has them again
     weekly_runs        checks a full run with `on_delete` against the command that fills its table with a cursor
@@ -22,9 +18,7 @@
     steps              runs SQL and programs after a run was published
     sink_server        runs a sink for a job on another node
     probe              tests a connection
-    target_list        reads the list of a task's targets, and renders the task of one
     source_tables      lists the tables from which a task can choose
-    repair_risk        decides whether a repair could destroy data
     planning           plans a run: its streams and their shards
     stream_order       orders the streams of a run by the foreign keys and triggers in its sinks
     stream_starts      the generation and the cursor with which a stream begins

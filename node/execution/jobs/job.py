@@ -254,9 +254,7 @@ class JobRun:
                 await take_over_copy(self.plugins)
 
     async def _compare_task(self) -> dict[str, Any]:
-        from node.execution.jobs.diff_job import DiffJob
-
-        job = DiffJob(
+        job = load_extension("diff:job")(
             self.plugins,
             self._emit,
             lambda error, step: self.plugins.notices.hide_values(

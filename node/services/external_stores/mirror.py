@@ -57,7 +57,7 @@ TaskSelection = dict[tuple[int, str], BitMap | None]
 """(slot, batch) -> the indexes of tasks in it; None: all."""
 
 
-class RowDifference(NamedTuple):
+class MirrorDifference(NamedTuple):
     """A row of a mirror, compared with the ledger.
 
     `row`: None if only the store has it. `how`: empty if the compared columns are equal.
@@ -146,7 +146,7 @@ class Mirror:
                 await _apply_differences(store, table, unequal if repair else late, force=repair)
         return findings
 
-    def _build_finding(self, table: str, mismatch: RowDifference, *, repair: bool) -> Finding:
+    def _build_finding(self, table: str, mismatch: MirrorDifference, *, repair: bool) -> Finding:
         return Finding(
             kind="store",
             task=mismatch.task,
@@ -258,7 +258,7 @@ def _list_affected_indexes(key: str, fact: object) -> Iterable[int]:
     return [int(key.split("|")[2])]
 
 
-async def _compare_rows(store: MirrorStore, table: str, rows: Sequence[MirrorRow]) -> list[RowDifference]:
+async def _compare_rows(store: MirrorStore, table: str, rows: Sequence[MirrorRow]) -> list[MirrorDifference]:
     """Compare rows with the store. Old runs stay there as history; a delivered dead letter is removed."""
     versions = {row.values["task"]: row.values["version"] for row in rows}
     async with asyncio.timeout(STORE_TIMEOUT):
@@ -268,17 +268,17 @@ async def _compare_rows(store: MirrorStore, table: str, rows: Sequence[MirrorRow
     for row in rows:
         if row.table == table:
             how = describe_row_difference(row, stored.pop(row.values["id"], None))
-            compared.append(RowDifference(row.values["id"], row.values["task"], row, how))
+            compared.append(MirrorDifference(row.values["id"], row.values["task"], row, how))
 
     if table == LETTERS:
         for name, values in stored.items():
             if (values["version"] or 0) <= versions[values["task"]]:  # otherwise a later steward has written it
-                compared.append(RowDifference(name, values["task"], None, "is not in the mesh"))
+                compared.append(MirrorDifference(name, values["task"], None, "is not in the mesh"))
     return compared
 
 
 async def _apply_differences(
-    store: MirrorStore, table: str, differences: Sequence[RowDifference], *, force: bool = False
+    store: MirrorStore, table: str, differences: Sequence[MirrorDifference], *, force: bool = False
 ) -> None:
     """Write and delete rows. `force`: also replace rows that have a higher version."""
     for chunk in chunk_by_count(differences, ROWS_PER_CHUNK):

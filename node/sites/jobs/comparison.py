@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Permanent, Retryable
 from collect_node.plugin.copies import RowSelection
+from node.diff.jobs.sides import StreamRows
+from node.diff.jobs.subject import Subject
 from node.execution.host.facts import decode_job_spec
-from node.execution.jobs.diff_rows import StreamRows
-from node.execution.jobs.diff_subject import Subject
 from node.problems import Refused
 from node.remote.session_calls import AwaitSite, CloseSession
 from node.remote.streams import FrameReader, SessionEnd

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, Permanent, Retryable
 from collect_node.plugin.copies import ALL_ROWS, RowSelection
 from collect_node.plugin.tables import rename_site_in_key
+from node.diff.jobs.sides import StreamRows
+from node.diff.jobs.subject import Subject
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.diff_rows import StreamRows
-from node.execution.jobs.diff_subject import Subject
 from node.problems import Refused
 from node.remote.streams import FrameReader, SessionEnd
 from node.sites.jobs.buffer_sink import encode_parts

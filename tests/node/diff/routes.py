@@ -24,10 +24,10 @@ from collect_node.plugin.base import read_source
 from collect_node.plugin.copies import ALL_ROWS, CopyContext, RowSelection
 from collect_node.plugin.testing import TASK_ID, FolderRoots, make_context
 from collect_node.plugin.values import to_json_value
+from node.diff.rows.comparison import compare_batches
+from node.diff.rows.repair import repair_rows
+from node.diff.rows.results import ComparisonResult, RowDifference
 from plugins.delta.plugin import DeltaSink, DeltaSource
-from plugins.diff.comparison import compare_batches
-from plugins.diff.repair import repair_rows
-from plugins.diff.results import ComparisonResult, RowDifference
 from plugins.files.formats.csv import CsvSink, CsvSource
 from plugins.files.formats.jsonl import JsonlSink, JsonlSource
 from plugins.files.formats.parquet_sink import ParquetSink

@@ -17,10 +17,10 @@ from collect_node.plugin import Batch, Columns, Field, JsonText, Record, Schema,
 from collect_node.plugin.arrow import build_array
 from collect_node.plugin.copies import RowSelection, StoredCopy
 from collect_node.plugin.values import to_json_value
-from plugins.diff import comparison, spill
-from plugins.diff.comparison import compare_batches
-from plugins.diff.results import ComparisonResult
-from tests.plugins.diff.routes import list_keys, summarize
+from node.diff.rows import comparison, spill
+from node.diff.rows.comparison import compare_batches
+from node.diff.rows.results import ComparisonResult
+from tests.node.diff.routes import list_keys, summarize
 from tests.plugins.generated_types import TYPES, generate_values
 
 SCHEMA = build_schema(a="text", b="int64", x="text", y="text")

@@ -13,12 +13,12 @@ from pymongo import MongoClient
 from collect_node.plugin import Batch, Permanent
 from collect_node.plugin.copies import CopyContext, RowSelection
 from collect_node.plugin.testing import TASK_ID
-from plugins.diff.repair import repair_rows
+from node.diff.rows.repair import repair_rows
 from tests.integration.test_type_routes import open_system
+from tests.node.diff.routes import Route, summarize
+from tests.node.diff.test_routes import DATABASES
 from tests.plugins.buckets import PLACES, open_place
 from tests.plugins.databases import ScratchDatabase, base, name_state_table
-from tests.plugins.diff.routes import Route, summarize
-from tests.plugins.diff.test_routes import DATABASES
 
 __all__ = ["base"]
 SOURCE = {"plugin": "sql", "path": "source.db", "table": "t"}

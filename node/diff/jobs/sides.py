@@ -25,9 +25,9 @@ from collect_node.plugin.notices import ARRAY_BOUNDS
 from collect_node.plugin.time_zones import UTC
 from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.plugin.values import to_json_value
+from node.diff.jobs.subject import Subject
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.records import close_stream, protect_verbatim_fields
-from node.execution.jobs.diff_subject import Subject
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.mask_keys import adopt_bindings
 from node.execution.pipeline.sink_check import decode_identity, read_hashed_history

@@ -8,5 +8,5 @@
     key_sets     subtracts the keys of a source from those of its copy, for `on_delete`
     repair       compares some keys again, and rewrites the rows that still differ
 
-May import the shared folders of `plugins`.
+May import `plugins.shared`.
 """

@@ -18,8 +18,8 @@ import pytest
 from collect_node.plugin import Permanent
 from collect_node.plugin.copies import RowSelection
 from tests.integration.test_type_routes import Rows, System, generate_rows, open_system, to_sql_value
+from tests.node.diff.routes import Route, list_keys, summarize
 from tests.plugins.databases import open_session
-from tests.plugins.diff.routes import Route, list_keys, summarize
 from tests.plugins.key_types import KEY_TYPES, SETUP
 
 DATABASES = ("postgresql", "mysql", "sqlite", "mongodb")

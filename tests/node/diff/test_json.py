@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from tests.integration.test_type_routes import Mongo
+from tests.node.diff.routes import Route
+from tests.node.diff.test_routes import DATABASES, open_sink
 from tests.plugins.databases import ScratchDatabase
-from tests.plugins.diff.routes import Route
-from tests.plugins.diff.test_routes import DATABASES, open_sink
 
 LAKES = ("delta", "iceberg")
 SINKS = (*DATABASES, "parquet", "jsonl", *LAKES)

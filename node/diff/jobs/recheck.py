@@ -21,11 +21,11 @@ from collect_node.grouping import chunk_by_count, group_by
 from collect_node.plugin import Batch
 from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.exact_json import to_json
-from node.execution.jobs.diff_rows import StreamRows
-from node.execution.jobs.diff_subject import Subject
-from plugins.diff.comparison import compare_batches
-from plugins.diff.repair import repair_rows
-from plugins.diff.results import ComparisonResult, RowDifference
+from node.diff.jobs.sides import StreamRows
+from node.diff.jobs.subject import Subject
+from node.diff.rows.comparison import compare_batches
+from node.diff.rows.repair import repair_rows
+from node.diff.rows.results import ComparisonResult, RowDifference
 
 MAX_SOUGHT_KEYS = 5000
 """More candidates are checked by reading their whole shard again."""

@@ -22,10 +22,10 @@ from node.copy.messages import ARGUMENT_WORDING, format_message
 from node.core import user_facts
 from node.core.protocol.jobs import PRIVATE_MESH_ID, JobKey
 from node.core.scheduling.past import hash_request
+from node.diff.jobs.job import DiffJob
 from node.execution.host.loop import JobControl
 from node.execution.host.plugin_calls import ComparedTask, ReadComparedTask
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.diff_job import DiffJob
 from node.execution.jobs.job import classify_error
 from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream
 from node.execution.jobs.target_list import find_target, read_targets

@@ -22,12 +22,14 @@ from collect_node.plurals import format_count
 from collect_node.schema.diff import RowDifference, StreamDiff
 from collect_node.schema.losses import Loss
 from node.core.protocol.jobs import JobCounts, JobReport
+from node.diff.jobs.recheck import RowChecker, count_kinds, identify_row
+from node.diff.jobs.repair_risk import find_repair_loss, require_current_state
+from node.diff.jobs.sides import StreamRows
+from node.diff.jobs.subject import Subject
+from node.diff.rows import results
+from node.diff.rows.comparison import MAX_KEPT_KEYS
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_record
-from node.execution.jobs.diff_recheck import RowChecker, count_kinds, identify_row
-from node.execution.jobs.diff_rows import StreamRows
-from node.execution.jobs.diff_subject import Subject
-from node.execution.jobs.repair_risk import find_repair_loss, require_current_state
 from node.extensions import load_extension
 from node.spec import streams
 from node.spec.companions import (
@@ -37,8 +39,6 @@ from node.spec.companions import (
     parse_part,
     read_comparison,
 )
-from plugins.diff import results
-from plugins.diff.comparison import MAX_KEPT_KEYS
 from plugins.shared.tables.names import matches_name
 from state.facts import make_shard_key, split_shard_key
 

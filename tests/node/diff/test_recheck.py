@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from collect_node.plugin.copies import ALL_ROWS, RowSelection
-from node.execution.jobs import diff_recheck
-from plugins.diff.results import ComparisonResult, RowDifference
+from node.diff.jobs import recheck as diff_recheck
+from node.diff.rows.results import ComparisonResult, RowDifference
 
 ROW = RowDifference(kind="changed", key={"id": 1}, columns=("n",), digest="01", hashes=((0, 1),))
 

@@ -100,8 +100,8 @@ def compare_task(
     }
 
     if sink:
-        from node.cli.diff.addresses import compare_addresses
         from node.copy.arguments import CopyArguments
+        from node.diff.addresses import compare_addresses
         from node.spec.companions import Comparison
 
         arguments = CopyArguments(

@@ -1,0 +1,8 @@
+"""The jobs that compare the source of a task with its sinks. They import pyarrow.
+
+job          plans a comparison, and runs its shards
+subject      the state of the compared task
+sides        reads both sides of a stream
+recheck      finds out which differences last, and repairs them
+repair_risk  decides whether a repair could destroy data
+"""
