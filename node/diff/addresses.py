@@ -28,13 +28,13 @@ from node.execution.host.plugin_calls import ComparedTask, ReadComparedTask
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import classify_error
 from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream
-from node.execution.jobs.target_list import find_target, read_targets
 from node.execution.jobs.trial import build_trial_job
 from node.local_job import open_job
 from node.problems import build_refusal
 from node.services.tasks.diffs import choose_state, sum_results
 from node.spec.addresses import STANDARD_STREAM
 from node.spec.companions import REQUESTED, Comparison, build_companion, explain_incomparable
+from node.targets.lists import find_target, read_targets
 from node.targets.scope import enter_target
 from node.terminal.failures import UsageError
 from node.terminal.inputs import confirm_losses

@@ -5,6 +5,8 @@ range what a steward does for a task: it plans, reads and publishes each table, 
 only counts, so its state does not grow with the list.
 
     model     the list and the status, as the sink stores them
+    lists     reads the list, and renders the task of one target
+    trial     chooses the target that a preview reads
     store     reads and writes them
     scope     narrows a job to one target
     jobs      chooses what carries out a job
@@ -36,6 +38,7 @@ EXTENSIONS = {
     "targets:diff-rows": "node.targets.diff:TargetRows",
     "targets:diff-subject": "node.targets.diff:TargetSubject",
     "call:target-slots": "node.targets.slots:handle_slots",
+    "targets:trial": "node.targets.trial:narrow_to_target",
     "targets:job": "node.targets.jobs:run_targets_job",
     "call:list-targets": "node.targets.requests:list_targets",
     "call:erase-target": "node.targets.requests:erase_target",

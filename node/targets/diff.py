@@ -13,9 +13,9 @@ from node.core.task_view import format_timestamp
 from node.diff.jobs.sides import StreamRows
 from node.diff.jobs.subject import Subject
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.target_list import find_target, read_targets
 from node.execution.stages.scoping import add_scope
 from node.spec.targets import Target
+from node.targets.lists import find_target, read_targets
 from node.targets.logs import add_saved_names, read_checkpoint, read_identity
 from node.targets.scope import enter_target
 from node.targets.states import read_table_state

@@ -13,9 +13,9 @@ from collect_node.plurals import abbreviate_names, format_count
 from node.execution.host.job_calls import JobCall
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.inspection import InspectedStream, describe_sink_content
-from node.execution.jobs.target_list import find_target, read_targets
 from node.spec.streams import merge_stream_rules
 from node.spec.targets import Target
+from node.targets.lists import find_target, read_targets
 from node.targets.planning import hash_list
 from node.targets.scope import enter_scope
 from node.targets.states import decode_stored_state

@@ -13,9 +13,9 @@ from collect_node.plugin.faults import Fault
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import build_failure_fields
-from node.execution.jobs.target_list import find_target, read_targets
 from node.execution.pipeline.bookmarks import hash_parts
 from node.spec.targets import ROW_LABEL, Target, require_few_logs
+from node.targets.lists import find_target, read_targets
 from node.targets.model import ListedTarget
 from node.targets.moves import count_allowed_moves
 from node.targets.scope import TARGETS_PER_NODE

@@ -11,10 +11,10 @@ from collect_node.schema.targets import TargetItem, TargetPage, TargetState, ran
 from node.core.task_view import format_timestamp
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.target_list import find_target, read_targets
 from node.spec.masks import conceal_cursor
 from node.spec.streams import add_subfolder, fill_stream_name
 from node.targets.calls import ErasedTarget, EraseTargetJob, ListTargetsJob
+from node.targets.lists import find_target, read_targets
 from node.targets.model import ListedTarget, TargetStatus
 from node.targets.scope import enter_scope
 from node.targets.slots import release_target

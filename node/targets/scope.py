@@ -11,8 +11,8 @@ from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import CONCURRENCY_HINT
 from node.execution.host.plugin_context import RateLimiter
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.target_list import render_spec
 from node.spec.targets import Target
+from node.targets.lists import render_spec
 from plugins.shared.tables.scopes import make_scope_task_id
 
 TARGETS_PER_NODE = 16

@@ -11,7 +11,6 @@ import msgspec
 
 from collect_node.plugin import (
     CollectContext,
-    CollectError,
     Field,
     FollowsLog,
     Permanent,
@@ -47,10 +46,10 @@ from node.execution.jobs.planning import (
     narrow_to_stream,
 )
 from node.execution.jobs.source_tables import SourceTable, list_source_tables
-from node.execution.jobs.target_list import find_target, read_targets, render_spec
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.transforms import check_batch_type
 from node.execution.stages.choices import propose_key
+from node.extensions import load_extension
 from node.spec.effective import compute_lower_bound
 from plugins.capabilities import ChoosesOptions, require_capability
 from plugins.shared.records.json_batches import to_json_batch
@@ -63,7 +62,6 @@ MAX_FIELDS = 100
 MAX_REASONS = 10
 MAX_VALUE_LENGTH = 200
 """Maximum records, fields, reasons and characters per value. The answer must fit in a message between nodes."""
-MAX_CHECKED_TARGETS = 1000
 QUEUE_NOTE = "The source answers. No row was read, because that would take it from the queue."
 STREAM_HINT = "sample_stream"
 """The hint of a trial's job that names the stream to read."""
@@ -125,7 +123,7 @@ async def read_sample(
     try:
         async with contextlib.AsyncExitStack() as stack, asyncio.timeout(timeout) as limit:
             if plugins.facts.spec.targets is not None:
-                plugins = await _narrow_to_target(result, plugins, target)
+                plugins = await load_extension("targets:trial")(result, plugins, target)
             source = await stack.enter_async_context(plugins.open_source())
             if plugins.facts.captures_changes:
                 await _sample_tables(result, source, plugins, stream, max_records)
@@ -145,21 +143,6 @@ async def read_sample(
         if each.tried and not each.hits
     ]
     return result
-
-
-async def _narrow_to_target(result: Sample, plugins: JobPlugins, wanted: str) -> JobPlugins:
-    """Read the list, warn of its invalid entries, and return the plugins of one target."""
-    targets = await read_targets(plugins)
-    errors = {}
-    for target in targets[:MAX_CHECKED_TARGETS]:
-        try:
-            render_spec(plugins, target)
-        except CollectError as error:
-            errors[target.id] = f"the target {target.id} would fail: {error}"
-    result.warnings += list(errors.values())[:MAX_REASONS]
-    result.target = wanted or next((target for target in targets if target.id not in errors), targets[0]).id
-    result.targets = len(targets)
-    return plugins.derive_for_spec(render_spec(plugins, find_target(targets, result.target)))
 
 
 async def _sample_streams(
@@ -258,7 +241,7 @@ async def read_short_sample(plugins: JobPlugins) -> Sample:
 
     if plugins.facts.job.hints.get(TABLES_HINT):
         if plugins.facts.spec.targets is not None:
-            plugins = await _narrow_to_target(Sample(source=""), plugins, "")
+            plugins = await load_extension("targets:trial")(Sample(source=""), plugins, "")
         return Sample(source=plugins.facts.source, tables=await list_source_tables(plugins))
 
     result = await read_sample(
