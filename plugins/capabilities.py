@@ -40,7 +40,7 @@ SCOPE_DIGESTS = 1 << 48
 """The digest of a scope is a number below this."""
 ScopePart = Literal["listing", "status"]
 CONVERSION_TRANSFORM = "migration:convert"
-"""The name of the transform of `plugins.structure.conversions`."""
+"""The name of the transform of `node.migrate.structure.conversions`."""
 CapabilityT = TypeVar("CapabilityT", bound=Capability)
 
 

@@ -34,7 +34,7 @@ KINDS = tuple(BASES)
 _INTERNAL_PLUGINS = {
     ("source", NO_SOURCE["plugin"]): "plugins.no_source:NoSource",
     ("sink", BUFFER_SINK): "plugins.site_buffer:SiteBufferSink",
-    ("transform", CONVERSION_TRANSFORM): "plugins.structure.conversions:ConversionTransform",
+    ("transform", CONVERSION_TRANSFORM): "node.migrate.structure.conversions:ConversionTransform",
 }
 """Every registry finds these, but does not list them."""
 

@@ -16,10 +16,10 @@ import pytest
 
 from collect_node.plugin import Sink, Source, Transform
 from collect_node.plugin.remedies import TASK_WORDING
-from node.cli.migrate.session import MIGRATION_WORDING
 from node.copy.messages import STREAM_WORDING
 from node.diff.addresses import DIFF_WORDING
 from node.extensions import list_extensions, load_extension
+from node.migrate.session import MIGRATION_WORDING
 from plugins.entry_points import read_entry_points
 from plugins.sql.database import Database, DatabaseRole
 from plugins.sql.url import load_dialects
@@ -47,7 +47,8 @@ IMPORT_ORDER = (
     "node.runtime", "node.api", "node.service", "node.source_slots",
     "node.targets",
     "node.sites", "node.services", "tui", "node.check", "node.local_node", "node.app",
-    "node.terminal", "node.logins", "node.local_job", "node.copy", "node.diff.addresses", "node.cli", "node.__main__",
+    "node.terminal", "node.logins", "node.local_job", "node.copy", "node.diff.addresses", "node.migrate",
+    "node.cli", "node.__main__",
 )  # fmt: skip
 """A folder or module may import those listed before it, never those after it."""
 

@@ -1,8 +1,9 @@
 """The command line: `collect`, which controls a mesh through any node, and the flags of `collect-node`.
 
 A command calls the HTTP API through `AsyncClient`. Its docstring is its help text. `COMMANDS` names
-the file of each command. The commands are in `copy/`, `diff/`, `migrate/`, `tasks/`, `connections/`, `cluster/` and
-`access/`. These files serve several commands:
+the file of each command. The commands are in `tasks/`, `connections/`, `cluster/` and `access/`. `copy/`, `diff` and
+`migrate` have only the options and the output of `node.copy`, `node.diff` and `node.migrate`. Prompts, exit codes and
+tables are in `node.terminal`. These files serve several commands:
 
     commands        the list of commands
     app             runs a command and returns its exit code

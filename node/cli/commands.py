@@ -56,7 +56,7 @@ COMMANDS = {
     "logs": "tasks.logs:show_logs",
     "why": "tasks.show:explain_task",
     "diff": "diff:compare_task",
-    "migrate": "migrate.command:migrate_database",
+    "migrate": "migrate:migrate_database",
     "top": "cluster.mesh:watch_meshes",
     "open": "access.login:open_page",
     "task apply": "tasks.apply:apply_files",

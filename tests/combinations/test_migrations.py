@@ -17,8 +17,8 @@ import pytest
 from tests.combinations.history import count_rows
 from tests.combinations.sources import COLUMNS, SOURCES, TABLE, Setup, SourceTable, to_sqlite
 from tests.combinations.test_combinations import ROUNDS, SEED
-from tests.node.cli.migrate.conftest import _home, create_sink, run_migration, start_migration
 from tests.node.copy.test_servers import run_psql
+from tests.node.migrate.conftest import _home, create_sink, run_migration, start_migration
 
 __all__ = ["_home"]
 

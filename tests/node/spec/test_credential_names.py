@@ -1,4 +1,4 @@
-"""All paths agree on the names of credentials. tests/plugins/structure checks the settings of a database."""
+"""All paths agree on the names of credentials. tests/node/migrate/structure checks the settings of a database."""
 
 import re
 from collections.abc import Callable
