@@ -1,4 +1,4 @@
-"""Chooses the rows of an incremental run. `plugins.shared.reading.boundary` explains what happens to the rows at its boundary.
+"""Chooses the rows of an incremental run. `plugins.shared.reading.boundary` explains the rows at its boundary.
 
 The database selects a few rows too many, because a driver may round times. The values that it returns then decide.
 """
