@@ -162,6 +162,7 @@ nav:
           - Options of a site: site-options.md
           - OpenID Connect: sign-in.md
   - Internals:
+      - How the mesh works: internals/mesh.md
       - Architecture: internals/architecture.md
       - The state in a sink: internals/sink-state.md
       - Heuristics: internals/heuristics.md

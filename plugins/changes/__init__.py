@@ -13,5 +13,5 @@ One job reads the log and loads the tables, on several connections. The loads ar
 page of a table and the changes of that table must reach the sink in a known order; see `loads`. With one position for
 both, a single commit of the sink covers all tables, and the log is confirmed during a long load instead of after it.
 
-May import the shared folders of `plugins`.
+May import `plugins.shared`.
 """

@@ -9,5 +9,5 @@
     staging     converts batches, and inserts them into staging tables
     sink        carries out what the `Journal` decides
 
-May import the shared folders of `plugins`. The driver and pyarrow are imported when a plugin connects.
+May import `plugins.shared`. The driver and pyarrow are imported when a plugin connects.
 """

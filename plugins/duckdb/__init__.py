@@ -8,5 +8,5 @@
     session  runs statements and transactions in a thread
     values   moves values between DuckDB and Arrow
 
-May import `plugins.sql`, and the shared folders of `plugins`.
+May import `plugins.sql`, and `plugins.shared`.
 """

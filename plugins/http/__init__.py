@@ -40,6 +40,6 @@ Below them:
 The pages of an API depend on each other, so a run is one shard. A range run has one shard for each part of the range. A
 page is a batch, and the position after it names the next page to request.
 
-May import the shared folders of `plugins`. Only `connector` imports aiohttp when it is loaded, because most worker
+May import `plugins.shared`. Only `connector` imports aiohttp when it is loaded, because most worker
 processes never need it.
 """

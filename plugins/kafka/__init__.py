@@ -29,6 +29,6 @@ Debezium's format of change events, in both directions:
     debezium_merging    reads the events of all partitions in order
     debezium_omitted    replaces the placeholders for values that the log has omitted
 
-May import the shared folders of `plugins`, `changes` and `http`. The driver is in the extra `kafka`. It is
+May import `plugins.shared`, `changes` and `http`. The driver is in the extra `kafka`. It is
 imported when a plugin connects.
 """

@@ -23,6 +23,6 @@
     newest_rows  remembers the newest documents, to notice that a collection was restored
     verify       reports which runs and records the database still has
 
-May import the shared folders of `plugins`, and `plugins.changes`. The driver is imported when a plugin connects,
+May import `plugins.shared`, and `plugins.changes`. The driver is imported when a plugin connects,
 because it takes 150 ms and 6 MB.
 """

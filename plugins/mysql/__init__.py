@@ -20,5 +20,5 @@
     binlog_events  parses its events
     binlog_rows    decodes its rows, with `binlog_values`, `binlog_json`, `binlog_members` and `binlog_charsets`
 
-May import `plugins.sql`, `plugins.sql.reading`, `plugins.changes`, and the shared folders of `plugins`.
+May import `plugins.sql`, `plugins.sql.reading`, `plugins.changes`, and `plugins.shared`.
 """

@@ -21,5 +21,5 @@
     visibility   tells which of its transactions a query sees
     standby      follows it through failovers, and on standbys
 
-May import `plugins.sql`, `plugins.sql.reading`, `plugins.changes`, and the shared folders of `plugins`.
+May import `plugins.sql`, `plugins.sql.reading`, `plugins.changes`, and `plugins.shared`.
 """

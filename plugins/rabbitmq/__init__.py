@@ -5,6 +5,6 @@
     source       takes messages from a queue, and acknowledges them after the sinks have stored them
     sink         publishes records to an exchange, and waits for the server's confirmation
 
-May import the shared folders of `plugins`. The driver is in the extra `amqp`. It is imported when a plugin
+May import `plugins.shared`. The driver is in the extra `amqp`. It is imported when a plugin
 connects.
 """

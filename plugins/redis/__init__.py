@@ -7,5 +7,5 @@
     lists        takes the elements of a list, as from a queue
     sink         writes hashes, entries of a stream, or elements of a list
 
-May import the shared folders of `plugins`. The driver is imported when a plugin connects.
+May import `plugins.shared`. The driver is imported when a plugin connects.
 """

@@ -1,4 +1,4 @@
-"""Code that any plugin may import. It holds no plugin, and knows no particular system.
+"""Code that any plugin may import. It holds no plugin itself.
 
 options/      decodes options, and hides secrets
 credentials/  AWS roles and secrets from commands, which are renewed when they expire

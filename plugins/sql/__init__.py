@@ -22,5 +22,5 @@
 Each dialect has its own folder and an entry point: `plugins.postgresql`, `plugins.mysql`, `plugins.sqlite` and
 `plugins.duckdb`. They import this folder, and nothing here imports them.
 
-May import the shared folders of `plugins`, and `plugins.changes`.
+May import `plugins.shared`, and `plugins.changes`.
 """

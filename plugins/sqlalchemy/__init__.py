@@ -11,6 +11,6 @@
     tables      creates and changes destination tables, and writes their rows
     writing     converts batches, commits them, and publishes runs
 
-May import the shared folders of `plugins`. The last six modules import SQLAlchemy, so the first three import them
+May import `plugins.shared`. The last six modules import SQLAlchemy, so the first three import them
 only when a plugin connects.
 """

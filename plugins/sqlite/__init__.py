@@ -6,5 +6,5 @@
     definitions     reads the columns, views, indexes and constraints of all tables at once
     virtual_tables  tells full-text and R-tree tables from their internal tables
 
-May import `plugins.sql`, and the shared folders of `plugins`.
+May import `plugins.sql`, and `plugins.shared`.
 """

@@ -4,5 +4,5 @@
     encoded  the result
     limits   counts the values in what a site sends, before they are decoded
 
-May import the shared folders of `plugins`, and `plugins.mongodb.types`.
+May import the rest of `plugins.shared`, and `plugins.mongodb.types`.
 """
